@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
+use isthmus_proxy::log::one_line;
+
 /// Lines that are kept.
 const LINES_MAX: usize = 500;
 /// What is kept of each, in bytes.
@@ -17,7 +19,8 @@ pub(crate) struct Taker;
 
 impl Write for Taker {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = String::from_utf8_lossy(&line[..line.len().min(LINE_LEN_MAX)]).trim_end().to_owned();
+        let text = one_line(&line[..line.len().min(LINE_LEN_MAX)]);
+        let text = String::from_utf8_lossy(&text).trim_end().to_owned();
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
         if last.len() >= LINES_MAX {
             last.pop_front();

@@ -4,7 +4,7 @@
 //! not half a sidecar. On shutdown, the inbound port drains first, then the outbound port, and the agent stops last:
 //! current requests may still need a lookup or a renewed certificate.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,13 +19,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::agent::{Agent, AgentHandle};
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::listeners::{BoundListener, ClientSources, Role};
+use crate::log;
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, patiently};
 use crate::net::unix;
@@ -134,7 +133,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "{}: valid", file.display()).context("cannot write the verdict")?;
         return Ok(());
     }
-    log_to_stderr(config.log.clone());
+    log::start(config.log.clone());
     crate::net::accept::raise_file_limit();
     crate::net::copy::keep_freed_memory();
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -153,19 +152,6 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     };
     tokio::join!(Box::pin(sidecar.serve(shutdown)), signalled);
     Ok(())
-}
-
-/// Whether the log has colours: on a terminal, unless the user wants none (no-color.org).
-#[must_use]
-pub fn has_colours() -> bool {
-    std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty())
-}
-
-fn log_to_stderr(targets: Targets) {
-    let stderr = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(has_colours());
-    if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
-        warn!("log output was set up before: the sidecar's own log configuration is not used");
-    }
 }
 
 /// A configured address that cannot be bound.

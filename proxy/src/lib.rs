@@ -12,6 +12,7 @@ pub mod config;
 pub mod data_plane;
 pub mod http;
 pub mod listeners;
+pub mod log;
 pub mod metrics;
 pub mod net;
 pub mod observe;

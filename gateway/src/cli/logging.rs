@@ -1,7 +1,7 @@
 //! Where the log goes: to standard error, as text for people or JSON for collectors.
 
 use clap::ValueEnum;
-use isthmus_proxy::app::has_colours;
+use isthmus_proxy::log::{Lines, has_colours};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -57,7 +57,7 @@ impl LogArgs {
     pub fn start(&self) -> Result<(), CliError> {
         let filter = EnvFilter::try_new(&self.log);
         let filter = filter.map_err(|error| CliError::Usage(format!("--log {:?}: {error}", self.log)))?;
-        let log = fmt::layer().with_writer(std::io::stderr);
+        let log = fmt::layer().with_writer(|| Lines);
         let log = match self.log_format {
             LogFormat::Text => log.with_ansi(has_colours()).boxed(),
             LogFormat::Json => log.json().boxed(),
