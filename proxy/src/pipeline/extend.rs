@@ -139,7 +139,7 @@ async fn show(
         let head = head::of_request(&exchange.request, connection.listener.scheme());
         match changed.head(head, may_be_read).await {
             Ok(changes) => {
-                let changes = Changes::read(changes);
+                let changes = Changes::read(changes, changed.is_resized());
                 extensions.has_other_target |= changes.apply_to_request(&mut exchange.request);
                 if !is_bare {
                     *exchange.request.body_mut() = changed.into_received(interims, changes.keeps_length);
@@ -191,7 +191,7 @@ impl Extensions {
             let mut changed = Changed::new(visit, inbox, true, body);
             response = match changed.head(head::of_response(&parts), true).await {
                 Ok(changes) => {
-                    let changes = Changes::read(changes);
+                    let changes = Changes::read(changes, changed.is_resized());
                     changes.apply_to_response(&mut parts);
                     Response::from_parts(parts, kept.unwrap_or_else(|| changed.into_body(changes.keeps_length)))
                 }

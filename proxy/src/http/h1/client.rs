@@ -90,7 +90,7 @@ impl Connection {
         let ResponseHead { response, framing, persists } =
             self.response(&method, &mut sending, (&mut hold, interims)).await?;
         // What is held back is not sent any more, and the application would take another request for it.
-        self.persists = persists && !hold.is_on();
+        self.persists &= persists && !hold.is_on();
         let answering = sending.filter(|_| !hold.is_on()).map(|sending| {
             self.channel.lock().set_sending(true);
             send_on(Unsent { sending, channel: self.channel.clone(), is_awaited: true })
@@ -109,7 +109,7 @@ impl Connection {
 
     /// Waits for the response, and sends the request meanwhile. `sending` is taken once there is nothing more to send.
     async fn response(
-        &self,
+        &mut self,
         method: &Method,
         sending: &mut Option<Sending>,
         (hold, interims): (&mut Hold, Option<Interims>),
@@ -135,7 +135,7 @@ impl Connection {
 
     /// Sends what can be sent.
     fn poll_send(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
         sending: &mut Option<Sending>,
         hold: &mut Hold,
@@ -148,8 +148,11 @@ impl Connection {
             match sent {
                 Ok(()) => {}
                 Err(SendError::Source(error)) => return Err(NoResponse::Source(error)),
-                // It reads no more, and may have answered.
-                Err(error) => tracing::debug!(%error, "a request was not sent whole"),
+                // It may have answered, and would take the next request for the rest of this one.
+                Err(error) => {
+                    tracing::debug!(%error, "a request was not sent whole");
+                    self.persists = false;
+                }
             }
         }
         Ok(())
@@ -192,4 +195,36 @@ impl Rest for Unsent {
 /// Whether another response follows.
 fn is_interim(status: StatusCode) -> bool {
     status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::stream;
+    use http_body::Frame;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+    use crate::http::body::Made;
+
+    #[tokio::test]
+    async fn a_connection_ends_with_a_request_that_is_shorter_than_it_says() {
+        for (length, persists) in [(5, true), (10, false)] {
+            let (near, mut far) = duplex(1_024);
+            let mut connection = Connection::new(Box::new(near));
+            let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"hello")))]);
+            let body = Body::streamed(Incoming::Made(Made::new(Box::pin(frames), Some(length))));
+            let answer = async {
+                let mut read = Vec::new();
+                while !read.ends_with(b"hello") {
+                    assert!(far.read_buf(&mut read).await.expect("open") > 0);
+                }
+                far.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.expect("open");
+            };
+            let request = Request::post("/").body(body).expect("valid");
+            let (response, ()) = tokio::join!(connection.send(request), answer);
+            drop(response.expect("an answer"));
+            assert_eq!(connection.is_done(), persists, "{length}");
+        }
+    }
 }

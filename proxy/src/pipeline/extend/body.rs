@@ -63,12 +63,14 @@ pub(super) struct Changed<B> {
     is_over: bool,
     /// Whether the rest passes without the plug-in, because that failed.
     is_bypassed: bool,
+    /// Whether the plug-in has changed the length.
+    is_resized: bool,
 }
 
 impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Changed<B> {
     pub(super) fn new(visit: Arc<Visit>, inbox: Inbox, is_response: bool, source: B) -> Self {
         let (ready, trailers, shown) = Default::default();
-        let [is_last, is_waiting, is_over, is_bypassed] = [false; 4];
+        let [is_last, is_waiting, is_over, is_bypassed, is_resized] = [false; 5];
         Self {
             visit,
             inbox,
@@ -82,7 +84,13 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             is_waiting,
             is_over,
             is_bypassed,
+            is_resized,
         }
+    }
+
+    /// Whether the length that headers say does not hold any more.
+    pub(super) fn is_resized(&self) -> bool {
+        self.is_resized
     }
 
     /// Shows the headers, with what has come of the body if that `may_be_read` now. Returns their changes when they may go on.
@@ -135,12 +143,13 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         if passed.body {
             let length = passed.length as usize;
             let held = self.visit.link.release(self.visit.number, self.is_response, length);
+            self.is_resized |= passed.replacement.as_ref().is_some_and(|replacement| replacement.len() != length);
             let pieces = passed.replacement.map_or(held, |replacement| vec![replacement]);
             self.ready.extend(pieces.into_iter().filter(|piece| !piece.is_empty()).map(Frame::data));
             self.held = self.held.saturating_sub(length);
         }
         if let Some(mut trailers) = self.trailers.take_if(|_| passed.trailers) {
-            Changes::read(passed.trailer_changes).apply(&mut trailers);
+            Changes::read(passed.trailer_changes, false).apply(&mut trailers);
             self.ready.push_back(Frame::trailers(trailers));
         }
         self.is_over = passed.is_over;

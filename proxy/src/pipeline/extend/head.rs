@@ -106,8 +106,9 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub(super) fn read(changes: Vec<Change>) -> Self {
-        let keeps_length = !changes.iter().any(|change| *change.name == *CONTENT_LENGTH.as_str().as_bytes());
+    pub(super) fn read(changes: Vec<Change>, is_resized: bool) -> Self {
+        let is_written = changes.iter().any(|change| *change.name == *CONTENT_LENGTH.as_str().as_bytes());
+        let keeps_length = !is_resized && !is_written;
         Self { changes, keeps_length }
     }
 
@@ -199,25 +200,28 @@ mod tests {
     fn a_plugin_changes_no_header_that_data_planes_vouch_for() {
         let mut request = Request::new(Received::ended());
         request.headers_mut().insert("x-forwarded-client-cert", HeaderValue::from_static("URI=spiffe://a"));
-        let changes = Changes::read(vec![
-            change(Kind::Set, "x-forwarded-client-cert", "URI=spiffe://b"),
-            change(Kind::Remove, "x-forwarded-client-cert", ""),
-            change(Kind::Set, "x-isthmus-client", "10.0.0.1"),
-            change(Kind::Set, "transfer-encoding", "chunked"),
-            change(Kind::Add, "x-user", "a"),
-            change(Kind::Add, "x-user", "b"),
-        ]);
+        let changes = Changes::read(
+            vec![
+                change(Kind::Set, "x-forwarded-client-cert", "URI=spiffe://b"),
+                change(Kind::Remove, "x-forwarded-client-cert", ""),
+                change(Kind::Set, "x-isthmus-client", "10.0.0.1"),
+                change(Kind::Set, "transfer-encoding", "chunked"),
+                change(Kind::Add, "x-user", "a"),
+                change(Kind::Add, "x-user", "b"),
+            ],
+            false,
+        );
         assert!(!changes.apply_to_request(&mut request) && changes.keeps_length);
         assert_eq!(
             (request.headers().len(), &request.headers()["x-forwarded-client-cert"]),
             (3, &HeaderValue::from_static("URI=spiffe://a"))
         );
         let changes =
-            Changes::read(vec![change(Kind::Set, ":path", "/b?c"), change(Kind::Remove, "content-length", "")]);
+            Changes::read(vec![change(Kind::Set, ":path", "/b?c"), change(Kind::Remove, "content-length", "")], false);
         assert!(changes.apply_to_request(&mut request) && !changes.keeps_length);
         assert_eq!(request.uri(), "/b?c");
         let same = [(":path", "/b?c"), (":method", "GET"), (":method", "CONNECT")];
-        let same = Changes::read(same.map(|(name, value)| change(Kind::Set, name, value)).to_vec());
+        let same = Changes::read(same.map(|(name, value)| change(Kind::Set, name, value)).to_vec(), false);
         assert!(!same.apply_to_request(&mut request) && request.method() == Method::GET);
     }
 
@@ -225,7 +229,7 @@ mod tests {
     fn a_response_keeps_a_status_that_ends_it() {
         for (code, expected) in [("404", 404), ("100", 200), ("99999", 200)] {
             let (mut response, ()) = http::Response::new(()).into_parts();
-            Changes::read(vec![change(Kind::Set, ":status", code)]).apply_to_response(&mut response);
+            Changes::read(vec![change(Kind::Set, ":status", code)], false).apply_to_response(&mut response);
             assert_eq!(response.status, expected);
         }
     }
