@@ -1,9 +1,9 @@
 //! What is to change on a machine: files, and commands after them.
 
 use std::fmt;
-use std::fs;
-use std::io;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -119,15 +119,23 @@ fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
         fs::create_dir_all(directory)?;
     }
     if is_secret {
-        // Before it has its text.
-        fs::write(path, "")?;
-        fs::set_permissions(path, fs::Permissions::from_mode(SECRET_MODE))?;
-        chown(path, None, Some(group()?))?;
-        return fs::write(path, text);
+        return write_secret(path, text, group()?);
     }
     let is_new = !path.exists();
     fs::write(path, text)?;
-    if is_new { fs::set_permissions(path, fs::Permissions::from_mode(MODE)) } else { Ok(()) }
+    if is_new { fs::set_permissions(path, Permissions::from_mode(MODE)) } else { Ok(()) }
+}
+
+/// Writes a file that only its owner and a group may read. Nobody else can open it before: who has a file open may read what is written later.
+fn write_secret(path: &Path, text: &str, group: u32) -> io::Result<()> {
+    let draft = path.with_extension("draft");
+    // One that was left by an attempt that broke off.
+    let _ = fs::remove_file(&draft);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    fchown(&file, None, Some(group))?;
+    file.set_permissions(Permissions::from_mode(SECRET_MODE))?;
+    file.write_all(text.as_bytes())?;
+    fs::rename(draft, path)
 }
 
 /// The number of the user's group.
@@ -152,5 +160,29 @@ impl fmt::Display for Plan {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_in_no_file_that_others_could_open() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("join.token");
+        fs::write(&path, "old").expect("written");
+        let mut open = fs::File::open(&path).expect("there");
+        let group = rustix::process::getegid().as_raw();
+        write_secret(&path, "token", group).expect("written");
+        let mut read = String::new();
+        open.read_to_string(&mut read).expect("read");
+        assert_eq!((read.as_str(), fs::read_to_string(&path).expect("there").as_str()), ("old", "token"));
+        let metadata = fs::metadata(&path).expect("there");
+        assert_eq!((metadata.mode() & 0o777, metadata.gid()), (SECRET_MODE, group));
+        assert_eq!(fs::read_dir(directory.path()).expect("there").count(), 1);
     }
 }
