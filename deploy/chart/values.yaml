@@ -34,7 +34,7 @@ resources:
 inject:
   # Add sidecars also in namespaces with the label istio-injection=enabled. Not beside Istio.
   istioLabel: false
-  # Which external hosts pods with a sidecar can call: allowAny, or registryOnly for those that a ServiceEntry lists.
+  # Which external hosts pods with a sidecar can call: allowAny, or registryOnly for those that a ServiceEntry of their namespace or of isthmus-system lists.
   outboundPolicy: allowAny
   # Mark pods with a sidecar as Istio does, so that Kiali recognizes them. Not beside Istio.
   kialiMark: false

@@ -23,6 +23,10 @@ manifests: /etc/isthmus/manifests
 # Programs of plug-ins that WasmPlugins name by `file://`.
 plugins: /etc/isthmus/plugins
 
+# Namespaces whose objects can apply to clients of all namespaces (docs/access.md#namespaces): "*" for all, which is the default with
+# `manifests`. With `source: kubernetes`, only isthmus-system and istio-system can, unless you list others.
+trusted_namespaces: ["*"]
+
 # --- How it starts -------------------------------------------------------------------------
 
 # The gateway's name within the cluster.

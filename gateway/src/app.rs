@@ -36,6 +36,8 @@ use crate::admin::{AdminServer, AdminState};
 use crate::config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use crate::control::{self, ControlListener, ControlService, PlaintextCalls, RefusedSidecars};
 use crate::east_west::{EastWestListener, Named};
+use crate::fetch::Fetched;
+use crate::fetch::problems::FetchProblems;
 use crate::kube::{self, InPod, LeaderInputs, Pod};
 use crate::live::{self, Live};
 use crate::own_identity::OwnIdentity;
@@ -130,7 +132,7 @@ impl Gateway {
         tasks.spawn(own_identity.keep(handle.clone(), shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
-        let (source, catalog, failed, programs) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
+        let (source, catalog, failed, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
         let quotas = Quotas::new(handle.status());
         let watcher = PeerWatcher::new(handle.clone(), member.node, quotas.clone());
         let peers = watcher.table();
@@ -165,7 +167,7 @@ impl Gateway {
             live: Live::default(),
             others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone())),
             plaintext: PlaintextCalls::default(),
-            programs,
+            fetched,
             unreaching,
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
@@ -178,7 +180,7 @@ impl Gateway {
             parts.serve_kubernetes(pod, &state, (source.state(), catalog), &leaving).await?;
         }
         parts.serve_sidecars(control, control_socket, rotation, &state);
-        parts.serve_clients(vips, &mut metrics, state.programs.clone()).await?;
+        parts.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
         parts.serve_operators(admin, state, metrics).await?;
         parts.announce();
         Ok(Self { replica, parts, leaving, _source: source })
@@ -254,7 +256,7 @@ impl Parts {
             source,
             view: self.view.clone(),
             unusable_secrets,
-            programs: state.programs.clone(),
+            fetch_problems: state.fetched.problems.clone(),
             ingress: self.config.ingress.as_ref().map(|ingress| ingress.gateway.clone()),
             configures_dns: self.config.dns.configure,
         });
@@ -285,7 +287,7 @@ impl Parts {
             plaintext: state.plaintext.clone(),
             quotas: self.quotas.clone(),
             live: state.live.clone(),
-            programs: state.programs.clone(),
+            programs: state.fetched.programs.clone(),
             telemetry: Arc::new(self.config.telemetry()),
             shutdown: self.shutdown.clone(),
         });
@@ -443,13 +445,13 @@ fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<LocalCatalog>>) 
     }
 }
 
-/// The source of the cluster's services, their catalog, the endpoints that do not answer probes, and the programs of plug-ins.
+/// The source of the cluster's services, their catalog, the endpoints that do not answer probes, and what was fetched for objects.
 async fn services(
     config: &GatewayConfig,
     is_in_pod: bool,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<FailedEndpoints>, Programs)> {
+) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<FailedEndpoints>, Fetched)> {
     let options = ReadOptions { has_gateways: is_in_pod && config.ingress.is_none(), ..config.manifest_rules() };
     let source = match &config.source {
         CatalogSource::Manifests(directory) => Source::directory(directory, options).await?,
@@ -459,14 +461,15 @@ async fn services(
     };
     let catalog = catalog(source.state(), tasks, shutdown.clone());
     let allow_loopback = is_loopback(config.listen.east_west.ip());
-    let catalog = token_keys::resolved(catalog, allow_loopback, tasks, shutdown);
+    let problems = FetchProblems::default();
+    let catalog = token_keys::resolved(catalog, allow_loopback, problems.clone(), tasks, shutdown);
     let places = plugins::Places { directory: config.plugins.clone(), allow_loopback };
-    let (catalog, programs) = plugins::resolved(catalog, places, tasks, shutdown);
+    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let failed = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),
         CatalogSource::Api(_) => probe::none(shutdown.clone()),
     };
-    Ok((source, catalog, failed, programs))
+    Ok((source, catalog, failed, Fetched { programs, problems }))
 }
 
 /// The catalog alone, of what the source tells.

@@ -1,6 +1,7 @@
 //! GET requests of the gateway to servers outside: one a connection, with bounds.
 
 pub(crate) mod kept;
+pub(crate) mod problems;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -20,6 +21,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
+
+use problems::FetchProblems;
+
+use crate::plugins::Programs;
+
+/// What objects refer to, as far as gateways fetch it. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Fetched {
+    /// The programs of plug-ins.
+    pub(crate) programs: Programs,
+    /// Objects that go without.
+    pub(crate) problems: FetchProblems,
+}
 
 /// How long one answer may take, with the connection.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);

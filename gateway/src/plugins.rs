@@ -19,50 +19,40 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::plugin::{Module, Plugin, WasmPlugin};
 use isthmus_model::registry::token::Digest;
+use isthmus_model::tenancy::admit;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::plugins::Modules;
+use isthmus_sources::Kind;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::fetch::kept::{Event, Kept};
+use crate::fetch::problems::FetchProblems;
 use crate::fetch::{FetchError, GetError, Outside, connector};
 
 /// The longest program. Large ones, such as a web application firewall in Go, have 15 MiB.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 /// How long fetching one may take.
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
-/// Programs of one cluster.
-const PROGRAMS_MAX: usize = 64;
+/// All programs of one cluster, in bytes. Its sidecars get them from memory.
+const PROGRAMS_LEN_MAX: usize = 512 * 1024 * 1024;
+/// What a program counts at least, also while its length is not known.
+const PROGRAM_LEN_LEAST: usize = 8 * 1024 * 1024;
+/// Plug-ins that a gateway runs for requests from outside. Each is a process with up to 32 MiB for the plug-in, and its compiled program.
+const PROCESSES_MAX: usize = 16;
 /// Redirects that are followed: many places that keep files send clients on to others.
 const REDIRECTS_MAX: usize = 5;
 
 /// The programs that are known, by their SHA-256. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Programs(Arc<Mutex<State>>);
-
-#[derive(Default)]
-struct State {
-    programs: BTreeMap<Digest, Bytes>,
-    /// Why others are not known, by their address.
-    problems: BTreeMap<String, String>,
-}
+pub(crate) struct Programs(Arc<Mutex<BTreeMap<Digest, Bytes>>>);
 
 impl Programs {
     pub(crate) fn get(&self, digest: &Digest) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).programs.get(digest).cloned()
-    }
-
-    /// WasmPlugins whose programs cannot be had, with the reasons.
-    pub(crate) fn problems(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, String)> {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let problem = |(name, object): (&NamespacedName, &WasmPlugin)| {
-            let reason = state.problems.get(&key(&object.plugin.module))?;
-            Some((name.clone(), format!("{}: {reason}", object.plugin.module.url)))
-        };
-        catalog.plugins.iter().filter_map(problem).collect()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
     }
 }
 
@@ -84,11 +74,14 @@ pub(crate) struct Places {
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: Places,
+    problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, Programs) {
     let programs = Programs::default();
-    let mut fetcher = Fetcher { catalog, places, digests: Kept::new(None), outside: None, programs: programs.clone() };
+    let (digests, lengths) = (Kept::new(None), BTreeMap::new());
+    let mut fetcher =
+        Fetcher { catalog, places, digests, lengths, outside: None, programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first, &first));
     let shutdown = shutdown.clone();
@@ -98,9 +91,8 @@ pub(crate) fn resolved(
 
 /// Runs the plug-ins that are for requests from outside.
 pub(crate) async fn run(plane: DataPlane, programs: Programs) {
-    let is_for_ingress = |selector: &Selector| matches!(selector, Selector::Ingress | Selector::Gateway(_));
     let wanted = move |view: &View| {
-        let objects = view.plugins.iter().filter(|(_, object)| object.selects.iter().any(is_for_ingress));
+        let objects = view.plugins.iter().filter(|(_, object)| is_for_ingress(object));
         objects.map(|(name, object)| (name.clone(), object.plugin.clone())).collect()
     };
     plane.run_plugins(Arc::new(programs), wanted).await;
@@ -117,9 +109,14 @@ fn parts(key: &str) -> (Option<&str>, &str) {
     (Some(digest).filter(|digest| !digest.is_empty()), url)
 }
 
-/// An object that cannot be read has no address.
-fn has_address(object: &WasmPlugin) -> bool {
-    !object.plugin.module.url.is_empty()
+/// Whether an object has a program to fetch. One that cannot be read has no address.
+fn is_used(catalog: &LocalCatalog, object: &WasmPlugin) -> bool {
+    !object.plugin.module.url.is_empty() && catalog.has_any(&object.selects)
+}
+
+/// Whether gateways run it.
+fn is_for_ingress(object: &WasmPlugin) -> bool {
+    object.selects.iter().any(|selector| matches!(selector, Selector::Ingress | Selector::Gateway(_)))
 }
 
 /// A program that was fetched.
@@ -133,15 +130,18 @@ struct Fetcher {
     places: Places,
     /// By key.
     digests: Kept<Program>,
+    /// The lengths of programs that were fetched, by key, also of those for which there is no room.
+    lengths: BTreeMap<String, usize>,
     outside: Option<Outside>,
     programs: Programs,
+    problems: FetchProblems,
 }
 
 impl Fetcher {
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
-            self.forget_unused(&catalog);
+            self.follow_objects(&catalog);
             publish.send_if_modified(|known| {
                 let next = self.resolve(&catalog, known);
                 let is_new = !Arc::ptr_eq(known, &next) && **known != *next;
@@ -154,36 +154,46 @@ impl Fetcher {
                 changed = self.catalog.changed() => if changed.is_err() { return },
                 event = self.digests.next() => match event {
                     Event::Due => self.fetch(),
-                    Event::Fetched(key, error) => self.note(&key, error),
+                    Event::Fetched(key, Some(error)) => {
+                        tracing::warn!(program = parts(&key).1, %error, "cannot fetch the program of a plug-in");
+                    }
+                    Event::Fetched(_, None) => {}
                 }
             }
         }
     }
 
-    fn forget_unused(&mut self, catalog: &LocalCatalog) {
-        let keys = wanted(catalog);
-        self.digests.follow(&keys.iter().collect());
-        let known = keys.iter().filter_map(|key| self.digests.get(key));
-        let programs = known.map(|program| (program.digest, program.bytes.clone())).collect();
-        let mut state = self.programs.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.problems.retain(|key, _| keys.contains(key));
-        let all = catalog.plugins.values().filter(|object| has_address(object));
-        let all = all.map(|object| key(&object.plugin.module));
-        let too_many = || format!("a cluster can have {PROGRAMS_MAX} programs, and has more");
-        state.problems.extend(all.filter(|key| !keys.contains(key)).map(|key| (key, too_many())));
-        state.programs = programs;
-    }
-
-    fn note(&self, key: &str, error: Option<FetchError>) {
-        let mut state = self.programs.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match error {
-            Some(error) => {
-                tracing::warn!(program = parts(key).1, %error, "cannot fetch the program of a plug-in");
-                state.problems.insert(key.to_owned(), error.to_string());
-            }
-            None if self.digests.get(key).is_some() => drop(state.problems.remove(key)),
-            None => {}
-        }
+    /// Keeps what objects need, and notes which of them go without.
+    fn follow_objects(&mut self, catalog: &LocalCatalog) {
+        self.lengths.extend(self.digests.values().map(|(key, program)| (key.clone(), program.bytes.len())));
+        let named: BTreeSet<String> = catalog.plugins.values().map(|object| key(&object.plugin.module)).collect();
+        self.lengths.retain(|key, _| named.contains(key));
+        let programs = programs(catalog, &self.lengths);
+        self.digests.follow(&programs);
+        let known = programs.keys().filter_map(|key| self.digests.get(key));
+        let known = known.map(|program| (program.digest, program.bytes.clone())).collect();
+        *self.programs.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        let processes = processes(catalog);
+        let problems = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
+        let problems = problems.filter_map(|(name, object)| {
+            let (key, url) = (key(&object.plugin.module), &object.plugin.module.url);
+            let reason = if !programs.contains_key(&key) {
+                format!(
+                    "the cluster's programs have more than {} MiB, and those of {} the most",
+                    PROGRAMS_LEN_MAX >> 20,
+                    name.namespace
+                )
+            } else if is_for_ingress(object) && !processes.contains(name) {
+                format!(
+                    "a gateway runs {PROCESSES_MAX} plug-ins for requests from outside, and {} has the most",
+                    name.namespace
+                )
+            } else {
+                self.digests.problem(&key)?.to_owned()
+            };
+            Some((name.clone(), format!("{url}: {reason}")))
+        });
+        self.problems.replace(Kind::WasmPlugin, problems.collect::<Vec<_>>());
     }
 
     fn fetch(&mut self) {
@@ -210,23 +220,22 @@ impl Fetcher {
         });
     }
 
-    /// The catalog with the SHA-256 of programs that are there. Others are said to have none, so that no data plane asks for them. Data planes
-    /// learn of an object that is not `known` when its program was fetched, or could not be: until then, requests go on without it.
+    /// The catalog with the SHA-256 of programs that are there and may run. Others are said to have none, so that no data plane asks for them.
+    /// Data planes learn of an object that is not `known` when it is about something, and its program was fetched or could not be: until then,
+    /// requests go on without it.
     fn resolve(&self, catalog: &Arc<LocalCatalog>, known: &LocalCatalog) -> Arc<LocalCatalog> {
         if catalog.plugins.is_empty() {
             return catalog.clone();
         }
-        let state = self.programs.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let processes = processes(catalog);
         let plugins = catalog.plugins.iter().filter_map(|(name, object)| {
             let key = key(&object.plugin.module);
-            let digest = self.digests.get(&key).map(|program| program.digest);
-            if digest.is_none()
-                && has_address(object)
-                && !known.plugins.contains_key(name)
-                && !state.problems.contains_key(&key)
-            {
+            let is_new = !known.plugins.contains_key(name);
+            if !catalog.has_any(&object.selects) || (is_new && self.digests.is_pending(&key)) {
                 return None;
             }
+            let may_run = !is_for_ingress(object) || processes.contains(name);
+            let digest = self.digests.get(&key).filter(|_| may_run).map(|program| program.digest);
             let module = Module { digest, ..object.plugin.module.clone() };
             let plugin = Arc::new(Plugin { module, ..Plugin::clone(&object.plugin) });
             Some((name.clone(), WasmPlugin { plugin, ..object.clone() }))
@@ -235,22 +244,21 @@ impl Fetcher {
     }
 }
 
-/// The keys of the programs that are fetched. If there are too many, each namespace gets the same share, so that none takes the programs of others.
-fn wanted(catalog: &LocalCatalog) -> BTreeSet<String> {
-    let mut of_namespaces: BTreeMap<&Label, BTreeSet<String>> = BTreeMap::new();
-    for (name, object) in catalog.plugins.iter().filter(|(_, object)| has_address(object)) {
-        of_namespaces.entry(&name.namespace).or_default().insert(key(&object.plugin.module));
-    }
-    let ranked = of_namespaces.into_values().flat_map(|keys| keys.into_iter().enumerate());
-    let mut ranked: Vec<(usize, String)> = ranked.collect();
-    ranked.sort();
-    let mut wanted = BTreeSet::new();
-    for (_, key) in ranked {
-        if wanted.len() < PROGRAMS_MAX {
-            wanted.insert(key);
-        }
-    }
-    wanted
+/// The keys of the programs that are fetched and kept, each with a namespace that needs it.
+fn programs(catalog: &LocalCatalog, lengths: &BTreeMap<String, usize>) -> BTreeMap<String, Label> {
+    let used = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
+    let used: Vec<(&Label, String)> =
+        used.map(|(name, object)| (&name.namespace, key(&object.plugin.module))).collect();
+    let length = |key: &String| lengths.get(key).copied().unwrap_or_default().max(PROGRAM_LEN_LEAST);
+    let admitted = admit(PROGRAMS_LEN_MAX, used.iter().map(|(namespace, key)| (*namespace, key, length(key))));
+    let admitted = used.iter().filter(|(_, key)| admitted.contains(key));
+    admitted.map(|(namespace, key)| (key.clone(), (*namespace).clone())).collect()
+}
+
+/// The plug-ins that a gateway runs.
+fn processes(catalog: &LocalCatalog) -> BTreeSet<&NamespacedName> {
+    let wanted = catalog.plugins.iter().filter(|(_, object)| is_for_ingress(object) && is_used(catalog, object));
+    admit(PROCESSES_MAX, wanted.map(|(name, _)| (&name.namespace, name, 1)))
 }
 
 /// The program, and the SHA-256 of the image that it is in.
@@ -309,6 +317,8 @@ fn redirected(from: &str, location: Option<&http::HeaderValue>) -> Result<String
 
 #[cfg(test)]
 mod tests {
+    use isthmus_model::plugin::Phase;
+
     use super::*;
     use crate::fetch::tests::provider;
 
@@ -340,6 +350,30 @@ mod tests {
         for (path, reason) in [("/circle", "redirects"), ("/page", "no WebAssembly"), ("/none", "404")] {
             let error = program_at(&format!("{address}{path}"), &places, &outside).await.expect_err(path).to_string();
             assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_namespace_cannot_take_the_room_that_others_need() {
+        let object = |url: String, selector: Selector| {
+            let (configuration, environment, traffic) = Default::default();
+            let (module, phase) = (Module { url, digest: None }, Phase::Last);
+            let plugin = Plugin { module, phase, priority: 0, configuration, environment, fails_open: false, traffic };
+            WasmPlugin { selects: vec![selector], plugin: Arc::new(plugin) }
+        };
+        let name = |name: String| NamespacedName::try_from(name).expect("valid");
+        let flood = (0..100).map(|number| (name(format!("other/{number:02}")), format!("file://{number}")));
+        let all = flood.chain([(name("shop/login".to_owned()), "file://login".to_owned())]);
+        let plugins = all.map(|(name, url)| (name, object(url, Selector::Ingress)));
+        let catalog = LocalCatalog { plugins: plugins.collect(), ..LocalCatalog::default() };
+        let own = name("shop/login".to_owned());
+        let processes = processes(&catalog);
+        assert!(processes.len() == PROCESSES_MAX && processes.contains(&own));
+        let login = key(&catalog.plugins[&own].plugin.module);
+        let lengths = catalog.plugins.values().map(|object| (key(&object.plugin.module), PROGRAM_LEN_MAX)).collect();
+        for (lengths, expected) in [(&BTreeMap::new(), 64), (&lengths, 16)] {
+            let programs = programs(&catalog, lengths);
+            assert!(programs.len() == expected && programs.contains_key(&login), "{}", programs.len());
         }
     }
 

@@ -2,13 +2,16 @@
 //!
 //! Each gateway fetches them, and its sidecars get them with their view: thousands of sidecars must not ask an identity provider.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::ACCEPT;
 use isthmus_model::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_sources::jwks;
+use isthmus_model::name::{Label, NamespacedName};
+use isthmus_model::tenancy::admit;
+use isthmus_sources::{Kind, jwks};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,23 +19,26 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::fetch::kept::{Event, Kept};
+use crate::fetch::problems::FetchProblems;
 use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, connector, text};
 
 /// How often keys are fetched, as in Istio. Issuers publish a new key at least as long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
 /// The longest answer. Large providers' have 10 KiB.
 const ANSWER_LEN_MAX: usize = 256 * 1024;
-/// Issuers of one cluster whose keys are fetched.
+/// Addresses from which the keys of one cluster are fetched.
 const ISSUERS_MAX: usize = 1_000;
 
 /// The catalog, with the keys in place of their addresses.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     allow_loopback: bool,
+    problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> watch::Receiver<Arc<LocalCatalog>> {
-    let mut fetcher = Fetcher { catalog, allow_loopback, issuers: Kept::new(Some(FETCH_EVERY)), outside: None };
+    let issuers = Kept::new(Some(FETCH_EVERY));
+    let mut fetcher = Fetcher { catalog, allow_loopback, issuers, outside: None, problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
     let shutdown = shutdown.clone();
@@ -46,13 +52,16 @@ struct Fetcher {
     issuers: Kept<Arc<[Jwk]>>,
     /// Made when it is needed first: it has all roots that the machine trusts.
     outside: Option<Outside>,
+    problems: FetchProblems,
 }
 
 impl Fetcher {
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
-            self.issuers.follow(&addresses(&catalog).take(ISSUERS_MAX).collect());
+            let used = used(&catalog);
+            self.issuers.follow(&used);
+            self.problems.replace(Kind::RequestAuthentication, self.problems_of(&catalog, &used));
             publish.send_if_modified(|known| {
                 let next = self.resolve(&catalog);
                 let is_new = !Arc::ptr_eq(known, &next) && **known != *next;
@@ -84,8 +93,26 @@ impl Fetcher {
         });
     }
 
+    /// RequestAuthentications whose keys are missing. Who may write them learns nothing about the servers that the gateway reaches.
+    fn problems_of(&self, catalog: &LocalCatalog, used: &BTreeMap<String, Label>) -> Vec<(NamespacedName, String)> {
+        let problems = addresses(catalog).filter_map(|(name, address)| {
+            let reason = if !used.contains_key(address) {
+                format!(
+                    "the keys at {address} are not fetched: the cluster has more than {ISSUERS_MAX} addresses of keys, and {} the most",
+                    name.namespace
+                )
+            } else if self.issuers.problem(address).is_some() {
+                format!("cannot fetch keys from {address}: tokens of this issuer are refused; the gateway's log has the reason")
+            } else {
+                return None;
+            };
+            Some((name.clone(), reason))
+        });
+        problems.collect()
+    }
+
     fn resolve(&self, catalog: &Arc<LocalCatalog>) -> Arc<LocalCatalog> {
-        if addresses(catalog).next().is_none() {
+        if catalog.authentications.is_empty() {
             return catalog.clone();
         }
         let keys = |rule: &JwtRule| match &rule.keys {
@@ -100,13 +127,21 @@ impl Fetcher {
     }
 }
 
-/// Where keys have to be fetched from.
-fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = &String> {
-    let rules = catalog.authentications.values().flat_map(|policy| policy.rules.iter());
-    rules.filter_map(|rule| match &rule.keys {
-        Keys::At(address) => Some(address),
+/// Where keys are, of RequestAuthentications that are about something.
+fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = (&NamespacedName, &String)> {
+    let policies = catalog.authentications.iter().filter(|(_, policy)| catalog.has_any(&policy.selects));
+    let rules = policies.flat_map(|(name, policy)| policy.rules.iter().map(move |rule| (name, rule)));
+    rules.filter_map(|(name, rule)| match &rule.keys {
+        Keys::At(address) => Some((name, address)),
         Keys::Known(_) => None,
     })
+}
+
+/// The addresses from which keys are fetched, each with a namespace that names it.
+fn used(catalog: &LocalCatalog) -> BTreeMap<String, Label> {
+    let admitted = admit(ISSUERS_MAX, addresses(catalog).map(|(name, address)| (&name.namespace, address, 1)));
+    let used = addresses(catalog).filter(|(_, address)| admitted.contains(address));
+    used.map(|(name, address)| (address.clone(), name.namespace.clone())).collect()
 }
 
 /// What OpenID Connect Discovery says about an issuer.

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::authentication::RequestAuthentication;
-use crate::authorization::AuthorizationPolicy;
+use crate::authorization::{AuthorizationPolicy, Selector};
 use crate::command::Command;
 use crate::external::ExternalHost;
 use crate::headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
@@ -327,6 +327,15 @@ impl Export {
 }
 
 impl LocalCatalog {
+    /// Whether any of these selectors is about something that the cluster has. A namespace can have workloads that no Service names.
+    #[must_use]
+    pub fn has_any(&self, selectors: &[Selector]) -> bool {
+        selectors.iter().any(|selector| match selector {
+            Selector::Service(name) => self.services.contains_key(name),
+            Selector::Gateway(name) => self.gateways.contains_key(name),
+            Selector::All | Selector::Namespace(_) | Selector::Workload(_) | Selector::Ingress => true,
+        })
+    }
     /// The ports of a service as its callers use them. Requests can go to an application that speaks TLS itself if a policy says how, whatever
     /// its port is called.
     #[must_use]

@@ -1,14 +1,17 @@
 //! Hosts outside the federation that clients may call through their gateway, or through a sidecar that permits no others.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::AppProtocol;
+use crate::name::{Label, NamespacedName};
 use crate::rules::http::HostPattern;
 use crate::server_tls::ServerTls;
+use crate::shared::OrdMap;
+use crate::tenancy::is_root;
 
 /// Host names of one entry.
 pub const HOSTS_MAX: usize = 64;
@@ -26,6 +29,9 @@ pub struct ExternalHost {
     pub ports: Vec<ExternalPort>,
     /// Where they are. Empty: as DNS says.
     pub addresses: Vec<IpAddr>,
+    /// The namespaces whose clients may call them by this entry; `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clients: Option<Arc<[Label]>>,
 }
 
 /// A port of a host outside.
@@ -42,15 +48,30 @@ pub struct ExternalPort {
     pub tls: Option<Arc<ServerTls>>,
 }
 
-/// All hosts that may be called. A copy costs nothing.
+/// All hosts that a client may call. A copy costs nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExternalHosts(Arc<Hosts>);
+pub struct ExternalHosts(Arc<[Arc<Layer>]>);
 
+/// Entries that have the same precedence. For a host and port, the first layer counts that has it.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Hosts {
+struct Layer {
     entries: Vec<Arc<ExternalHost>>,
     exact: HashMap<String, Vec<Arc<ExternalHost>>>,
     below: HashMap<String, Vec<Arc<ExternalHost>>>,
+}
+
+/// Layers of one client, at most: see [`Rank`].
+pub const LAYERS_MAX: usize = 5;
+
+/// Whose entries clients follow, in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// Those of their own namespace.
+    Own,
+    /// Those of root namespaces.
+    Root,
+    /// Those of others, which the operator trusts.
+    Trusted,
 }
 
 /// What is known of a host and port.
@@ -64,9 +85,45 @@ pub enum Permission {
     Refused,
 }
 
-impl FromIterator<Arc<ExternalHost>> for ExternalHosts {
+/// The external hosts of a cluster, by the namespace of their clients. Namespaces without entries of their own are missing.
+pub type ByNamespace = BTreeMap<Label, ExternalHosts>;
+
+/// The hosts that all clients may call, and those of clients in namespaces that may call others.
+#[must_use]
+pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (ExternalHosts, ByNamespace) {
+    let mut layers: BTreeMap<(Option<&Label>, Rank), Vec<Arc<ExternalHost>>> = BTreeMap::new();
+    for (NamespacedName { namespace: own, .. }, entry) in entries {
+        let rank = if is_root(own) { Rank::Root } else { Rank::Trusted };
+        let mut add =
+            |entry: &Arc<ExternalHost>, client, rank| layers.entry((client, rank)).or_default().push(entry.clone());
+        let Some(clients) = &entry.clients else {
+            add(entry, None, rank);
+            add(entry, Some(own), Rank::Own);
+            continue;
+        };
+        // Its place says whose it is.
+        let placed = Arc::new(ExternalHost { clients: None, ..ExternalHost::clone(entry) });
+        for client in clients.iter() {
+            add(&placed, Some(client), if client == own { Rank::Own } else { rank });
+        }
+    }
+    let layer = |entries: Vec<_>| Arc::new(entries.into_iter().collect::<Layer>());
+    let layers: BTreeMap<_, _> = layers.into_iter().map(|(place, entries)| (place, layer(entries))).collect();
+    let of_all = |rank| layers.get(&(None, rank));
+    let of_client = |client: &Label| {
+        let own = |rank| layers.get(&(Some(client), rank));
+        let ranked = [own(Rank::Own), own(Rank::Root), of_all(Rank::Root), own(Rank::Trusted), of_all(Rank::Trusted)];
+        ExternalHosts(ranked.into_iter().flatten().cloned().collect())
+    };
+    let for_all = [of_all(Rank::Root), of_all(Rank::Trusted)];
+    let clients = layers.keys().filter_map(|(client, _)| *client);
+    let by_namespace = clients.map(|client| (client.clone(), of_client(client))).collect();
+    (ExternalHosts(for_all.into_iter().flatten().cloned().collect()), by_namespace)
+}
+
+impl FromIterator<Arc<ExternalHost>> for Layer {
     fn from_iter<I: IntoIterator<Item = Arc<ExternalHost>>>(entries: I) -> Self {
-        let mut all = Hosts::default();
+        let mut all = Self::default();
         for entry in entries {
             for host in &entry.hosts {
                 let known = match host {
@@ -77,30 +134,50 @@ impl FromIterator<Arc<ExternalHost>> for ExternalHosts {
             }
             all.entries.push(entry);
         }
-        Self(Arc::new(all))
+        all
+    }
+}
+
+/// The entries of each layer.
+impl FromIterator<Vec<Arc<ExternalHost>>> for ExternalHosts {
+    fn from_iter<I: IntoIterator<Item = Vec<Arc<ExternalHost>>>>(layers: I) -> Self {
+        Self(layers.into_iter().map(|entries| Arc::new(entries.into_iter().collect())).collect())
     }
 }
 
 impl ExternalHosts {
-    /// All entries.
-    #[must_use]
-    pub fn entries(&self) -> &[Arc<ExternalHost>] {
-        &self.0.entries
+    /// All entries, each with the number of its layer.
+    pub fn entries(&self) -> impl Iterator<Item = (usize, &Arc<ExternalHost>)> {
+        let layers = self.0.iter().enumerate();
+        layers.flat_map(|(number, layer)| layer.entries.iter().map(move |entry| (number, entry)))
     }
 
     /// Whether `host`, in lower case and without a dot at its end, may be called on `port`. What its most special name allows counts.
     #[must_use]
     pub fn permits(&self, host: &str, port: u16) -> Permission {
-        let parents = || host.match_indices('.').filter_map(|(dot, _)| self.0.below.get(host.get(dot + 1..)?));
-        let Some(entries) = self.0.exact.get(host).or_else(|| parents().next()) else { return Permission::Refused };
-        let ports = entries.iter().flat_map(|entry| entry.ports.iter().map(move |known| (known, entry)));
-        // Several entries can list a host. If one of them has settings for TLS, these apply.
-        match ports.filter(|(known, _)| known.number == port).min_by_key(|(known, _)| known.tls.is_none()) {
-            Some((known, entry)) => Permission::Granted(known.clone(), entry.clone()),
-            None => {
-                Permission::OtherPorts(entries.iter().flat_map(|entry| &entry.ports).map(|port| port.number).collect())
+        let exact = self.listed(|layer| layer.exact.get(host));
+        let mut parents = host.match_indices('.').filter_map(|(dot, _)| host.get(dot + 1..));
+        let found = exact.or_else(|| parents.find_map(|parent| self.listed(|layer| layer.below.get(parent))));
+        let Some(listed) = found else { return Permission::Refused };
+        for entries in &listed {
+            let ports = entries.iter().flat_map(|entry| entry.ports.iter().map(move |known| (known, entry)));
+            // Several entries can list a host. If one of them has settings for TLS, these apply.
+            let granted = ports.filter(|(known, _)| known.number == port).min_by_key(|(known, _)| known.tls.is_none());
+            if let Some((known, entry)) = granted {
+                return Permission::Granted(known.clone(), entry.clone());
             }
         }
+        let entries = listed.into_iter().flatten();
+        Permission::OtherPorts(entries.flat_map(|entry| &entry.ports).map(|port| port.number).collect())
+    }
+
+    /// The entries for a name, by layer. `None` if no layer has it.
+    fn listed<'a>(
+        &'a self,
+        find: impl Fn(&'a Layer) -> Option<&'a Vec<Arc<ExternalHost>>>,
+    ) -> Option<Vec<&'a Vec<Arc<ExternalHost>>>> {
+        let listed: Vec<_> = self.0.iter().filter_map(|layer| find(layer)).collect();
+        (!listed.is_empty()).then_some(listed)
     }
 }
 
@@ -169,9 +246,46 @@ mod tests {
                 hosts: hosts.iter().map(|host| host.parse().expect("valid")).collect(),
                 ports: ports.iter().map(port).collect(),
                 addresses: Vec::new(),
+                clients: None,
             })
         };
-        entries.iter().map(entry).collect()
+        std::iter::once(entries.iter().map(entry).collect()).collect()
+    }
+
+    #[test]
+    fn clients_follow_their_own_namespace_first() {
+        let entry = |target, clients: Option<&str>| {
+            let port = ExternalPort { number: 80, target, protocol: AppProtocol::Http, tls: None };
+            let namespaces = |clients: &str| clients.split(' ').map(|name| name.parse().expect("valid")).collect();
+            let hosts = vec!["api.example.com".parse().expect("valid")];
+            Arc::new(ExternalHost { hosts, ports: vec![port], addresses: Vec::new(), clients: clients.map(namespaces) })
+        };
+        let entries = [
+            ("books/a", entry(1, Some("books"))),
+            ("istio-system/a", entry(2, None)),
+            ("platform/a", entry(3, None)),
+            ("shop/a", entry(4, Some("shop"))),
+            ("zoo/a", entry(5, Some("ape"))),
+        ];
+        let called = |entries: &[(&str, Arc<ExternalHost>)], client: &str| {
+            let named = entries
+                .iter()
+                .map(|(name, entry)| (NamespacedName::try_from((*name).to_owned()).expect("valid"), entry.clone()));
+            let (for_all, by_namespace) = by_client(&named.collect());
+            let hosts = by_namespace.get(&client.parse::<Label>().expect("valid")).unwrap_or(&for_all);
+            match hosts.permits("api.example.com", 80) {
+                Permission::Granted(port, _) => port.target,
+                _ => 0,
+            }
+        };
+        for (client, expected) in [("shop", 4), ("books", 1), ("platform", 3), ("ape", 2), ("other", 2)] {
+            assert_eq!(called(&entries, client), expected, "{client}");
+        }
+        let without_root = [&entries[..1], &entries[2..]].concat();
+        for (client, expected) in [("shop", 4), ("ape", 5), ("other", 3)] {
+            assert_eq!(called(&without_root, client), expected, "{client}");
+        }
+        assert_eq!([called(&entries[..1], "books"), called(&entries[..1], "shop")], [1, 0]);
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub mod shared;
 pub mod speaker;
 pub mod spiffe;
 pub mod telemetry;
+pub mod tenancy;
 pub mod time;
 pub mod traffic;
 pub mod view;

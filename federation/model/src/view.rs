@@ -21,7 +21,7 @@ use imbl::OrdMap;
 use crate::authentication::{JwtRule, RequestAuthentication};
 use crate::authorization::{AccessRules, AuthorizationPolicy, Selector};
 use crate::catalog::ServicePort;
-use crate::external::ExternalHosts;
+use crate::external::{self, ExternalHosts};
 use crate::headless::{Instances, NamedInstance};
 use crate::health::{Agreement, Capacity, Reach};
 use crate::locality::{Locality, Proximity};
@@ -205,6 +205,8 @@ pub struct View {
     pub routes: Routes,
     /// Which hosts outside may be called. Gateways know it, and sidecars that restrict their workload to them.
     pub outside: ExternalHosts,
+    /// The same for clients in some namespaces. Only gateways know and need it.
+    pub outside_by_namespace: Arc<external::ByNamespace>,
     /// Who may call what in the own cluster. A sidecar knows what is about its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
     /// Which tokens the own cluster's workloads take. A sidecar knows what is about its workload.
@@ -247,6 +249,7 @@ impl View {
             agreement: Agreement::default(),
             routes: Routes::default(),
             outside: ExternalHosts::default(),
+            outside_by_namespace: Arc::default(),
             authorizations: OrdMap::new(),
             authentications: OrdMap::new(),
             telemetry: OrdMap::new(),

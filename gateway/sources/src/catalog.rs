@@ -23,13 +23,14 @@ use grants::{Grants, permitted};
 use isthmus_model::catalog::{
     AppProtocol, ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalCatalog, LocalService, ServicePort, ServiceSettings,
 };
-use isthmus_model::external::ENTRIES_MAX;
-use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::external::{ENTRIES_MAX, ExternalHost};
+use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{ByService, Parent, TooLarge};
 use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, Labels};
 use isthmus_model::shared::OrdMap;
 use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::tenancy::admit;
 pub(crate) use joined::JoinedServices;
 use policies::Policies;
 pub(crate) use route_policies::{is_limited, is_processed};
@@ -96,7 +97,7 @@ pub(crate) fn add_rules<'a>(
     let (mut routes, mut grants) = (Vec::new(), Grants::new());
     let (mut limits, mut processors) = (Vec::new(), Vec::new());
     let mut backend_tls = BackendTls::default();
-    let (mut outside, mut policies, mut destinations) = (OrdMap::new(), Policies::default(), Destinations::default());
+    let (mut entries, mut policies, mut destinations) = (Vec::new(), Policies::default(), Destinations::default());
     for (key, object) in objects {
         match object {
             Object::HttpRoute(route) => {
@@ -104,11 +105,7 @@ pub(crate) fn add_rules<'a>(
                 routes.extend(name.map(|name| (name, route)));
             }
             Object::ReferenceGrant(grant) => grants.push((&key.namespace, grant)),
-            Object::ServiceEntry(_) if outside.len() >= ENTRIES_MAX => {
-                let reason = format!("the cluster has {ENTRIES_MAX} other ServiceEntries, the most that are used");
-                errors.push(ReferenceError { key: key.clone(), reason });
-            }
-            Object::ServiceEntry(entry) => drop(outside.insert(key.namespaced(), Arc::new(entry.clone()))),
+            Object::ServiceEntry(entry) => entries.push((key, entry)),
             Object::AuthorizationPolicy(record) => policies.authorization.push((key, record)),
             Object::PeerAuthentication(record) => policies.peers.push((key, record)),
             Object::RequestAuthentication(record) => policies.tokens.push((key, record)),
@@ -133,6 +130,7 @@ pub(crate) fn add_rules<'a>(
         (name, route)
     });
     catalog.routes = routes.collect();
+    let mut outside = external_hosts(&entries, errors);
     tls::add_to_external(&mut outside, &destinations.rules, errors);
     catalog.outside = outside;
     route_policies::add(&mut catalog.routes, &mut limits, errors);
@@ -145,6 +143,20 @@ pub(crate) fn add_rules<'a>(
     catalog.authentications = policies.resolve_tokens(errors);
     catalog.telemetry = policies.resolve_telemetry(errors);
     catalog.plugins = policies.resolve_plugins(errors);
+}
+
+/// The ServiceEntries that are used.
+fn external_hosts(
+    entries: &[(&ObjectKey, &ExternalHost)],
+    errors: &mut Vec<ReferenceError>,
+) -> OrdMap<NamespacedName, Arc<ExternalHost>> {
+    let used = admit(ENTRIES_MAX, entries.iter().map(|(key, _)| (&key.namespace, *key, 1)));
+    for (key, _) in entries.iter().filter(|(key, _)| !used.contains(key)) {
+        let reason = format!("the cluster has more than {ENTRIES_MAX} ServiceEntries, the most that are used");
+        errors.push(ReferenceError { key: (*key).clone(), reason });
+    }
+    let used = entries.iter().filter(|(key, _)| used.contains(key));
+    used.map(|(key, entry)| (key.namespaced(), Arc::new((*entry).clone()))).collect()
 }
 
 /// Resolves conflicts between kinds of routes, adds the policies of gateways, and reports routes without effect. Routes have to be attached to

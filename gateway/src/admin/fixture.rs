@@ -25,8 +25,8 @@ use tokio::sync::watch;
 use super::{AdminState, Proposals};
 use crate::config::GatewayConfig;
 use crate::control::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::fetch::Fetched;
 use crate::live::Live;
-use crate::plugins::Programs;
 use crate::vips::BoundListeners;
 
 const CONFIG: &str = "
@@ -218,7 +218,7 @@ impl World {
             live: Live::default(),
             others: None,
             plaintext: PlaintextCalls::default(),
-            programs: Programs::default(),
+            fetched: Fetched::default(),
             unreaching: watch::Sender::default().subscribe(),
             replicas: Arc::new(replicas),
             opening_key: OpeningKey::generate().expect("made"),

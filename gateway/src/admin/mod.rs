@@ -45,10 +45,10 @@ use tokio::sync::watch;
 
 use crate::config::GatewayConfig;
 use crate::control::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::fetch::Fetched;
 use crate::kube::InPod;
 use crate::live::Live;
 use crate::peers::OtherGateways;
-use crate::plugins::Programs;
 use crate::vips::BoundListeners;
 
 pub(crate) use routes::refuse_foreign_host;
@@ -90,8 +90,8 @@ pub struct AdminState {
     pub others: Option<OtherGateways>,
     /// Who calls workloads in plaintext.
     pub plaintext: PlaintextCalls,
-    /// The programs of plug-ins.
-    pub(crate) programs: Programs,
+    /// What objects refer to.
+    pub(crate) fetched: Fetched,
     /// Clusters that answer this gateway and do not reach it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
     /// Takes a look at the registry's replicas.

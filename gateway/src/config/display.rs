@@ -22,6 +22,7 @@ impl fmt::Display for GatewayConfig {
             CatalogSource::Api(ApiServer::Kubernetes) => writeln!(f, "source: kubernetes")?,
         }
         writeln!(f, "plugins: {}", quoted(&self.plugins.to_string_lossy()))?;
+        writeln!(f, "trusted_namespaces: {}", listed(Vec::<String>::from(self.trusted_namespaces.clone())))?;
         writeln!(f, "listen:")?;
         for (name, address) in self.listen.all() {
             writeln!(f, "  {name}: {}", quoted(&address.to_string()))?;

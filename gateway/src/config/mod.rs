@@ -27,6 +27,7 @@ use isthmus_federation::member::GatewayName;
 use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_model::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
+use isthmus_model::tenancy::TrustedNamespaces;
 use isthmus_model::view::Site;
 use isthmus_model::voters::VOTERS_DEFAULT;
 use isthmus_proxy::config::section::read_text;
@@ -63,6 +64,8 @@ pub struct GatewayConfig {
     pub source: CatalogSource,
     /// Where WasmPlugins find programs that they name by `file`.
     pub plugins: PathBuf,
+    /// Namespaces whose objects may concern clients of others.
+    pub trusted_namespaces: TrustedNamespaces,
     /// What it listens on.
     pub listen: Listen,
     /// Who stands before a listener and says whose connections it passes on.
@@ -374,6 +377,7 @@ impl GatewayConfig {
             opaque_ports,
             locality,
             providers,
+            trusted: self.trusted_namespaces.clone(),
         }
     }
 

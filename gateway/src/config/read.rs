@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_dns::server::private_networks;
+use isthmus_model::name::Label;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::tenancy::TrustedNamespaces;
 use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
 use isthmus_proxy::config::tree::{Located, Problem, Value};
 use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
@@ -34,6 +36,8 @@ const CERTIFICATE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(60);
 /// An intermediate lives 90 days; a certificate must not outlive the one that signed it.
 const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Namespaces in one list.
+const NAMESPACES_MAX: usize = 256;
 /// Users of the control socket: the workloads of one machine.
 const USERS_MAX: usize = 1_024;
 /// The shortest that streams from outside may be quiet: a slow application must not look like a silent one.
@@ -58,6 +62,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let data_dir = top.required("data_dir", path);
     let source = source(top, path);
     let plugins = top.scalar("plugins", path);
+    let trusted_namespaces = trusted_namespaces(top, source.as_ref());
     let listen = listen(top);
     let has_ingress = top.has("ingress");
     // In a Kubernetes cluster, the Gateways' ports are one.
@@ -95,6 +100,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         data_dir: data_dir?,
         source: source?,
         plugins: plugins.map_or_else(|| base.join("plugins"), |plugins| plugins.value),
+        trusted_namespaces,
         listen: listen?,
         proxy_protocol,
         control_socket,
@@ -137,6 +143,21 @@ fn source(top: &mut Section<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static
         top.report(manifests.line, "`manifests` and `source` exclude each other: keep one".to_owned());
     }
     source.map(|source| CatalogSource::Api(source.value))
+}
+
+/// Whoever writes a directory of manifests writes the objects of all namespaces. In a Kubernetes cluster, teams write their own.
+fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
+    let namespace = |text: &str| match text {
+        TrustedNamespaces::ALL => Ok(None),
+        text => text.parse::<Label>().map(Some),
+    };
+    let Some(listed) = top.list("trusted_namespaces", NAMESPACES_MAX, namespace) else {
+        let is_shared = matches!(source, Some(CatalogSource::Api(_)));
+        return if is_shared { TrustedNamespaces::default() } else { TrustedNamespaces::All };
+    };
+    // One `*` among them is all.
+    let listed: Option<BTreeSet<Label>> = listed.into_iter().map(|namespace| namespace.value).collect();
+    listed.map_or(TrustedNamespaces::All, TrustedNamespaces::Listed)
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, &'static str> {

@@ -157,7 +157,7 @@ fn every_problem_is_told_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, trusted_namespaces, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
             ),
             (8, "`dns.upstreams`"),
         ]
@@ -298,6 +298,19 @@ fn values_without_quotes_are_what_yaml_takes_them_for() {
     assert_eq!(found.opaque_ports, [25, 2525].into());
     // The data directories of earlier versions have this name.
     assert_eq!(config("gateway: 01\n").gateway.as_str(), "1");
+}
+
+#[test]
+fn namespaces_are_trusted_if_one_team_writes_them_all() {
+    let trusted = |extra: &str| Vec::from(config(extra).trusted_namespaces);
+    assert_eq!(trusted(""), ["*"]);
+    assert_eq!(trusted("trusted_namespaces: []\n"), [""; 0]);
+    assert_eq!(trusted("trusted_namespaces: [shop, platform]\n"), ["platform", "shop"]);
+    assert_eq!(trusted("trusted_namespaces: [platform, '*']\n"), ["*"]);
+    let shared = "federation: acme.mesh\ncluster: us\nlocality: r\ndata_dir: /d\nsource: kubernetes\n";
+    let shared = GatewayConfig::parse(shared, Path::new("")).expect("valid");
+    assert_eq!(shared.trusted_namespaces, TrustedNamespaces::default());
+    assert!(the_problem("trusted_namespaces: [Shop]\n").starts_with("6: `trusted_namespaces`"));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{InPod, LastFailure, NAMESPACE, UnusableSecrets, cause};
-use crate::plugins::Programs;
+use crate::fetch::problems::FetchProblems;
 
 /// The Lease of the gateway that writes.
 pub const LEASE: &str = "isthmus-leader";
@@ -41,8 +41,8 @@ pub struct LeaderInputs {
     pub view: watch::Receiver<Arc<View>>,
     /// Certificates of gateways that cannot be used.
     pub unusable_secrets: watch::Receiver<Arc<UnusableSecrets>>,
-    /// The programs of plug-ins.
-    pub(crate) programs: Programs,
+    /// Objects that refer to something which cannot be fetched.
+    pub(crate) fetch_problems: FetchProblems,
     /// The name that HTTPRoutes have for the gateways' own ingress.
     pub ingress: Option<String>,
     /// Whether the cluster's DNS is to forward the federation's names.

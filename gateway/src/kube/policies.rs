@@ -1,12 +1,11 @@
 //! A condition on objects of Istio and on policies: whether the gateways and sidecars follow them.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_sources::{Kind, Severity, of_istio};
+use isthmus_sources::{Kind, ObjectKey, Severity, of_istio};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -32,7 +31,7 @@ const KINDS: [(Kind, &str, &str); 12] = [
 ];
 /// Entries in a policy's status, as the Gateway API has it.
 const ANCESTORS_MAX: usize = 16;
-/// How often to look whether certificates of Gateways and programs of plug-ins can be used.
+/// How often to look whether certificates of Gateways, programs of plug-ins and keys of token issuers can be used.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// The condition of Istio's objects, which have others of Istio.
 const ACCEPTED: &str = "isthmus.dev/Accepted";
@@ -50,7 +49,7 @@ impl InPod {
             let source = inputs.source.borrow().clone();
             let mut result = Ok(());
             let unusable = inputs.unusable_secrets.borrow().clone();
-            let without_program: BTreeMap<_, _> = inputs.programs.problems(&source.catalog).into_iter().collect();
+            let unfetched = inputs.fetch_problems.all();
             for (name, known) in &watch.objects {
                 let remark = |severity| Some((severity, problem(&source, kind, name, severity)?));
                 let certificate =
@@ -58,8 +57,8 @@ impl InPod {
                 let remark = remark(Severity::Error)
                     .or_else(|| Some((Severity::Error, certificate()?)))
                     .or_else(|| {
-                        let program = without_program.get(name).filter(|_| kind == Kind::WasmPlugin)?;
-                        Some((Severity::Error, program.clone()))
+                        let NamespacedName { namespace, name } = name.clone();
+                        Some((Severity::Error, unfetched.get(&ObjectKey { kind, namespace, name })?.clone()))
                     })
                     .or_else(|| remark(Severity::Warning));
                 let status = match kind {
@@ -77,8 +76,9 @@ impl InPod {
                 // One that cannot be written holds up no other.
                 result = watch.writer.write(name, known, status).await.and(result);
             }
-            // Certificates and programs become usable without a change of the catalog.
-            let again = matches!(kind, Kind::IstioGateway | Kind::WasmPlugin).then(|| Instant::now() + LOOK_INTERVAL);
+            // Certificates, programs and keys become usable without a change of the catalog.
+            let changes = matches!(kind, Kind::IstioGateway | Kind::WasmPlugin | Kind::RequestAuthentication);
+            let again = changes.then(|| Instant::now() + LOOK_INTERVAL);
             watch.done(result, again);
         }
     }

@@ -1,8 +1,8 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use isthmus_identity::tls::web_client_config;
 use isthmus_model::authentication::TokenPlace;
-use isthmus_model::name::NamespacedName;
+use isthmus_model::authorization::Selector;
 use isthmus_model::shared::OrdMap;
 use tokio_rustls::TlsConnector;
 
@@ -55,17 +55,18 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         claim_headers: Vec::new(),
     };
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "a".to_owned() };
-    let policy = RequestAuthentication { selects: Vec::new(), rules: Arc::from([rule]) };
+    let policy = RequestAuthentication { selects: vec![Selector::All], rules: Arc::from([rule]) };
     let catalog = LocalCatalog { authentications: OrdMap::unit(name.clone(), policy), ..LocalCatalog::default() };
     let (_source, catalog) = watch::channel(Arc::new(catalog));
     let outside = Some(Outside { tls, allow_loopback: true });
-    let mut fetcher = Fetcher { catalog, allow_loopback: true, issuers: Kept::new(Some(FETCH_EVERY)), outside };
+    let (issuers, problems) = (Kept::new(Some(FETCH_EVERY)), FetchProblems::default());
+    let mut fetcher = Fetcher { catalog, allow_loopback: true, issuers, outside, problems };
     let catalog = fetcher.catalog.borrow().clone();
     let known = |fetcher: &Fetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
         Keys::Known(keys) => keys.iter().filter_map(|key| key.id.clone()).collect::<Vec<_>>(),
         Keys::At(_) => vec!["unresolved".to_owned()],
     };
-    fetcher.issuers.follow(&addresses(&catalog).collect());
+    fetcher.issuers.follow(&used(&catalog));
     assert!(known(&fetcher).is_empty());
     for (answer, expected) in
         [(("200 OK", key_set("a")), "a"), (("200 OK", key_set("b")), "b"), (("500 No", String::new()), "b")]
@@ -76,6 +77,28 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         assert!(matches!(fetcher.issuers.next().await, Event::Fetched(..)));
         assert_eq!(known(&fetcher), [expected]);
     }
-    fetcher.issuers.follow(&BTreeSet::new());
+    fetcher.issuers.follow(&BTreeMap::new());
     assert!(known(&fetcher).is_empty());
+}
+
+#[test]
+fn a_namespace_cannot_keep_others_from_their_keys() {
+    let policy = |selects: Vec<Selector>, address: String| {
+        let (audiences, places, claim_headers) = Default::default();
+        let (issuer, keys, payload_header) = ("idp".to_owned(), Keys::At(address), None);
+        let rule = JwtRule { issuer, audiences, keys, places, forwards: false, payload_header, claim_headers };
+        RequestAuthentication { selects, rules: Arc::from([rule]) }
+    };
+    let name = |name: String| NamespacedName::try_from(name).expect("valid");
+    let whole = |namespace: &str| vec![Selector::Namespace(namespace.parse().expect("valid"))];
+    let flood = (0..ISSUERS_MAX + 9)
+        .map(|number| (name(format!("other/{number}")), policy(whole("other"), format!("https://a.example/{number}"))));
+    let (own, in_vain) = ("https://idp.example/keys".to_owned(), "https://idp.example/none".to_owned());
+    let few = [
+        (name("shop/login".to_owned()), policy(whole("shop"), own.clone())),
+        (name("other/in-vain".to_owned()), policy(Vec::new(), in_vain.clone())),
+    ];
+    let catalog = LocalCatalog { authentications: flood.chain(few).collect(), ..LocalCatalog::default() };
+    let used = used(&catalog);
+    assert!(used.len() == ISSUERS_MAX && used.contains_key(&own) && !used.contains_key(&in_vain));
 }

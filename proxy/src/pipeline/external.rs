@@ -1,4 +1,4 @@
-//! External hosts that clients may call: those that the cluster's operator lists in ServiceEntries. Clients of a gateway's forward proxy may call
+//! External hosts that clients may call: those in the ServiceEntries that they follow. Clients of a gateway's forward proxy may call
 //! no others, and neither may workloads whose sidecar has the outbound policy `registry_only`.
 //!
 //! Requests go on without what the mesh says about callers; anything else is a CONNECT, whose bytes pass unread. Names are resolved by
@@ -50,7 +50,7 @@ pub(crate) struct ExternalDestination {
 
 /// The entries whose hosts may be called on `port`, each with the port to connect to.
 fn entries_on(view: &View, port: u16) -> impl Iterator<Item = (&ExternalHost, u16)> {
-    view.outside.entries().iter().filter_map(move |entry| {
+    view.outside.entries().filter_map(move |(_, entry)| {
         // What goes on over TLS has to be read as requests.
         let known = entry.ports.iter().find(|known| known.number == port && known.tls.is_none())?;
         Some((&**entry, known.target))
@@ -121,8 +121,8 @@ impl ExternalResolver {
 
     /// Where a connection to `original` goes, if that is one of the addresses with which an entry fixes where its hosts are.
     pub(crate) fn fixed_address(&self, view: &View, original: SocketAddr) -> Option<SocketAddr> {
-        let there = view.outside.entries().iter().filter(|entry| entry.addresses.contains(&original.ip()));
-        let ports = there.flat_map(|entry| &entry.ports).filter(|known| known.number == original.port());
+        let there = view.outside.entries().filter(|(_, entry)| entry.addresses.contains(&original.ip()));
+        let ports = there.flat_map(|(_, entry)| &entry.ports).filter(|known| known.number == original.port());
         // If requests to one of the hosts there go on over TLS, they have to be read to know for which host they are.
         let first = ports.reduce(|one, other| if other.tls.is_some() { other } else { one })?;
         let passes = first.tls.is_none();

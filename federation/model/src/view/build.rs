@@ -11,7 +11,7 @@ use super::{
     Coverage, Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site, View,
 };
 use crate::catalog::{Endpoint, LocalCatalog, LocalService, PORTS_PER_SERVICE_MAX, ServicePort, Subset};
-use crate::external::is_metadata_service;
+use crate::external::{self, is_metadata_service};
 use crate::headless::{Instances, NamedInstance, PodNetworks};
 use crate::health::{Agreement, Capacity, FailedEndpoints, PeerHealth, PeerTable, Reach};
 use crate::name::{ClusterName, Label, ServiceName};
@@ -55,6 +55,7 @@ impl Sources {
     pub(super) fn build_with(&self, generation: u64, routes: &ByService) -> View {
         let registry = &self.registry;
         let clusters = self.clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
+        let (outside, by_namespace) = external::by_client(&self.catalog.outside);
         let mut view = View {
             generation,
             roots: registry.root_certificates().into(),
@@ -64,7 +65,8 @@ impl Sources {
             clusters,
             agreement: self.agreement.clone(),
             routes: self.routes(),
-            outside: self.catalog.outside.values().cloned().collect(),
+            outside,
+            outside_by_namespace: Arc::new(by_namespace),
             authorizations: self.catalog.authorizations.clone(),
             authentications: self.catalog.authentications.clone(),
             telemetry: self.catalog.telemetry.clone(),

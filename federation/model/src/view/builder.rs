@@ -15,6 +15,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{RemoteCluster, Service, Sources, View, names_at};
+use crate::external;
 use crate::health::PeerHealth;
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::registry::exports::Offered;
@@ -83,7 +84,8 @@ impl<'a> Change<'a> {
             next.routes = self.now.routes();
         }
         if !self.before.catalog.outside.ptr_eq(&self.now.catalog.outside) {
-            next.outside = self.now.catalog.outside.values().cloned().collect();
+            let (outside, by_namespace) = external::by_client(&self.now.catalog.outside);
+            (next.outside, next.outside_by_namespace) = (outside, Arc::new(by_namespace));
         }
         if !self.before.catalog.authorizations.ptr_eq(&self.now.catalog.authorizations) {
             next.authorizations = self.now.catalog.authorizations.clone();

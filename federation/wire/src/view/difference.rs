@@ -105,9 +105,15 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         authorizations: if overtaxed { OrdMap::new() } else { authorization::told(full, asked) },
         authentications: if overtaxed { OrdMap::new() } else { authentication::told(full, asked) },
         plugins: if overtaxed { OrdMap::new() } else { plugins::told(full, asked) },
-        outside: if asked.external_hosts { full.outside.clone() } else { ExternalHosts::default() },
+        outside: if asked.external_hosts { external_hosts(full, namespace) } else { ExternalHosts::default() },
         ..View::empty(Site::clone(&full.site), coverage)
     }
+}
+
+/// The hosts outside that clients of a namespace may call.
+fn external_hosts(full: &View, namespace: Option<&Label>) -> ExternalHosts {
+    let own = namespace.and_then(|namespace| full.outside_by_namespace.get(namespace));
+    own.unwrap_or(&full.outside).clone()
 }
 
 /// The service, without an instance at that address.

@@ -1,9 +1,12 @@
 //! The hosts outside the federation, for sidecars whose workload may call no others.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use isthmus_model::catalog::PORTS_PER_SERVICE_MAX;
-use isthmus_model::external::{ADDRESSES_MAX, ENTRIES_MAX, ExternalHost, ExternalHosts, ExternalPort, HOSTS_MAX};
+use isthmus_model::external::{
+    ADDRESSES_MAX, ENTRIES_MAX, ExternalHost, ExternalHosts, ExternalPort, HOSTS_MAX, LAYERS_MAX,
+};
 use isthmus_model::rules::http::valid::Invalid;
 
 use super::{decode, encode, server_tls};
@@ -18,17 +21,26 @@ pub(super) fn encode(hosts: &ExternalHosts) -> control::ExternalHosts {
         protocol: encode::protocol(port.protocol).into(),
         tls: port.tls.as_deref().map(server_tls::encode),
     };
-    let entry = |entry: &Arc<ExternalHost>| control::ExternalHost {
+    let entry = |(layer, entry): (usize, &Arc<ExternalHost>)| control::ExternalHost {
+        layer: u32::try_from(layer).unwrap_or(u32::MAX),
         hosts: entry.hosts.iter().map(ToString::to_string).collect(),
         ports: entry.ports.iter().map(port).collect(),
         addresses: entry.addresses.iter().map(ToString::to_string).collect(),
     };
-    control::ExternalHosts { entries: hosts.entries().iter().map(entry).collect() }
+    // An entry of the client's own namespace can be one of those for all, too.
+    let mut told = HashSet::new();
+    let entries = hosts.entries().filter(|(_, entry)| told.insert(Arc::as_ptr(entry)));
+    control::ExternalHosts { entries: entries.map(entry).collect() }
 }
 
 pub(super) fn decode(message: &control::ExternalHosts) -> Result<ExternalHosts, WireError> {
     field::count("external_hosts", message.entries.len(), ENTRIES_MAX)?;
-    message.entries.iter().map(|record| entry(record).map(Arc::new)).collect()
+    let mut layers: BTreeMap<u32, Vec<Arc<ExternalHost>>> = BTreeMap::new();
+    for record in &message.entries {
+        layers.entry(record.layer).or_default().push(Arc::new(entry(record)?));
+    }
+    field::count("external_hosts.layer", layers.len(), LAYERS_MAX)?;
+    Ok(layers.into_values().collect())
 }
 
 fn entry(record: &control::ExternalHost) -> Result<ExternalHost, WireError> {
@@ -55,5 +67,6 @@ fn entry(record: &control::ExternalHost) -> Result<ExternalHost, WireError> {
             .iter()
             .map(|address| field::address(ADDRESSES, address))
             .collect::<Result<_, _>>()?,
+        clients: None,
     })
 }

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use isthmus_model::authentication::RequestAuthentication;
 use isthmus_model::authorization::{Action, AuthorizationPolicy, SIZE_MAX, Selector};
-use isthmus_model::name::{Label, NamespacedName, ServiceName};
+use isthmus_model::name::{NamespacedName, ServiceName};
 use isthmus_model::plugin::WasmPlugin;
 use isthmus_model::shared::OrdMap;
 use isthmus_model::telemetry::Telemetry;
+use isthmus_model::tenancy::is_root;
 
 use super::ReferenceError;
 use crate::object::{
@@ -20,8 +21,6 @@ use crate::object::{
     TelemetryRecord, TokenRecord,
 };
 
-/// Namespaces whose policies are about all namespaces.
-const ROOT_NAMESPACES: [&str; 2] = ["isthmus-system", "istio-system"];
 /// What precedes the name of a PeerAuthentication among the policies. No Kubernetes object has a slash in its name.
 const MTLS: &str = "mtls/";
 /// Services that one PeerAuthentication leaves to narrower ones: what fits a policy beside its ports.
@@ -247,10 +246,6 @@ fn policy_name(name: &str) -> String {
 /// Istio ignores those that select workloads of all namespaces.
 fn is_ignored(key: &ObjectKey, record: &PeerAuthenticationRecord) -> bool {
     is_root(&key.namespace) && !record.selector.match_labels.is_empty()
-}
-
-fn is_root(namespace: &Label) -> bool {
-    ROOT_NAMESPACES.contains(&namespace.as_str())
 }
 
 /// Whether pods that a Service selects have the labels of a policy.

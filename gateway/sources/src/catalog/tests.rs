@@ -1,4 +1,5 @@
 mod rules;
+mod tenancy;
 
 use isthmus_model::authorization::ValueMatch;
 use isthmus_model::rules::http::{Action, Backend};

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::name::{Label, NamespacedName, ServiceName};
+use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{PROCESSORS_MAX, Processed, Processor};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::route_targets::{RouteTargets, TargetRef};
-use super::{FieldError, istio};
+use super::{FieldError, ReadOptions, istio};
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -78,10 +78,11 @@ pub(crate) struct ProcessorRecord {
 
 impl ProcessorRecord {
     /// What applies while one cannot be read, unless requests may pass without its services.
-    pub(crate) fn closed(manifest: &Value, namespace: &Label) -> Option<Self> {
+    pub(crate) fn closed(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Option<Self> {
         let mut processors = manifest["spec"]["extProc"].as_array().into_iter().flatten();
         let is_needed = processors.any(|processor| processor["failOpen"] != true);
-        is_needed.then(|| Self { targets: RouteTargets::of_unreadable(manifest, namespace), processors: None })
+        let targets = || RouteTargets::of_unreadable(manifest, namespace, options);
+        is_needed.then(|| Self { targets: targets(), processors: None })
     }
 }
 
@@ -89,14 +90,14 @@ impl ProcessorRecord {
 ///
 /// # Errors
 /// Something that cannot be followed: requests would pass without it.
-pub(crate) fn convert(manifest: Manifest, own: &NamespacedName) -> Result<ProcessorRecord, FieldError> {
+pub(crate) fn convert(manifest: Manifest, own: &Label, options: &ReadOptions) -> Result<ProcessorRecord, FieldError> {
     let created = manifest.created();
     let Spec { target_ref, target_refs, ext_proc, others } = manifest.spec;
     if let Some(field) = others.into_keys().next() {
         let instead = if field == "wasm" { "write a WasmPlugin" } else { "only extProc is followed" };
         return Err(FieldError::about(&field, format!("{field} is not supported: {instead}")));
     }
-    let targets = RouteTargets::read(target_ref.into_iter().chain(target_refs), &own.namespace, created)?;
+    let targets = RouteTargets::read(target_ref.into_iter().chain(target_refs), own, created, options)?;
     if ext_proc.len() > PROCESSORS_MAX {
         return Err(FieldError::about("extProc", format!("extProc: {PROCESSORS_MAX} at most are possible")));
     }
@@ -104,7 +105,7 @@ pub(crate) fn convert(manifest: Manifest, own: &NamespacedName) -> Result<Proces
     Ok(ProcessorRecord { targets, processors: Some(processors) })
 }
 
-fn processor(spec: ProcessorSpec, own: &NamespacedName) -> Result<Processor, FieldError> {
+fn processor(spec: ProcessorSpec, own: &Label) -> Result<Processor, FieldError> {
     let mut backends = spec.backend_refs.into_iter();
     let (Some(backend), None) = (backends.next(), backends.next()) else {
         return Err(FieldError::about("backendRefs", "extProc.backendRefs: name one Service"));
@@ -114,13 +115,11 @@ fn processor(spec: ProcessorSpec, own: &NamespacedName) -> Result<Processor, Fie
     if !group.is_empty() || kind.is_some_and(|kind| kind != "Service") {
         return Err(wrong("only Services are supported"));
     }
-    if namespace.is_some_and(|namespace| namespace != own.namespace.as_str()) {
+    if namespace.is_some_and(|namespace| namespace != own.as_str()) {
         return Err(wrong("it has to be in the namespace of the policy"));
     }
-    let service = ServiceName {
-        namespace: own.namespace.clone(),
-        name: name.parse().map_err(|error| wrong(&format!("{error}")))?,
-    };
+    let service =
+        ServiceName { namespace: own.clone(), name: name.parse().map_err(|error| wrong(&format!("{error}")))? };
     let timeout = spec.message_timeout.as_deref().map(|text| istio::duration("messageTimeout", text));
     Ok(Processor {
         service,
@@ -153,7 +152,8 @@ mod tests {
     fn read(spec: Value) -> Result<ProcessorRecord, String> {
         let manifest = json!({"apiVersion": "", "kind": "", "metadata": {}, "spec": spec});
         let manifest = super::super::typed(&manifest, &mut Vec::new()).map_err(|error| error.reason)?;
-        convert(manifest, &"shop/a".to_owned().try_into().expect("valid")).map_err(|error| error.reason)
+        let own = "shop".parse().expect("valid");
+        convert(manifest, &own, &ReadOptions::default()).map_err(|error| error.reason)
     }
 
     #[test]
@@ -190,7 +190,7 @@ mod tests {
             json!({"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "name": "reviews", "sectionName": "a"});
         let closed = |processor: Value| {
             let manifest = json!({"spec": {"targetRefs": [target, {"kind": "Pod"}], "extProc": [processor]}});
-            ProcessorRecord::closed(&manifest, &"shop".parse().expect("valid"))
+            ProcessorRecord::closed(&manifest, &"shop".parse().expect("valid"), &ReadOptions::default())
         };
         let record = closed(json!({"processingMode": {"request": {"body": "Streamed"}}})).expect("it is needed");
         assert_eq!((record.targets.routes.len(), record.processors), (1, None));

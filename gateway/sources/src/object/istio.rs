@@ -1,6 +1,7 @@
 //! What Istio's objects for traffic have in common: names of hosts, texts to compare with, durations and shares.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::{Label, ServiceName};
@@ -9,7 +10,7 @@ use isthmus_model::rules::http::{CONDITIONS_MAX, Field, HeaderChange, WEIGHT_MAX
 use isthmus_model::rules::text::{TextMatch, escape};
 use serde::{Deserialize, Serialize};
 
-use super::FieldError;
+use super::{FieldError, label};
 
 /// What ends the names of a cluster's services.
 const SUFFIXES: [&str; 2] = [".svc.cluster.local", ".svc.clusterset.local"];
@@ -21,6 +22,19 @@ pub(super) fn service_of(host: &str, own: &Label) -> Option<ServiceName> {
     }
     let (name, namespace) = SUFFIXES.iter().find_map(|suffix| host.strip_suffix(suffix))?.split_once('.')?;
     Some(ServiceName { namespace: namespace.parse().ok()?, name: name.parse().ok()? })
+}
+
+/// The namespaces whose clients follow an object, by its `exportTo`; `None` for all.
+pub(super) fn export_to(exported: &[String], own: &Label) -> Result<Option<Arc<[Label]>>, FieldError> {
+    if exported.is_empty() || exported.iter().any(|namespace| namespace == "*") {
+        return Ok(None);
+    }
+    let named = exported.iter().filter(|namespace| *namespace != "~");
+    let namespaces = named.map(|namespace| match namespace.as_str() {
+        "." => Ok(own.clone()),
+        other => label("exportTo", other),
+    });
+    namespaces.collect::<Result<_, _>>().map(Some)
 }
 
 /// A port of a Service.

@@ -16,6 +16,7 @@ mod istio;
 pub(crate) mod istio_gateway;
 mod kinds;
 mod manifest;
+mod options;
 pub(crate) mod peer_authentication;
 pub(crate) mod rate_limit;
 pub(crate) mod reference_grant;
@@ -29,16 +30,11 @@ pub(crate) mod telemetry;
 pub(crate) mod virtual_service;
 pub(crate) mod wasm_plugin;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
-use isthmus_model::authorization::external::ExternalAuthorizer;
 use isthmus_model::catalog::IngressGateway;
 use isthmus_model::external::ExternalHost;
-use isthmus_model::locality::Locality;
-use isthmus_model::name::{Label, NamespacedName, TrustDomain};
+use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::http::HttpRoute;
 use isthmus_model::rules::{RouteKind, RouteName};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
@@ -55,6 +51,7 @@ pub use http_route::SHARE_LOST;
 pub(crate) use kinds::served;
 use manifest::typed;
 pub(crate) use manifest::{Manifest, drop_nulls};
+pub use options::{OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub(crate) use peer_authentication::{Mode, PeerAuthenticationRecord};
 pub(crate) use rate_limit::LimitRecord;
 pub(crate) use reference_grant::GrantRecord;
@@ -227,38 +224,13 @@ impl Object {
             Kind::WasmPlugin if manifest["spec"]["failStrategy"] == "FAIL_OPEN" => None,
             Kind::WasmPlugin => Some(Self::WasmPlugin(PluginRecord::closed(target()))),
             Kind::BackendTlsPolicy => Some(Self::BackendTlsPolicy(BackendTlsRecord::closed(manifest))),
-            Kind::ExtensionPolicy => ProcessorRecord::closed(manifest, &key.namespace).map(Self::ExtensionPolicy),
+            Kind::ExtensionPolicy => {
+                ProcessorRecord::closed(manifest, &key.namespace, options).map(Self::ExtensionPolicy)
+            }
             _ => None,
         }
     }
 }
-
-/// What a site allows in its manifests, and how it reads them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReadOptions {
-    /// Whether endpoints may be on loopback addresses, as in a cluster on one machine. In other clusters, a manifest could point callers at
-    /// ports of their own machines.
-    pub allow_loopback: bool,
-    /// Where the gateway itself listens. Endpoints there are refused, because the gateway would call itself.
-    pub own: OwnListeners,
-    /// The own cluster's trust domain, which access policies may call `cluster.local`.
-    pub trust_domain: Option<TrustDomain>,
-    /// The name by which routes know the gateways that take requests from outside, if they do.
-    pub ingress: Option<String>,
-    /// Whether the objects of a Kubernetes API say which gateways there are. Then routes are attached to these.
-    pub has_gateways: bool,
-    /// Ports of services whose bytes are not looked at when the Service does not say what they are.
-    pub opaque_ports: BTreeSet<u16>,
-    /// Where the own cluster is, if that is known.
-    pub locality: Option<Locality>,
-    /// Services that can decide about requests, by the name that policies have for them.
-    pub providers: BTreeMap<String, Arc<ExternalAuthorizer>>,
-}
-
-/// Where a gateway listens.
-pub type OwnListeners = [Option<SocketAddr>; OWN_LISTENERS_MAX];
-/// A gateway's listeners are seven, and one more is where others are told to find it.
-pub const OWN_LISTENERS_MAX: usize = 8;
 
 /// Something to tell about an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -455,10 +427,10 @@ pub(crate) fn check(
         }
         Kind::BackendTrafficPolicy => {
             let policy = typed(manifest, warnings)?;
-            rate_limit::convert(policy, &key.namespaced(), warnings).map(Object::BackendTrafficPolicy)
+            rate_limit::convert(policy, &key.namespaced(), rules, warnings).map(Object::BackendTrafficPolicy)
         }
         Kind::ExtensionPolicy => {
-            extension_policy::convert(typed(manifest, warnings)?, &key.namespaced()).map(Object::ExtensionPolicy)
+            extension_policy::convert(typed(manifest, warnings)?, &key.namespace, rules).map(Object::ExtensionPolicy)
         }
         Kind::BackendTlsPolicy => {
             backend_tls::convert(typed(manifest, warnings)?, warnings).map(Object::BackendTlsPolicy)
@@ -467,7 +439,7 @@ pub(crate) fn check(
         Kind::ReferenceGrant => reference_grant::convert(typed(manifest, warnings)?).map(Object::ReferenceGrant),
         Kind::ServiceEntry => {
             let entry: service_entry::Manifest = typed(manifest, warnings)?;
-            service_entry::convert(entry, rules).map(Object::ServiceEntry)
+            service_entry::convert(entry, &key.namespace, rules, warnings).map(Object::ServiceEntry)
         }
         Kind::AuthorizationPolicy => {
             let policy = typed(manifest, warnings)?;

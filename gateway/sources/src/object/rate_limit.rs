@@ -13,8 +13,8 @@ use isthmus_model::rules::text::TextMatch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::FieldError;
 use super::route_targets::{RouteTargets, TargetRef};
+use super::{FieldError, ReadOptions};
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -121,6 +121,7 @@ impl LimitRecord {
 pub(crate) fn convert(
     manifest: Manifest,
     own: &NamespacedName,
+    options: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<LimitRecord, FieldError> {
     let created = manifest.created();
@@ -129,7 +130,7 @@ pub(crate) fn convert(
         let reason = format!("{field} has no effect: only rateLimit is followed; use a DestinationRule");
         FieldError::about(field, reason)
     }));
-    let targets = RouteTargets::read(target_ref.into_iter().chain(target_refs), &own.namespace, created)?;
+    let targets = RouteTargets::read(target_ref.into_iter().chain(target_refs), &own.namespace, created, options)?;
     let RateLimitSpec { kind, local, global } = rate_limit.unwrap_or_default();
     if let Some(other) = kind.filter(|kind| !["Local", "Global"].contains(&kind.as_str())) {
         return Err(FieldError::about(&other, format!("rateLimit.type: {other:?}: use Local or Global")));
@@ -237,7 +238,7 @@ mod tests {
         let mut warnings = Vec::new();
         let manifest = super::super::typed(&manifest, &mut warnings).map_err(|error| error.reason)?;
         let own = "shop/limit".to_owned().try_into().expect("valid");
-        let record = convert(manifest, &own, &mut warnings).map_err(|error| error.reason)?;
+        let record = convert(manifest, &own, &ReadOptions::default(), &mut warnings).map_err(|error| error.reason)?;
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         Ok(record)
     }

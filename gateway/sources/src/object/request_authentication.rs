@@ -104,7 +104,7 @@ pub(crate) fn convert(
     warnings: &mut Vec<FieldError>,
 ) -> Result<TokenRecord, FieldError> {
     let Spec { selector, target_refs, target_ref, jwt_rules } = manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings);
+    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     if jwt_rules.len() > RULES_MAX {
         let reason = format!("jwtRules has {} rules, {RULES_MAX} at most are possible", jwt_rules.len());
         return Err(FieldError::about("jwtRules", reason));

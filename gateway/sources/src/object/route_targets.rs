@@ -6,7 +6,7 @@ use isthmus_model::rules::{RouteKind, RouteName};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::FieldError;
+use super::{FieldError, ReadOptions};
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -32,6 +32,7 @@ impl RouteTargets {
         targets: impl Iterator<Item = TargetRef>,
         namespace: &Label,
         created: i64,
+        options: &ReadOptions,
     ) -> Result<Self, FieldError> {
         let targets: Vec<TargetRef> = targets.collect();
         if targets.len() > PARENTS_MAX {
@@ -42,19 +43,25 @@ impl RouteTargets {
             let (kind, name) = read_target(target, namespace)?;
             match kind {
                 Some(kind) => routes.push(RouteName { kind, name }),
-                None => gateways.push(name),
+                None => {
+                    // The gateway of gateway.yaml is in no namespace.
+                    if !options.has_gateways && options.ingress.as_ref() == Some(&name.name) {
+                        options.check_shared_gateway(namespace, ("Gateway", &name.name))?;
+                    }
+                    gateways.push(name);
+                }
             }
         }
         Ok(Self { routes, gateways, created })
     }
 
     /// Those of a policy that cannot be read, as far as they can.
-    pub(super) fn of_unreadable(manifest: &Value, namespace: &Label) -> Self {
+    pub(super) fn of_unreadable(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Self {
         let spec = &manifest["spec"];
         let targets = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
         let read = |target: &Value| {
             let target = TargetRef { section_name: None, ..TargetRef::deserialize(target).ok()? };
-            Self::read(std::iter::once(target), namespace, 0).ok()
+            Self::read(std::iter::once(target), namespace, 0, options).ok()
         };
         let mut all = Self { routes: Vec::new(), gateways: Vec::new(), created: 0 };
         for one in targets.take(PARENTS_MAX).filter_map(read) {

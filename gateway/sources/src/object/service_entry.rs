@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use isthmus_model::catalog::{AppProtocol, PORTS_PER_SERVICE_MAX};
 use isthmus_model::external::{ADDRESSES_MAX, ExternalHost, ExternalPort, HOSTS_MAX, is_external};
@@ -11,14 +12,18 @@ use isthmus_model::name::{CLUSTERSET_ZONE, Label};
 use isthmus_model::rules::http::HostPattern;
 use serde::{Deserialize, Serialize};
 
+use super::istio::export_to;
 use super::service::port_number;
 use super::{FieldError, ReadOptions};
+
+/// Namespaces in `exportTo`.
+const CLIENTS_MAX: usize = 64;
 
 /// The manifest, as far as it is understood.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
 #[derive(Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Spec {
     hosts: Vec<String>,
     ports: Vec<PortSpec>,
@@ -26,6 +31,8 @@ pub(crate) struct Spec {
     resolution: Option<String>,
     #[serde(default)]
     endpoints: Vec<EndpointSpec>,
+    #[serde(default)]
+    export_to: Vec<String>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -47,8 +54,14 @@ struct EndpointSpec {
 ///
 /// # Errors
 /// The first thing that makes it unusable.
-pub(crate) fn convert(manifest: Manifest, rules: &ReadOptions) -> Result<ExternalHost, FieldError> {
+pub(crate) fn convert(
+    manifest: Manifest,
+    namespace: &Label,
+    rules: &ReadOptions,
+    warnings: &mut Vec<FieldError>,
+) -> Result<ExternalHost, FieldError> {
     let spec = manifest.spec;
+    let clients = clients(&spec.export_to, namespace, rules, warnings)?;
     if spec.location.as_deref().is_some_and(|location| location != "MESH_EXTERNAL") {
         return Err(FieldError::about(
             "location",
@@ -91,7 +104,34 @@ pub(crate) fn convert(manifest: Manifest, rules: &ReadOptions) -> Result<Externa
             ));
         }
     }
-    Ok(ExternalHost { hosts, ports: ports.into_values().collect(), addresses })
+    Ok(ExternalHost { hosts, ports: ports.into_values().collect(), addresses, clients })
+}
+
+/// The namespaces whose clients follow the entry. Who follows it sends requests where it says, with passwords and tokens in them.
+fn clients(
+    exported: &[String],
+    namespace: &Label,
+    rules: &ReadOptions,
+    warnings: &mut Vec<FieldError>,
+) -> Result<Option<Arc<[Label]>>, FieldError> {
+    if exported.len() > CLIENTS_MAX {
+        let reason = format!("exportTo has {} entries, {CLIENTS_MAX} at most are possible", exported.len());
+        return Err(FieldError::about("exportTo", reason));
+    }
+    let clients = export_to(exported, namespace)?;
+    if rules.trusted.contains(namespace) {
+        return Ok(clients);
+    }
+    let is_for_own = clients.as_ref().is_none_or(|clients| clients.contains(namespace));
+    let is_for_others = clients.as_ref().is_some_and(|clients| clients.iter().any(|client| client != namespace));
+    if is_for_others || (clients.is_none() && !exported.is_empty()) {
+        let reason = format!(
+            "exportTo: only clients in {namespace} follow it: for others, write it in isthmus-system, or list {namespace} in \
+             `trusted_namespaces` of gateway.yaml"
+        );
+        warnings.push(FieldError::about("exportTo", reason));
+    }
+    Ok(Some(is_for_own.then(|| namespace.clone()).into_iter().collect()))
 }
 
 /// A name of the federation is not outside, and a name of one label is somebody's short form.
@@ -133,6 +173,7 @@ fn address(text: &str, rules: &ReadOptions) -> Result<IpAddr, FieldError> {
 
 #[cfg(test)]
 mod tests {
+    use isthmus_model::tenancy::TrustedNamespaces;
     use serde_json::{Value, json};
 
     use super::super::{Kind, Object, ObjectKey, check};
@@ -175,6 +216,28 @@ mod tests {
     }
 
     #[test]
+    fn clients_of_other_namespaces_follow_only_trusted_ones() {
+        let platform = TrustedNamespaces::Listed(["shop".parse().expect("valid")].into());
+        for (exported, trusted, expected, warns) in [
+            (json!([]), &TrustedNamespaces::default(), Some("shop"), false),
+            (json!(["."]), &TrustedNamespaces::default(), Some("shop"), false),
+            (json!(["*"]), &TrustedNamespaces::default(), Some("shop"), true),
+            (json!(["books"]), &TrustedNamespaces::default(), Some(""), true),
+            (json!(["~"]), &TrustedNamespaces::default(), Some(""), false),
+            (json!([]), &platform, None, false),
+            (json!(["*"]), &TrustedNamespaces::All, None, false),
+            (json!([".", "books"]), &platform, Some("shop books"), false),
+        ] {
+            let rules = ReadOptions { trusted: trusted.clone(), ..ReadOptions::default() };
+            let (own, mut warnings) = ("shop".parse().expect("valid"), Vec::new());
+            let exported: Vec<String> = serde_json::from_value(exported).expect("a list");
+            let clients = clients(&exported, &own, &rules, &mut warnings).expect("valid");
+            let clients = clients.map(|all| all.iter().map(Label::as_str).collect::<Vec<_>>().join(" "));
+            assert_eq!((clients.as_deref(), !warnings.is_empty()), (expected, warns), "{exported:?} {trusted:?}");
+        }
+    }
+
+    #[test]
     fn what_opens_too_much_is_refused() {
         let with = |field: &str, value: Value| {
             let mut spec = json!({"hosts": ["api.example.com"], "ports": [{"number": 443, "protocol": "TLS"}]});
@@ -198,7 +261,7 @@ mod tests {
             (with("endpoints", json!([{"address": "192.0.2.7"}])), "for resolution STATIC"),
             (with("endpoints", json!([{"address": "169.254.169.254"}])), "of its link"),
             (with("endpoints", json!([{"address": "127.0.0.1"}])), "of this machine"),
-            (with("exportTo", json!(["."])), "unknown field `exportTo`"),
+            (with("exportTo", json!(["Shop"])), "exportTo"),
             (with("workloadSelector", json!({})), "unknown field `workloadSelector`"),
         ] {
             let error = read(spec.clone()).expect_err(expected);

@@ -45,28 +45,35 @@ pub(crate) enum Target {
 
 impl Target {
     /// Reads `selector` and `targetRefs`, of which a policy has one at most.
+    ///
+    /// # Errors
+    /// If it is about the requests of other namespaces, and its own may not say anything about these.
     pub(crate) fn read(
         selector: Option<LabelSelector>,
         refs: impl Iterator<Item = TargetRef>,
         namespace: &Label,
         options: &ReadOptions,
         warnings: &mut Vec<FieldError>,
-    ) -> Self {
+    ) -> Result<Self, FieldError> {
         let mut refs = refs.peekable();
         if refs.peek().is_none() {
-            return Self::Pods(selector.unwrap_or_default());
+            return Ok(Self::Pods(selector.unwrap_or_default()));
         }
-        let named = refs.filter_map(|target| {
+        let mut named = Vec::new();
+        for target in refs {
             let selector = selector_of(&target, namespace, options);
+            let TargetRef { kind, name, .. } = target;
+            if selector == Some(Selector::Ingress) {
+                options.check_shared_gateway(namespace, (&kind, &name))?;
+            }
             if selector.is_none() {
-                let TargetRef { kind, name, .. } = target;
                 let reason =
                     format!("targetRefs: {kind} {name} is not protected; name Services, or a Gateway of this class");
                 warnings.push(FieldError::about(name, reason));
             }
-            selector
-        });
-        Self::Named(named.collect())
+            named.extend(selector);
+        }
+        Ok(Self::Named(named))
     }
 
     /// What a policy is about that cannot be read as a whole. If it does not say so either, that is its whole namespace.
@@ -74,14 +81,16 @@ impl Target {
         let spec = &manifest["spec"];
         let refs = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
         let refs = refs.filter_map(|target| TargetRef::deserialize(target).ok());
-        let selector = LabelSelector::deserialize(&spec["selector"]).ok();
-        match Self::read(selector, refs, namespace, options, &mut Vec::new()) {
-            Self::Named(selectors) if selectors.is_empty() => Self::Pods(LabelSelector::default()),
-            target => target,
+        let named: Vec<Selector> = refs.filter_map(|target| selector_of(&target, namespace, options)).collect();
+        if named.is_empty() {
+            return Self::Pods(LabelSelector::deserialize(&spec["selector"]).unwrap_or_default());
         }
+        let is_allowed = |selector: &Selector| *selector != Selector::Ingress || options.trusted.contains(namespace);
+        Self::Named(named.into_iter().filter(is_allowed).collect())
     }
 }
 
+/// What an entry of `targetRefs` stands for, if policies can be about that.
 fn selector_of(target: &TargetRef, namespace: &Label, options: &ReadOptions) -> Option<Selector> {
     let TargetRef { group, kind, name } = target;
     match (group.as_str(), kind.as_str()) {

@@ -131,7 +131,7 @@ pub(crate) fn convert(
 ) -> Result<TelemetryRecord, FieldError> {
     let Spec { selector, target_refs, target_ref, access_logging, tracing, metrics } =
         manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings);
+    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     let mut logged = PerSide::default();
     for AccessLogging { selects, providers, disabled, filter } in access_logging {
         for Provider { name } in providers.into_iter().filter(|provider| !STANDARD_OUTPUT.contains(&&*provider.name)) {

@@ -1,3 +1,4 @@
+use isthmus_model::tenancy::TrustedNamespaces;
 use serde_json::json;
 
 use super::*;
@@ -80,4 +81,43 @@ fn an_export_says_labels_for_its_imports_and_other_fields_are_reported() {
         reasons[0].contains("field spec.other is not known") && reasons[1].contains("spec.exportedLabels.tier"),
         "{reasons:?}"
     );
+}
+
+#[test]
+fn only_operators_say_something_about_the_requests_of_all_namespaces() {
+    let (security, envoy) = ("security.istio.io/v1", "gateway.envoyproxy.io/v1alpha1");
+    let of_kinds = [
+        ("AuthorizationPolicy", security, json!({"action": "DENY", "rules": [{}]})),
+        ("RequestAuthentication", security, json!({})),
+        ("Telemetry", "telemetry.istio.io/v1", json!({})),
+        ("WasmPlugin", "extensions.istio.io/v1alpha1", json!({"url": "https://plugins.example/a.wasm"})),
+        ("BackendTrafficPolicy", envoy, json!({})),
+        ("EnvoyExtensionPolicy", envoy, json!({"extProc": [{"backendRefs": [{"name": "labels", "port": 9000}]}]})),
+    ];
+    let gateways = ReadOptions { has_gateways: true, ..ReadOptions::default() };
+    let one = ReadOptions { ingress: Some("public".to_owned()), ..ReadOptions::default() };
+    for (kind, api, mut spec) in of_kinds {
+        for (target, name, options) in [("GatewayClass", "isthmus", &gateways), ("Gateway", "public", &one)] {
+            if api == envoy && target == "GatewayClass" {
+                continue;
+            }
+            spec["targetRefs"] = json!([{"group": "gateway.networking.k8s.io", "kind": target, "name": name}]);
+            let trusting = ReadOptions { trusted: TrustedNamespaces::All, ..options.clone() };
+            for (namespace, options, is_allowed) in
+                [("other", options, false), ("isthmus-system", options, true), ("other", &trusting, true)]
+            {
+                let metadata = json!({"name": "a", "namespace": namespace});
+                let manifest = json!({"apiVersion": api, "kind": kind, "metadata": metadata, "spec": spec});
+                let key = key_of(&manifest);
+                let read = check(&key, &manifest, options, &mut Vec::new());
+                assert_eq!(read.is_ok(), is_allowed, "{manifest}: {read:?}");
+                let Err(refused) = read else { continue };
+                assert!(refused.reason.contains("`trusted_namespaces`"), "{refused:?}");
+                // What stands in for it concerns nobody.
+                let stand_in = format!("{:?}", Object::unreadable(&key, &manifest, options));
+                assert!(!stand_in.contains("Ingress") && !stand_in.contains("Pods"), "{stand_in}");
+                assert!(!stand_in.contains("public"), "{stand_in}");
+            }
+        }
+    }
 }

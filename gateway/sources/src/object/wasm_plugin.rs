@@ -150,7 +150,7 @@ pub(crate) fn convert(
 ) -> Result<PluginRecord, FieldError> {
     let mut spec = manifest.spec.unwrap_or_default();
     let target_refs = std::mem::take(&mut spec.target_refs).into_iter().chain(spec.target_ref.take());
-    let target = Target::read(spec.selector.take(), target_refs, namespace, options, warnings);
+    let target = Target::read(spec.selector.take(), target_refs, namespace, options, warnings)?;
     if spec.r#type == PluginType::Network {
         return Err(FieldError::about("NETWORK", "type: NETWORK is not supported; plug-ins see HTTP requests only"));
     }

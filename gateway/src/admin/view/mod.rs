@@ -11,13 +11,13 @@ use std::time::SystemTime;
 
 use isthmus_federation::RegistryStatus;
 use isthmus_model::health::{PeerTable, Reach};
-use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::spiffe::WorkloadName;
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::View;
-use isthmus_sources::{Severity, SourceState};
+use isthmus_sources::{ObjectKey, Severity, SourceState};
 
 use super::{AdminState, Looker, api};
 use crate::config::{CatalogSource, GatewayConfig};
@@ -47,8 +47,8 @@ pub(crate) struct Reading {
     /// Clusters that answer this gateway and do not reach it.
     unreaching: BTreeSet<ClusterName>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
-    /// WasmPlugins whose programs cannot be had.
-    without_program: Vec<(NamespacedName, String)>,
+    /// Objects that refer to something which cannot be fetched.
+    unfetched: BTreeMap<ObjectKey, String>,
     replicas: Looker,
 }
 
@@ -56,7 +56,6 @@ impl AdminState {
     /// Takes a reading.
     pub(crate) fn read(&self, now: UnixMillis) -> Reading {
         let snapshot = self.snapshots.borrow().clone();
-        let catalog = self.source.borrow().catalog.clone();
         Reading {
             config: self.config.clone(),
             empty_services: self.empty_services.current(&snapshot),
@@ -70,7 +69,7 @@ impl AdminState {
             refused: self.refused.reasons(),
             unreaching: self.unreaching.borrow().clone(),
             plaintext: self.plaintext.current(),
-            without_program: self.programs.problems(&catalog),
+            unfetched: self.fetched.problems.all(),
             replicas: self.replicas.clone(),
         }
     }
@@ -110,7 +109,7 @@ impl Reading {
                 + self.unreaching.len()
                 + self.clocks_apart().len()
                 + self.forbidden_exports().len()
-                + self.without_program.len()
+                + self.unfetched.len()
                 + self.source.problems.len()
                 + self.source.problems_suppressed,
             services_stale_for_ms: self.ago(self.source.stale_since.map(Into::into)),
@@ -187,9 +186,8 @@ impl Reading {
             let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
             problem(format!("cluster {name}"), "warning", &why)
         });
-        let plugins = self.without_program.iter();
-        let plugins = plugins.map(|(name, why)| problem(format!("WasmPlugin {name}"), "error", why));
-        let others = registry.chain(unreaching).chain(clocks).chain(refused).chain(empty).chain(plugins);
+        let unfetched = self.unfetched.iter().map(|(object, why)| problem(object.to_string(), "error", why));
+        let others = registry.chain(unreaching).chain(clocks).chain(refused).chain(empty).chain(unfetched);
         let others = others.chain(self.forbidden_exports());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {

@@ -68,7 +68,7 @@ pub(crate) fn convert(
     warnings: &mut Vec<FieldError>,
 ) -> Result<PolicyRecord, FieldError> {
     let Spec { selector, target_refs, target_ref, action, provider, rules } = manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings);
+    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     let (action, rules) = match action.as_deref() {
         None | Some("ALLOW") => (Action::Allow, rules),
         Some("DENY") => (Action::Deny, rules),

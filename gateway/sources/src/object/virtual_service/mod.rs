@@ -10,8 +10,8 @@ use std::sync::Arc;
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::{HostPattern, HttpRoute, PARENTS_MAX, Parent, Rule, VIRTUAL_RULES_MAX};
 
-use super::istio::service_of;
-use super::{FieldError, ReadOptions, label};
+use super::istio::{self, service_of};
+use super::{FieldError, ReadOptions};
 
 pub(crate) use manifest::Manifest;
 use manifest::Spec;
@@ -32,7 +32,7 @@ pub(crate) fn convert(
 ) -> Result<HttpRoute, FieldError> {
     let created = manifest.created();
     let Spec { hosts, gateways, http, tls, tcp, export_to } = manifest.spec;
-    let clients = export_to.map(|export| clients(&export, namespace)).transpose()?.flatten();
+    let clients = istio::export_to(&export_to.unwrap_or_default(), namespace)?;
     let count = http.len() + tls.len() + tcp.len();
     if count > VIRTUAL_RULES_MAX {
         return Err(FieldError::about(
@@ -103,19 +103,6 @@ fn rules_for(rules: &[(Rule, Vec<Clients>)], are_meant: impl Fn(&Clients) -> boo
         Rule { matches: matches.map(|(one, _)| one.clone()).collect(), ..rule.clone() }
     });
     rules.filter(|rule| !rule.matches.is_empty()).collect()
-}
-
-/// The namespaces whose clients follow the rules; `None` for all.
-fn clients(export_to: &[String], own: &Label) -> Result<Option<Arc<[Label]>>, FieldError> {
-    if export_to.is_empty() || export_to.iter().any(|namespace| namespace == "*") {
-        return Ok(None);
-    }
-    let named = export_to.iter().filter(|namespace| *namespace != "~");
-    let namespaces = named.map(|namespace| match namespace.as_str() {
-        "." => Ok(own.clone()),
-        other => label("exportTo", other),
-    });
-    namespaces.collect::<Result<_, _>>().map(Some)
 }
 
 /// The hosts that external clients call. None means all.
