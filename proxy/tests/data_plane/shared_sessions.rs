@@ -188,8 +188,8 @@ async fn an_application_keeps_two_thousand_streams_open_on_one_connection() {
 /// At 80 ms of round trip, so that answers are on their way when nobody wants them any more.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_give_up_end_no_other_request() {
-    const AT_ONCE: usize = 100;
-    const ROUNDS: usize = 20;
+    const AT_ONCE: usize = 400;
+    const ROUNDS: usize = 25;
     let call = Call::begin(Duration::from_millis(40)).await;
     let mut bystander = call.client().await;
     let mut download = get(&mut bystander, "/ticks").await;

@@ -70,12 +70,9 @@ impl Clusters {
         [meshed, outside]
     }
 
-    /// Runs and exports a service with so many pods, and waits until both clients reach it. `changes` are merged into its Deployment.
+    /// Runs and exports a service with so many pods, and waits until both clients reach it.
     async fn run(&self, name: &str, replicas: u32, delay: &str, labels: Value) {
-        let exported = json!({
-            "apiVersion": "multicluster.x-k8s.io/v1alpha1", "kind": "ServiceExport", "metadata": { "name": name, "namespace": "pods" },
-        });
-        self.east.apply_all(&[deployment(name, name, replicas, delay, labels), service(name), exported]).await;
+        self.east.apply_all(&[deployment(name, name, replicas, delay, labels), service(name), export(name)]).await;
         self.west.apply_all(&NAMESPACES.map(client)).await;
         self.east.roll_out(name).await;
         for namespace in NAMESPACES {
@@ -108,10 +105,16 @@ fn client(namespace: &str) -> Value {
 }
 
 fn service(name: &str) -> Value {
+    let ports =
+        json!([{ "name": "http", "port": 80, "targetPort": 8080 }, { "name": "grpc", "port": 81, "targetPort": 9090 }]);
     json!({
         "apiVersion": "v1", "kind": "Service", "metadata": { "name": name, "namespace": "pods" },
-        "spec": { "selector": { "app": name }, "ports": [{ "name": "http", "port": 80, "targetPort": 8080 }] },
+        "spec": { "selector": { "app": name }, "ports": ports },
     })
+}
+
+fn export(name: &str) -> Value {
+    json!({ "apiVersion": "multicluster.x-k8s.io/v1alpha1", "kind": "ServiceExport", "metadata": { "name": name, "namespace": "pods" } })
 }
 
 /// Pods with the label `app`, and further labels.
@@ -200,6 +203,41 @@ async fn replicas_get_equal_shares_of_calls_from_another_cluster() {
     for calls in clusters.call("equal", 20, 30, async {}).await {
         calls.assert_served();
         calls.assert_equal_shares(3);
+    }
+}
+
+/// Sends all calls to the pods of one version.
+const SUBSET: &str = "
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: parted, namespace: pods}
+spec:
+  host: parted
+  trafficPolicy: {loadBalancer: {simple: LEAST_REQUEST}}
+  subsets: [{name: v2, labels: {version: v2}}]
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: parted, namespace: pods}
+spec:
+  hosts: [parted]
+  http: [{route: [{destination: {host: parted, subset: v2}}]}]
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pods_of_a_subset_get_equal_shares() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    clusters.run("parted", 1, "0.1", json!({ "version": "v1" })).await;
+    clusters.east.apply_all(&[deployment("second", "parted", 2, "0.1", json!({ "version": "v2" }))]).await;
+    clusters.east.roll_out("second").await;
+    clusters.west.apply_all(&[service("parted"), export("parted")]).await;
+    clusters.west.apply(SUBSET).await;
+    let is_followed = |calls: &Calls| calls.failed.is_empty() && calls.pods.keys().all(|pod| pod.starts_with("second"));
+    wait_until(SOON, "the route", async || clusters.call("parted", 20, 1, async {}).await.iter().all(is_followed))
+        .await;
+    for calls in clusters.call("parted", 20, 15, async {}).await {
+        assert!(is_followed(&calls), "{calls:?}");
+        calls.assert_equal_shares(2);
     }
 }
 

@@ -1,4 +1,4 @@
-"""Answers with the name of its pod, after so many seconds. It is ready unless /tmp/unready exists.
+"""Answers with the name of its pod, after so many seconds: to requests, and to each message of a gRPC stream. It is ready unless /tmp/unready exists.
 
 On SIGTERM it finishes open requests, or does nothing if /tmp/stubborn exists.
 """
@@ -8,7 +8,10 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import grpc
 
 DELAY = float(sys.argv[1])
 NAME = f"{os.uname().nodename}\n".encode()
@@ -49,7 +52,13 @@ def stop(*_):
         threading.Thread(target=server.shutdown).start()
 
 
+streams = grpc.server(ThreadPoolExecutor(64))
+answer = grpc.stream_stream_rpc_method_handler(lambda messages, _: (NAME for _ in messages))
+streams.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("pods.Pod", {"Name": answer})])
+streams.add_insecure_port("0.0.0.0:9090")
+streams.start()
 server = Server(("", 8080), Service)
 signal.signal(signal.SIGTERM, stop)
 server.serve_forever(poll_interval=0.05)
+streams.stop(grace=10).wait()
 server.server_close()

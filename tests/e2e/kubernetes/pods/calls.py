@@ -1,6 +1,6 @@
 """calls.py URL RATE SECONDS: calls so often a second on average, and so long, and prints as JSON which pods answered, how often and when last, and what failed.
 
-Most calls are GETs, some POSTs, and a few uploads of 2 MB.
+Most calls are GETs. Some are POSTs, some gRPC streams on one channel to the next port, and a few are uploads of 20 MB.
 """
 
 import http.client
@@ -11,30 +11,52 @@ import threading
 import time
 from urllib.parse import urlparse
 
+import grpc
+
 URL, RATE, SECONDS = urlparse(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
-BODIES = [None, None, b"x" * 1_000, None, None, b"x" * 1_000, None, None, None, b"x" * 2_000_000]
 pods, failed, lock, began = {}, [], threading.Lock(), time.time()
 
 
+def request(length):
+    connection = http.client.HTTPConnection(URL.hostname, URL.port, timeout=60)
+    connection.request("POST" if length else "GET", "/", b"x" * length or None)
+    response = connection.getresponse()
+    answer = response.read().decode()
+    connection.close()
+    if response.status != 200:
+        raise OSError(f"{response.status} {answer}")
+    return answer
+
+
+def stream(count):
+    def messages():
+        for _ in range(count):
+            yield b"x" * 50
+            time.sleep(0.1)
+
+    answers = list(channel.stream_stream("/pods.Pod/Name")(messages(), timeout=60))
+    if len(answers) != count:
+        raise OSError(f"{len(answers)} answers")
+    return answers[0].decode()
+
+
 def call(number):
-    body, at = BODIES[number % len(BODIES)], time.time() - began
+    kind, size = (request, 20_000_000) if number % 100 == 49 else KINDS[number % len(KINDS)]
+    at, failure = time.time() - began, None
     try:
-        connection = http.client.HTTPConnection(URL.hostname, URL.port, timeout=60)
-        connection.request("POST" if body else "GET", "/", body)
-        response = connection.getresponse()
-        answer = response.read().decode()
-        connection.close()
-        failure = None if response.status == 200 else f"{response.status} {answer}"
-    except OSError as error:
+        answer = kind(size)
+    except (OSError, http.client.HTTPException, grpc.RpcError) as error:
         failure = repr(error)
     with lock:
         if failure:
-            failed.append(f"after {at:.1f} s, {len(body or b'')} bytes: {failure}")
+            failed.append(f"after {at:.1f} s, {kind.__name__}({size}): {failure}")
         else:
             pod = pods.setdefault(answer.strip(), {"count": 0, "last": 0})
             pod.update(count=pod["count"] + 1, last=max(pod["last"], at))
 
 
+KINDS = [(request, 0)] * 3 + [(request, 1_000)] + [(request, 0)] * 3 + [(request, 1_000), (request, 0), (stream, 5)]
+channel = grpc.insecure_channel(f"{URL.hostname}:{URL.port + 1}")
 threads, due = [], began
 while due - began < SECONDS:
     time.sleep(max(0, due - time.time()))
