@@ -27,6 +27,7 @@ pub(crate) mod identify;
 pub(crate) mod limit;
 mod observe;
 pub(crate) mod passthrough;
+pub(crate) mod plaintext;
 pub mod probe;
 mod read;
 pub(crate) mod resolve;
@@ -34,12 +35,13 @@ pub(crate) mod respond;
 mod route;
 pub(crate) mod tunnel;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use authorize::ext_authz::{self, Verdict};
 use authorize::{LandingSite, LocalEndpoints, PlaintextApplication};
-use classify::{Detected, Detector, Protocol};
+use classify::{DETECT_WITHIN, Detected, Detector, Protocol};
 use filter::Called;
 use http::header::ORIGIN;
 use http::uri::PathAndQuery;
@@ -56,6 +58,7 @@ use read::{Exchange, is_grpc};
 use resolve::{Destination, LastDestination, ServiceDestination};
 use respond::Error;
 use route::{CalledPort, MatchedHead, RouteMatch};
+use tokio::time::timeout;
 use tunnel::Serving;
 
 use crate::data_plane::DataPlane;
@@ -145,6 +148,28 @@ impl Connection {
         }
     }
 
+    /// The result of `detecting`, which lasts while both sides are silent. The connection is pending only at first: a client may open
+    /// connections long before it uses them.
+    async fn while_detecting<T>(&self, detecting: impl Future<Output = T>) -> Option<T> {
+        let mut detecting = pin!(detecting);
+        match self.while_pending(timeout(DETECT_WITHIN, detecting.as_mut())).await? {
+            Ok(detected) => Some(detected),
+            Err(_) => Some(detecting.await),
+        }
+    }
+
+    /// Whether plug-ins, token rules or routes apply to this connection's requests for `port`: the service's at the caller's side, the
+    /// application's at the landing side. Access policies judge opaque bytes themselves.
+    fn judges(&self, port: u16) -> bool {
+        let has_rules = match &self.scope {
+            Scope::Port(name, ..) => {
+                self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
+            }
+            _ => authorize::checks_tokens(self),
+        };
+        has_rules || extend::sees(self, port)
+    }
+
     /// Serves a client that speaks HTTP, in whichever version.
     pub(crate) fn serve_http(self, stream: Stream) -> Serving {
         self.serve_negotiated(None, stream)
@@ -153,7 +178,7 @@ impl Connection {
     /// The same for one that agreed on a version with TLS, and must speak it (RFC 7301 §3.2).
     pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
         Box::pin(async move {
-            let mut detector = Detector::new();
+            let mut detector = Detector::default();
             match self.while_pending(detector.http(&mut stream, HEAD_WITHIN)).await {
                 Some(Ok(())) => {
                     let Detected { protocol, read, .. } = detector.detected();
@@ -269,8 +294,8 @@ async fn call(
         Destination::External(external) => {
             record.set_external(external.name.clone(), external.addresses.first());
             if exchange.is_connect {
-                let pair = record.pair();
-                return Box::pin(tunnel::connect_to_address(connection, &external.addresses, exchange, pair)).await;
+                let to = (&external.addresses[..], AppProtocol::Tcp);
+                return Box::pin(tunnel::connect_to_address(connection, to, exchange, record.pair())).await;
             }
             let host = || external.host.clone();
             let to = (&external.addresses[..], external.protocol, external.tls.as_ref());
@@ -420,7 +445,7 @@ async fn land(
     }
     let LocalEndpoints { addresses, protocol, tls, permitted } = endpoints;
     if exchange.is_connect {
-        return Box::pin(tunnel::connect_to_address(connection, &addresses, exchange, record.pair())).await;
+        return Box::pin(tunnel::connect_to_address(connection, (&addresses, protocol), exchange, record.pair())).await;
     }
     record.set_application(addresses[0]);
     exchange.introduce(connection);

@@ -34,7 +34,7 @@ use crate::pipeline::identify::{Peer, PeerSession};
 use crate::pipeline::resolve::{LastDestination, ServiceDestination, service};
 use crate::pipeline::respond::Error;
 use crate::pipeline::tunnel::{self, Serving};
-use crate::pipeline::{Connection, Scope, run};
+use crate::pipeline::{Connection, Scope, plaintext, run};
 use crate::upstream::private::PrivateUpstream;
 
 /// Time limit of a handshake after the listener was told to stop. The client may have sent requests already. Once the handshake is complete,
@@ -170,7 +170,7 @@ impl Listener {
         }
         let scope = (Peer::OwnWorkload, Scope::Authority);
         let connection = self.clone().connection(plane.clone(), scope, life, Arc::new(permit));
-        let mut detector = Detector::new();
+        let mut detector = Detector::default();
         let detecting = async {
             detector.client_first(&mut stream).await?;
             // The server may be the one to speak first.
@@ -250,7 +250,7 @@ impl Listener {
         let peer = Peer::Address(peer.ip().to_canonical());
         let scope = Scope::Plaintext(target.clone());
         let connection = self.connection(plane, (peer, scope), life, Arc::new(permit));
-        Box::pin(tunnel::serve_plaintext(connection, target, Box::new(stream)))
+        Box::pin(plaintext::serve(connection, target, Box::new(stream)))
     }
 
     /// A peer's connection.

@@ -172,6 +172,21 @@ pub(super) fn application_port<'a>(
 
 /// Checks the tokens of a request that lands here, before policies ask for them.
 pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> Result<(), Error> {
+    if exchange.is_connect {
+        return Ok(());
+    }
+    let token = with_token_rules(connection, |rules| authenticate(rules, &mut exchange.request));
+    exchange.token = token.transpose()?.flatten().map(Box::new);
+    Ok(())
+}
+
+/// Whether there are rules for the tokens of a connection's requests.
+pub(super) fn checks_tokens(connection: &Connection) -> bool {
+    with_token_rules(connection, |_| ()).is_some()
+}
+
+/// Calls `apply` with the rules for the tokens of a connection's requests, if there are any.
+fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) -> T) -> Option<T> {
     let view = connection.plane.view();
     // A service that the workload has just left has its own rules for a moment.
     let last = match &connection.scope {
@@ -181,8 +196,8 @@ pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> 
         _ => None,
     };
     let has_none = |view: &Arc<View>| view.authentications.is_empty();
-    if (has_none(&view) && last.as_ref().is_none_or(has_none)) || exchange.is_connect {
-        return Ok(());
+    if has_none(&view) && last.as_ref().is_none_or(has_none) {
+        return None;
     }
     let own = connection.plane.identity().id();
     let own = own.as_ref().and_then(SpiffeId::as_workload);
@@ -209,8 +224,7 @@ pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> 
         Scope::Plaintext(target) => add(PolicyTarget::Workload(own, target.address)),
         Scope::Authority | Scope::Port(..) | Scope::Routes(_) => {}
     }
-    exchange.token = authenticate(&rules, &mut exchange.request)?.map(Box::new);
-    Ok(())
+    (!rules.is_empty()).then(|| apply(&rules))
 }
 
 /// Checks the token of a request from outside, for the `gateways` that take its route.

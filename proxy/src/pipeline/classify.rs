@@ -1,9 +1,12 @@
 //! Which protocol a connection speaks, where the port does not declare it.
 //!
 //! HTTP/2 begins with its preface, HTTP/1 with a request line. Everything else is bytes, which pass unread. A server may be the first to
-//! speak, so that the client alone is waited for only briefly; a connection on which nothing is clear after a while is bytes too.
+//! speak, so that the client alone is waited for only briefly. The first bytes of either side decide, however late they come. If they
+//! stay unclear, they are bytes too, and the [`guard`] makes sure that they hide no request.
 //!
 //! Each connection is classified by itself, because clients of one port may speak different protocols.
+
+mod guard;
 
 use std::io;
 use std::time::Duration;
@@ -12,12 +15,15 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
+pub(super) use guard::guarded;
+
 use crate::http::server::HEAD_BYTES_MAX;
+use crate::net::copy::IDLE_MAX;
 
 /// How long to wait for the client before the connection to the server is opened, because the server may speak first. A client that
 /// has something to say says it with its first packet.
 pub const CLIENT_FIRST_WITHIN: Duration = Duration::from_millis(100);
-/// After this a connection is bytes (the same as Linkerd's default).
+/// A connection that is unclear so long after its first byte is bytes (the same as Linkerd's default).
 pub const DETECT_WITHIN: Duration = Duration::from_secs(10);
 /// How long a client may pause within its first line. Longer than a lost packet takes to be sent again (RFC 6298 §2.4: a second at
 /// most, Linux: 200 ms), and short enough for protocols that begin with a word and wait for an answer.
@@ -126,13 +132,12 @@ fn is_http2_server(said: &[u8]) -> Option<bool> {
 }
 
 /// Finds out what a connection speaks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Detector {
     read: BytesMut,
     first_line: FirstLine,
     said: BytesMut,
     protocol: Option<Protocol>,
-    deadline: Instant,
 }
 
 /// What was found out, and the bytes to put back.
@@ -146,12 +151,6 @@ pub(crate) struct Detected {
 }
 
 impl Detector {
-    /// Nothing is known yet.
-    pub(crate) fn new() -> Self {
-        let (read, first_line, said, protocol) = Default::default();
-        Self { read, first_line, said, protocol, deadline: Instant::now() + DETECT_WITHIN }
-    }
-
     /// Whether the client speaks HTTP.
     pub(crate) fn is_http(&self) -> bool {
         matches!(self.protocol, Some(Protocol::Http1 | Protocol::Http2))
@@ -211,7 +210,7 @@ impl Detector {
         Ok(())
     }
 
-    /// Reads from both, until it is clear what they speak, the client pauses, or the deadline is there.
+    /// Reads from both, until it is clear what they speak, or the client pauses within its first line.
     ///
     /// # Errors
     /// Of the client's connection.
@@ -222,15 +221,21 @@ impl Detector {
     {
         // Of servers of HTTP only those of HTTP/2 may speak first. Then the client's turn comes.
         let mut server_may_decide = true;
-        let mut due = if self.read.is_empty() { self.deadline } else { self.pause_end() };
+        let (idle_end, mut deadline) = (Instant::now() + IDLE_MAX, None);
+        let mut pause_end = Instant::now() + PAUSE_MAX;
         while self.protocol.is_none() {
+            if !self.read.is_empty() || !self.said.is_empty() {
+                deadline.get_or_insert_with(|| Instant::now() + DETECT_WITHIN);
+            }
+            let end = deadline.unwrap_or(idle_end);
+            let due = if self.read.is_empty() { end } else { end.min(pause_end) };
             self.read.reserve(READ_BYTES);
             self.said.reserve(READ_BYTES);
             tokio::select! {
                 biased;
                 count = client.read_buf(&mut self.read) => {
                     self.client_spoke(count?);
-                    due = self.pause_end();
+                    pause_end = Instant::now() + PAUSE_MAX;
                 }
                 // An error shows again when the server's bytes are wanted.
                 count = server.read_buf(&mut self.said), if server_may_decide => match is_http2_server(&self.said) {
@@ -243,10 +248,6 @@ impl Detector {
             }
         }
         Ok(())
-    }
-
-    fn pause_end(&self) -> Instant {
-        self.deadline.min(Instant::now() + PAUSE_MAX)
     }
 
     fn client_spoke(&mut self, count: usize) {
@@ -332,12 +333,11 @@ mod tests {
             (b"hello\n", b"", Protocol::Bytes),
             (b"", b"220 mail\r\n", Protocol::Bytes),
             (PREFACE, b"\0\0\x00\x04\0\0\0\0\0", Protocol::Http2),
-            (b"", b"", Protocol::Bytes),
             (b"GET ", b"", Protocol::Bytes),
         ] {
             let ((mut client, mut near), (mut far, mut server)) = (duplex(1_024), duplex(1_024));
             let start = Instant::now();
-            let mut detector = Detector::new();
+            let mut detector = Detector::default();
             server.write_all(server_says).await.expect("written");
             let speak = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -349,6 +349,21 @@ mod tests {
             assert_eq!(detected.protocol, expected, "{client_says:?} {server_says:?}");
             assert!(start.elapsed() <= DETECT_WITHIN, "{client_says:?} {server_says:?}");
             assert_eq!(detected.said, server_says, "nothing is lost");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_after_a_long_silence_is_a_request() {
+        for (silence, expected) in [(IDLE_MAX / 2, Protocol::Http1), (2 * IDLE_MAX, Protocol::Bytes)] {
+            let ((mut client, mut near), (mut far, _server)) = (duplex(1_024), duplex(1_024));
+            let mut detector = Detector::default();
+            let speak = async {
+                tokio::time::sleep(silence).await;
+                client.write_all(b"GET / HTTP/1.1\r\n").await.expect("written");
+            };
+            let (read, ()) = tokio::join!(detector.both(&mut near, &mut far), speak);
+            read.expect("no error");
+            assert_eq!(detector.detected().protocol, expected);
         }
     }
 }

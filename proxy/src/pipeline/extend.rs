@@ -24,6 +24,7 @@ use isthmus_wire::plugin::Reply;
 pub(crate) use call::call;
 pub(super) use head::final_status;
 
+use super::authorize::LandingSite;
 use super::identify::Peer;
 use super::read::{Exchange, is_grpc};
 use super::respond::{Error, by_grpc, grpc_code};
@@ -79,13 +80,27 @@ fn begin(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Ru
     }
 }
 
+/// Whether the connection's requests are sent by the workload beside this sidecar, or received by it. `None` at a gateway, whose plug-ins are
+/// for the routes of its Gateways, and must not see the calls that it forwards for other namespaces.
+fn is_sent(connection: &Connection) -> Option<bool> {
+    match (&connection.peer, &connection.scope) {
+        (Peer::OwnWorkload, _) => Some(true),
+        (_, Scope::Session(_, LandingSite::Workload(_)) | Scope::Plaintext(_)) => Some(false),
+        _ => None,
+    }
+}
+
 /// Finds them at a sidecar, whose plug-ins are all for its workload. `port` is called.
 pub(super) fn begin_for_workload(connection: &Connection, exchange: &mut Exchange, port: impl Fn() -> u16) {
-    let is_sent = matches!(connection.peer, Peer::OwnWorkload);
-    // Those of a gateway are for requests from outside.
-    if is_sent || connection.listener.direction() == Direction::Inbound {
+    if let Some(is_sent) = is_sent(connection) {
         begin(connection, exchange, |running| running.plugin.sees(is_sent, port()));
     }
+}
+
+/// Whether a plug-in of the workload would see the connection's requests for `port`.
+pub(super) fn sees(connection: &Connection, port: u16) -> bool {
+    let running = is_sent(connection).zip(connection.plane.plugins().current());
+    running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
 }
 
 /// Finds them at the ingress, for the Gateways that take the request's route.

@@ -17,8 +17,7 @@ use isthmus_model::view::{Extent, Site};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use super::authorize::{LocalEndpoints, PlaintextApplication};
-use super::classify::{Detected, Detector, Protocol};
+use super::classify::{Detected, Detector, Protocol, guarded};
 use super::forward::SESSIONS_PER_ATTEMPT;
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
@@ -30,7 +29,7 @@ use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take
 use crate::http::server::HEAD_WITHIN;
 use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
-use crate::metrics::{Reason, ReasonLabels};
+use crate::metrics::ReasonLabels;
 use crate::net::copy::{IDLE_MAX, copy_counted};
 use crate::net::limits::ConnectionPermit;
 use crate::net::preface::Preface;
@@ -300,7 +299,7 @@ fn detect(
     mut stream: Stream,
 ) -> Serving {
     Box::pin(async move {
-        let mut detector = Detector::new();
+        let mut detector = Detector::default();
         let detecting = async {
             let opened = match opened {
                 Some(opened) => Some(opened),
@@ -317,7 +316,7 @@ fn detect(
             opened.detect(&mut detector, &mut stream).await?;
             io::Result::Ok(Some(opened))
         };
-        let opened = match connection.while_pending(detecting).await {
+        let opened = match connection.while_detecting(detecting).await {
             Some(Ok(opened)) => opened,
             Some(Err(error)) => return log_end(&destination, Err(error)),
             None => return,
@@ -326,6 +325,8 @@ fn detect(
         let stream = Prefixed::new(read, stream);
         match opened {
             Some(opened) if protocol == Protocol::Bytes => {
+                let connection = Arc::new(connection);
+                let stream = guarded(Box::new(stream), &connection, destination.port.port);
                 log_end(&destination, opened.copy(said, stream).await);
                 drop(connection);
             }
@@ -398,8 +399,8 @@ pub(super) async fn connect_to_service(
 /// Answers a CONNECT for the first of `addresses` that can be connected to: an application at the landing side, or an external host. The
 /// connection is counted in `pair`.
 pub(super) async fn connect_to_address(
-    connection: &Connection,
-    addresses: &[SocketAddr],
+    connection: &Arc<Connection>,
+    (addresses, protocol): (&[SocketAddr], AppProtocol),
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
@@ -415,10 +416,16 @@ pub(super) async fn connect_to_address(
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
         let ends = connection.ends(pair, Some(address), address.port());
+        let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();
             let copied = match client.stream().await {
-                Ok(client) => copy_counted(client, stream, IDLE_MAX, flow.bytes()).await,
+                Ok(mut client) => {
+                    if let Some(connection) = undeclared {
+                        client = guarded(client, &connection, address.port());
+                    }
+                    copy_counted(client, stream, IDLE_MAX, flow.bytes()).await
+                }
                 Err(error) => Err(error),
             };
             if let Err(error) = copied {
@@ -429,67 +436,4 @@ pub(super) async fn connect_to_address(
         return Ok(reply::empty(StatusCode::OK));
     }
     Err(last)
-}
-
-/// Serves a plaintext connection to the application beside this sidecar.
-pub(crate) async fn serve_plaintext(connection: Connection, target: Arc<PlaintextApplication>, mut stream: Stream) {
-    let detecting = detect_plaintext(&connection.plane, connection.peer.address(), &target, &mut stream);
-    let detected = connection.while_pending(detecting).await;
-    let ended = match detected {
-        None => Ok(()),
-        Some(Err(error)) => Err(error),
-        Some(Ok((Detected { protocol: Protocol::Bytes, read, said }, Some(application)))) => {
-            connection.note_plaintext();
-            let stream = Prefixed::new(read, stream);
-            let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
-            let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, End::default(), false);
-            let flow = connection.ends(pair, Some(target.application), target.application.port()).begin();
-            copy_counted(stream, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
-        }
-        // Requests open connections of their own. An application may serve one at a time, so that this one must not stay open.
-        Some(Ok((Detected { protocol, read, .. }, application))) => {
-            drop(application);
-            connection.serve(protocol, Prefixed::new(read, stream)).await;
-            return;
-        }
-    };
-    if let Err(error) = ended {
-        tracing::debug!(%error, application = %target.application, "a plaintext connection ended");
-    }
-    drop(connection);
-}
-
-/// Finds out what a plaintext connection speaks, as far as that is not declared, and connects to the application if it may be bytes.
-async fn detect_plaintext(
-    plane: &DataPlane,
-    client: Option<IpAddr>,
-    target: &PlaintextApplication,
-    stream: &mut Stream,
-) -> io::Result<(Detected, Option<TcpStream>)> {
-    let mut detector = Detector::new();
-    if target.protocol.is_http() {
-        detector.http(stream, HEAD_WITHIN).await?;
-        return Ok((detector.detected(), None));
-    }
-    let is_undeclared = target.protocol == AppProtocol::Detect;
-    let bytes_may_pass = target.authorize(plane, client, None);
-    if is_undeclared {
-        match &bytes_may_pass {
-            Ok(LocalEndpoints { .. }) => detector.client_first(stream).await?,
-            // Requests are judged one by one.
-            Err(_) => detector.client_only(stream).await?,
-        }
-        if detector.is_http() {
-            return Ok((detector.detected(), None));
-        }
-    }
-    if let Err(denial) = bytes_may_pass {
-        plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, denial));
-    }
-    let mut application = connect(target.application, CONNECT_WITHIN).await?;
-    if is_undeclared {
-        detector.both(stream, &mut application).await?;
-    }
-    Ok((detector.detected(), Some(application)))
 }

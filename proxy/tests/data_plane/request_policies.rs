@@ -27,6 +27,7 @@ use isthmus_model::rules::http::{Cors, HttpRoute, Parent, Routes};
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::shared::OrdMap;
 use isthmus_model::view::{Service, View};
+use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_wire::ext_authz::{
     CheckRequest, CheckResponse, DeniedHttpResponse, HeaderValue as Value, HeaderValueOption, HttpStatus,
     OkHttpResponse, Status,
@@ -38,8 +39,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::federation::{
-    ANY_PORT, Federation, HTTP, SERVICE, Workload, app, dead, echo, endpoint, exchange, frozen, read_head, remote,
-    request, reviews, splicing_gateway, status,
+    ANY_PORT, Federation, HOST, HTTP, SERVICE, Workload, app, dead, echo, endpoint, exchange, frozen, read_head,
+    remote, request, reviews, splicing_gateway, status, unsaid,
 };
 
 use crate::mesh_routes::{self, below, to};
@@ -61,6 +62,30 @@ fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: Vec<Acces
     let rules = RequestAuthentication { selects: selects(), rules: tokens.into() };
     let authentications = OrdMap::unit(name("tokens"), rules);
     view.send_modify(|view| *view = Arc::new(View { authorizations, authentications, ..View::clone(view) }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_passes_rules_for_tokens_or_routes_as_bytes() {
+    let federation = Federation::found(&["us-east"]);
+    for has_route in [false, true] {
+        let mirror = echo().await;
+        let server = federation.workload("us-east", mirror, mirror).await;
+        server.unsay();
+        let client = federation.outbound("us-east", unsaid(reviews(vec![server.endpoint.clone()], vec![]))).await;
+        if has_route {
+            mesh_routes::route(&client, vec![mesh_routes::rule(below("/"), to(&[(SERVICE, 1)]))]);
+        } else {
+            say(&server.view, &Selector::All, Vec::new(), vec![Issuer::new().1]);
+        }
+        for (sent, passes) in [("GET\t/admin HTTP/1.1\r\n\r\n", false), ("PING\r\n", true)] {
+            let mut tunnel = connect_via_proxy(client.address, &format!("{HOST}:{HTTP}")).await.expect("a tunnel");
+            tunnel.write_all(sent.as_bytes()).await.expect("written");
+            let _ = tunnel.shutdown().await;
+            let mut back = String::new();
+            let _ = tunnel.read_to_string(&mut back).await;
+            assert_eq!(back, if passes { sent } else { "" }, "with a route: {has_route}");
+        }
+    }
 }
 
 /// An issuer with a key of its own, and the rule for its tokens.

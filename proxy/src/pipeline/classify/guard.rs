@@ -1,0 +1,181 @@
+//! Requests that come as opaque bytes, on ports that declare no protocol.
+//!
+//! Applications accept more than a strict request line: tabs, long lines, pauses. Such a request would pass plug-ins, token rules and rate limits
+//! unseen. The guard reads along with the client's first line, and breaks the connection before the application gets the bytes that make it a
+//! request. It holds nothing back, so that protocols which begin with a word and wait for an answer work.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::is_token;
+use crate::metrics::{Reason, ReasonLabels};
+use crate::net::socket::{ByteStream, Stream};
+use crate::pipeline::Connection;
+
+/// Methods that some servers accept without a version (HTTP/0.9). The commands of caches are others, or in lower case, or have no path.
+const METHODS: [&[u8]; 8] = [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"PATCH", b"OPTIONS", b"TRACE"];
+/// The start of the version of a request line, and that of an absolute target.
+const VERSION: &[u8] = b"http/";
+const SCHEME: &[u8] = b"://";
+/// Bytes that are kept of each word: the longest of [`METHODS`], or `https://`.
+const KEPT_LEN: usize = 8;
+
+/// The client's first line, as the most lenient server would read it. It takes constant memory, however long the line is.
+#[derive(Debug, Default)]
+struct LenientLine {
+    /// Words that have ended.
+    words: usize,
+    /// The start of the present word.
+    word: Vec<u8>,
+    /// Whether the first word is one of [`METHODS`].
+    has_method: bool,
+}
+
+impl LenientLine {
+    /// Scans the next bytes. Returns whether the line is a request line, as soon as that is clear.
+    fn scan(&mut self, bytes: &[u8]) -> Option<bool> {
+        bytes.iter().find_map(|byte| self.take(*byte))
+    }
+
+    fn take(&mut self, byte: u8) -> Option<bool> {
+        if is_blank(byte) {
+            if !self.word.is_empty() {
+                self.has_method |= self.words == 0 && METHODS.contains(&&*self.word);
+                self.words += 1;
+                self.word.clear();
+            }
+            return (byte == b'\n' && self.words > 0).then_some(false);
+        }
+        if self.word.len() < KEPT_LEN {
+            self.word.push(byte);
+        }
+        match self.words {
+            0 => (!is_token(byte)).then_some(false),
+            1 if self.has_method && (self.word == b"/" || self.word.ends_with(SCHEME)) => Some(true),
+            _ => self.word.eq_ignore_ascii_case(VERSION).then_some(true),
+        }
+    }
+}
+
+/// The blanks of RFC 9112 §3, and those of Latin-1, at which Python's server splits the line too.
+fn is_blank(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t'..=b'\r' | 0x1c..=0x1f | 0x85 | 0xa0)
+}
+
+/// A client's bytes, which end with an error if they begin like a request and something judges the requests to the port.
+struct Guarded {
+    client: Stream,
+    /// The first line and the client's connection, until the line is clear.
+    undecided: Option<(LenientLine, Arc<Connection>)>,
+    port: u16,
+}
+
+/// Guards the bytes that a client of `connection` sends to `port`.
+pub(in crate::pipeline) fn guarded(client: Stream, connection: &Arc<Connection>, port: u16) -> Stream {
+    Box::new(Guarded { client, undecided: Some((LenientLine::default(), connection.clone())), port })
+}
+
+impl Guarded {
+    fn check(&mut self, read: &[u8]) -> io::Result<()> {
+        let Some(is_request) = self.undecided.as_mut().and_then(|(line, _)| line.scan(read)) else { return Ok(()) };
+        // Asked only here, so that a plug-in also counts if it was added while the client was silent.
+        let refusing = self.undecided.take().filter(|(_, connection)| is_request && connection.judges(self.port));
+        let Some((_, connection)) = refusing else { return Ok(()) };
+        connection.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+        let reason =
+            "its bytes begin like a request, and requests to this port are checked: declare the port's protocol";
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
+    }
+}
+
+impl AsyncRead for Guarded {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.client).poll_read(cx, buf))?;
+        Poll::Ready(self.check(&buf.filled()[before..]).inspect_err(|_| buf.set_filled(before)))
+    }
+}
+
+impl AsyncWrite for Guarded {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.client).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.client).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.client).poll_shutdown(cx)
+    }
+}
+
+impl ByteStream for Guarded {
+    fn give_up_unread(&self, after: Duration) {
+        self.client.give_up_unread(after);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::{Protocol, protocol};
+    use super::*;
+
+    fn is_request(bytes: &[u8]) -> Option<bool> {
+        LenientLine::default().scan(bytes)
+    }
+
+    #[test]
+    fn requests_of_lenient_servers_are_recognized() {
+        let long = [b"QUERY a".as_slice(), &[b'a'; 100_000], b" HTTP/1.1\r\n"].concat();
+        for line in [
+            b"GET\t/admin\tHTTP/1.1\r\n".as_slice(),
+            b" \r\n\x0cpost admin http/1.1\r\n",
+            b"GET\xa0admin\x1fHTTP/1.0\n",
+            b"GET admin\0 HTTP/01.10\r\n",
+            b"A-METHOD-OF-MORE-THAN-24-LETTERS * HTTP/1.1\r\n",
+            b"PRI * HTTP/2.0\r\n",
+            b"GET /",
+            b"DELETE https://a/b\r\n",
+            &long,
+        ] {
+            assert_eq!(is_request(line), Some(true), "{}", line[..line.len().min(60)].escape_ascii());
+        }
+    }
+
+    #[test]
+    fn other_protocols_are_not() {
+        for first in [
+            b"\x16\x03\x01\x02\0\x01".as_slice(),
+            b"\0\0\0\x08\x04\xd2\x16\x2f",
+            b"*2\r\n$3\r\nGET\r\n$10\r\n/ HTTP/1.1\r\n",
+            b"GET key\r\n",
+            b"get /cache/key\r\n",
+            b"SET /key value\r\nGET / HTTP/1.1\r\n",
+            b"EHLO mail.example.com\r\n",
+            b"CONNECT {\"verbose\":false}\r\n",
+            b"OPTIONS sip:a@example.com SIP/2.0\r\n",
+            b"\x20\x01\0\0\x01\0\0\0",
+            b"AMQP\0\0\x09\x01",
+            b"SSH-2.0-OpenSSH_9\r\n",
+        ] {
+            assert_eq!(is_request(first), Some(false), "{}", first.escape_ascii());
+        }
+        assert_eq!(is_request(b"JDWP-Handshake"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn every_strict_request_line_is_one(text in "(\r\n)?(GET|get|\\*|[a-z]{0,3}) [ -~]{0,20} HTTP/1\\.[01]\r?\n") {
+            prop_assume!(protocol(text.as_bytes()) == Some(Protocol::Http1));
+            prop_assert_eq!(is_request(text.as_bytes()), Some(true));
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Connections of clients without a sidecar that were redirected on their way to the application beside this sidecar.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use isthmus_model::catalog::AppProtocol;
+use tokio::net::TcpStream;
+
+use super::Connection;
+use super::authorize::{LocalEndpoints, PlaintextApplication};
+use super::classify::{Detected, Detector, Protocol, guarded};
+use crate::data_plane::DataPlane;
+use crate::http::server::HEAD_WITHIN;
+use crate::metrics::{Reason, ReasonLabels};
+use crate::net::copy::{IDLE_MAX, copy_counted};
+use crate::net::socket::{Prefixed, Stream, connect};
+use crate::observe::pairs::{Called, End, Protocol as CallProtocol};
+use crate::upstream::application::CONNECT_WITHIN;
+
+/// Serves such a connection.
+pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplication>, mut stream: Stream) {
+    let detecting = detect(&connection.plane, connection.peer.address(), &target, &mut stream);
+    let ended = match connection.while_detecting(detecting).await {
+        None => Ok(()),
+        Some(Err(error)) => Err(error),
+        Some(Ok((Detected { protocol: Protocol::Bytes, read, said }, Some(application)))) => {
+            let client = Box::new(Prefixed::new(read, stream));
+            copy(&Arc::new(connection), &target, client, (said, application)).await
+        }
+        // Requests open connections of their own. An application may serve one at a time, so that this one must not stay open.
+        Some(Ok((Detected { protocol, read, .. }, application))) => {
+            drop(application);
+            return connection.serve(protocol, Prefixed::new(read, stream)).await;
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, application = %target.application, "a plaintext connection ended");
+    }
+}
+
+/// Copies opaque bytes until both sides ended; first those that the application has `said` already.
+async fn copy(
+    connection: &Arc<Connection>,
+    target: &PlaintextApplication,
+    mut client: Stream,
+    (said, application): (Bytes, TcpStream),
+) -> io::Result<()> {
+    connection.note_plaintext();
+    let port = target.application.port();
+    if target.protocol == AppProtocol::Detect {
+        client = guarded(client, connection, port);
+    }
+    let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
+    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, End::default(), false);
+    let flow = connection.ends(pair, Some(target.application), port).begin();
+    copy_counted(client, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
+}
+
+/// Finds out what the client speaks, as far as that is not declared, and connects to the application if it may be bytes.
+async fn detect(
+    plane: &DataPlane,
+    client: Option<IpAddr>,
+    target: &PlaintextApplication,
+    stream: &mut Stream,
+) -> io::Result<(Detected, Option<TcpStream>)> {
+    let mut detector = Detector::default();
+    if target.protocol.is_http() {
+        detector.http(stream, HEAD_WITHIN).await?;
+        return Ok((detector.detected(), None));
+    }
+    let is_undeclared = target.protocol == AppProtocol::Detect;
+    let bytes_may_pass = target.authorize(plane, client, None);
+    if is_undeclared {
+        match &bytes_may_pass {
+            Ok(LocalEndpoints { .. }) => detector.client_first(stream).await?,
+            // Requests are judged one by one.
+            Err(_) => detector.client_only(stream).await?,
+        }
+        if detector.is_http() {
+            return Ok((detector.detected(), None));
+        }
+    }
+    if let Err(denial) = bytes_may_pass {
+        plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, denial));
+    }
+    let mut application = connect(target.application, CONNECT_WITHIN).await?;
+    if is_undeclared {
+        detector.both(stream, &mut application).await?;
+    }
+    Ok((detector.detected(), Some(application)))
+}
