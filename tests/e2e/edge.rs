@@ -26,7 +26,7 @@ pub(crate) async fn run(program: &str, args: &[&str]) -> Option<Output> {
 }
 
 /// The files `tls/NAME.key` and `tls/NAME.crt` of a cluster.
-async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) -> Option<()> {
+pub(crate) async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) -> Option<()> {
     let file = |ending: &str| cluster.path(&format!("tls/{name}.{ending}")).display().to_string();
     certify((&file("key"), &file("crt")), hosts).await
 }

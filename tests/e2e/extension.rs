@@ -2,6 +2,7 @@
 
 mod plugins;
 mod processors;
+mod tenancy;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -51,7 +52,7 @@ async fn echo(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infal
     Ok(Response::builder().status(status).body(Full::from(text)).expect("valid"))
 }
 
-async fn serve(address: SocketAddr) {
+pub(crate) async fn serve(address: SocketAddr) {
     let listener = TcpListener::bind(address).await.expect("a free address");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

@@ -15,7 +15,7 @@ use crate::federation::{SOON, host};
 use crate::workload::HTTP;
 
 /// A shop that has the plug-ins.
-async fn open(plugins: &Path) -> Shop {
+pub(super) async fn open(plugins: &Path) -> Shop {
     let shop = Shop::open().await;
     fs::create_dir(shop.east.path("plugins")).expect("a directory");
     for name in ["headers", "authorize", "count", "rewrite", "hostile"] {
@@ -27,7 +27,7 @@ async fn open(plugins: &Path) -> Shop {
 
 impl Shop {
     /// Gives the application a plug-in, and waits until its sidecar runs it. `more` goes into the specification.
-    async fn plug(&self, name: &str, program: &str, more: &str) {
+    pub(super) async fn plug(&self, name: &str, program: &str, more: &str) {
         self.east.write(
             &format!("{name}.plugin.yaml"),
             &format!(

@@ -2,14 +2,19 @@
 
 use std::hint::black_box;
 
+use proxy_wasm::hostcalls::log;
 use proxy_wasm::traits::{Context, HttpContext};
-use proxy_wasm::types::Action;
+use proxy_wasm::types::{Action, LogLevel};
 
 proxy_wasm::main! {{
-    proxy_wasm::set_http_context(|_, _| Box::new(Hostile));
+    proxy_wasm::set_http_context(|_, _| Box::<Hostile>::default());
 }}
 
-struct Hostile;
+#[derive(Default)]
+struct Hostile {
+    /// Whether it cuts the body off, and leaves `Content-Length` as it is.
+    shortens: bool,
+}
 
 impl Context for Hostile {}
 
@@ -26,8 +31,20 @@ impl HttpContext for Hostile {
                 }
             }
             Some("trap") => panic!("as asked"),
-            _ => Action::Continue,
+            Some("forge") => drop(log(LogLevel::Warn, "first\n2026-01-01T00:00:00Z ERROR forged")),
+            harm => self.shortens = harm == Some("shorten"),
         }
+        Action::Continue
+    }
+
+    fn on_http_request_body(&mut self, length: usize, is_last: bool) -> Action {
+        if self.shortens && !is_last {
+            return Action::Pause;
+        }
+        if self.shortens {
+            self.set_http_request_body(0, length, b"short");
+        }
+        Action::Continue
     }
 
     fn on_http_response_headers(&mut self, _: usize, _: bool) -> Action {

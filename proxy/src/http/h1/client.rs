@@ -148,10 +148,14 @@ impl Connection {
             match sent {
                 Ok(()) => {}
                 Err(SendError::Source(error)) => return Err(NoResponse::Source(error)),
-                // It may have answered, and would take the next request for the rest of this one.
                 Err(error) => {
-                    tracing::debug!(%error, "a request was not sent whole");
+                    // The application would take the next request for the rest of this one.
                     self.persists = false;
+                    if matches!(error, SendError::Length) {
+                        return Err(NoResponse::Source(BodyError::Broken(error.into())));
+                    }
+                    // It reads no more, and may have answered.
+                    tracing::debug!(%error, "a request was not sent whole");
                 }
             }
         }
@@ -199,32 +203,34 @@ fn is_interim(status: StatusCode) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use bytes::Bytes;
     use futures_util::stream;
     use http_body::Frame;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::http::body::Made;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_connection_ends_with_a_request_that_is_shorter_than_it_says() {
-        for (length, persists) in [(5, true), (10, false)] {
+        // The application answers before the body's end, or after it.
+        for (length, pause, persists) in [(5, 0, true), (5, 1, true), (10, 0, false), (10, 1, false)] {
             let (near, mut far) = duplex(1_024);
-            let mut connection = Connection::new(Box::new(near));
-            let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"hello")))]);
-            let body = Body::streamed(Incoming::Made(Made::new(Box::pin(frames), Some(length))));
-            let answer = async {
-                let mut read = Vec::new();
-                while !read.ends_with(b"hello") {
-                    assert!(far.read_buf(&mut read).await.expect("open") > 0);
+            far.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.expect("open");
+            let frames = stream::once(async move {
+                if pause > 0 {
+                    sleep(Duration::from_secs(pause)).await;
                 }
-                far.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.expect("open");
-            };
-            let request = Request::post("/").body(body).expect("valid");
-            let (response, ()) = tokio::join!(connection.send(request), answer);
-            drop(response.expect("an answer"));
-            assert_eq!(connection.is_done(), persists, "{length}");
+                Ok(Frame::data(Bytes::from_static(b"hello")))
+            });
+            let body = Body::streamed(Incoming::Made(Made::new(Box::pin(frames), Some(length))));
+            let mut connection = Connection::new(Box::new(near));
+            drop(connection.send(Request::post("/").body(body).expect("valid")).await);
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(connection.is_done(), persists, "{length} {pause}");
         }
     }
 }

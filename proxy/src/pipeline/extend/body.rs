@@ -95,6 +95,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
     /// Shows the headers, with what has come of the body if that `may_be_read` now. Returns their changes when they may go on.
     pub(super) async fn head(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, Fault> {
+        let has_length = may_be_read && self.source.size_hint().exact().is_some_and(|length| length > 0);
         let (mut part, mut end) = (Part { headers: Some(headers), ..Part::default() }, None);
         if self.source.is_end_stream() {
             (part.is_last, self.is_last) = (true, true);
@@ -105,14 +106,19 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         }
         self.show(part);
         end.into_iter().for_each(|end| self.show(end));
-        loop {
+        let changes = loop {
             let passed = decided(self.inbox.recv().await)?;
             if passed.headers {
                 let changes = passed.changes.clone();
                 self.take(passed);
-                return Ok(changes);
+                break changes;
             }
+        };
+        // The headers wait for the first bytes that the plug-in lets pass, which show whether their `Content-Length` still holds.
+        while has_length && self.ready.is_empty() && !self.is_over && !self.is_resized {
+            self.advance().await?;
         }
+        Ok(changes)
     }
 
     fn show(&mut self, part: Part) {
