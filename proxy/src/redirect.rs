@@ -29,9 +29,9 @@ pub struct RedirectArgs {
     /// Redirect incoming connections to these ports: the application's
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
     pub port: Vec<u16>,
-    /// The user that the sidecar runs as, by number or name, whose connections go out as they are
-    #[arg(long, value_name = "UID", default_value = "1337", value_parser = user)]
-    pub uid: String,
+    /// Users whose connections go out as they are, by number or name: the sidecar's, and that of a gateway on this machine
+    #[arg(long, value_name = "UID", value_delimiter = ',', default_value = "1337", value_parser = user)]
+    pub uid: Vec<String>,
     /// With --all: leave out outgoing connections to these networks
     #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = network)]
     pub skip_to: Vec<IpNet>,
@@ -54,7 +54,7 @@ Needs root and the program nft. The rules replace those of an earlier call.
 
 Examples:
   # On a machine: calls to virtual addresses go out through the sidecar, and clients of port 9080 come in through it
-  isthmus-proxy redirect --to 10.11.0.0/16 --port 9080 --uid isthmus
+  isthmus-proxy redirect --to 10.11.0.0/16 --port 9080 --uid isthmus-sidecar
   # In a pod
   isthmus-proxy redirect --all
   isthmus-proxy redirect --remove";
@@ -105,7 +105,7 @@ fn rules(args: &RedirectArgs) -> String {
         text.push_str("  }\n");
     };
     let to_sidecar = |port: u16| format!("redirect to :{port}");
-    let mut out = vec![format!("meta skuid {} return", args.uid)];
+    let mut out: Vec<String> = args.uid.iter().map(|user| format!("meta skuid {user} return")).collect();
     if args.all {
         out.push("oifname \"lo\" return".to_owned());
         let skipped = LINK_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
@@ -168,13 +168,15 @@ mod tests {
 
     #[test]
     fn on_a_machine_only_what_is_named_is_redirected() {
-        let rules = written(&["--to", "10.11.0.0/16,fd00::/64,10.12.0.1", "--port", "9080", "--uid", "7"]);
+        let rules =
+            written(&["--to", "10.11.0.0/16,fd00::/64,10.12.0.1", "--port", "9080", "--uid", "7,isthmus-sidecar"]);
         let expected = "table inet isthmus
 delete table inet isthmus
 table inet isthmus {
   chain output {
     type nat hook output priority -100; policy accept;
     meta skuid 7 return
+    meta skuid isthmus-sidecar return
     ip daddr { 10.11.0.0/16, 10.12.0.1/32 } meta l4proto tcp redirect to :15001
     ip6 daddr { fd00::/64 } meta l4proto tcp redirect to :15001
   }

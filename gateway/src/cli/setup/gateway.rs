@@ -10,7 +10,8 @@ use isthmus_model::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain};
 
 use super::resolver::{self, Resolver};
-use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, prepare, program, show_start, start};
+use super::units::{GATEWAY, GATEWAY_USER};
+use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
 use crate::cli::gateway::TokenArgument;
 use crate::cli::{CliError, tell};
 
@@ -18,12 +19,11 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   # The first gateway of a federation
   isthmus setup gateway --federation acme.mesh --cluster us-east
-  # One that joins, with a token from `isthmus token create --cluster us-west` at a member
-  isthmus setup gateway --join isthmus1.AbC...
+  # One that joins, with a token from `isthmus token create --cluster us-west > join.token` at a member
+  isthmus setup gateway --join @join.token
   isthmus setup gateway --federation acme.mesh --cluster us-east --print";
 
 pub(super) const UNIT: &str = "isthmus-gateway.service";
-const UNIT_TEXT: &str = include_str!("../../../../deploy/packages/isthmus-gateway.service");
 pub(super) const CONFIG: &str = "gateway.yaml";
 pub(super) const TOKEN: &str = "join.token";
 const READINESS: u16 = 15_021;
@@ -109,15 +109,14 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     let mut gateway = Gateway { joins, federation, cluster, locality, address, vip_range, founds, dns, upstreams };
 
     let mut plan = Plan::default();
-    let program = program("isthmus").unwrap_or_else(|| "/usr/bin/isthmus".into());
-    prepare(&mut plan, (UNIT, UNIT_TEXT), ("/usr/bin/isthmus", &program))?;
+    GATEWAY.prepare(&mut plan)?;
     plan.create_directory(directory.join("manifests"));
     // After a setup that did not end well, the operator may have corrected it.
     if !config.exists() || args.common.print {
         plan.write(&config, gateway.config());
     }
     if let Some(token) = &token {
-        plan.write_secret(directory.join(TOKEN), format!("{token}\n"));
+        plan.write_secret(directory.join(TOKEN), format!("{token}\n"), GATEWAY_USER);
     }
     let drop_in = Path::new(UNITS).join(format!("{UNIT}.d/{DROP_IN}"));
     plan.write(&drop_in, gateway.drop_in());

@@ -8,11 +8,11 @@ mod plan;
 mod resolver;
 mod sidecar;
 mod undo;
+mod units;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
@@ -38,8 +38,6 @@ const DIRECTORY: &str = "/etc/isthmus";
 const UNITS: &str = "/etc/systemd/system";
 /// What a unit does beside what its package says.
 const DROP_IN: &str = "setup.conf";
-/// The user that gateways and sidecars run as.
-const USER: &str = "isthmus";
 /// Addresses of services, unless the operator names others: the same for all machines of a cluster.
 const VIP_RANGE: &str = "10.11.0.0/16";
 /// How long a first start may take: a join, or a sidecar's first certificate.
@@ -133,58 +131,9 @@ fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
     Ok(true)
 }
 
-/// What makes sure that there is the user, and the unit, if no package brought them. `unit` is the text of a package's file.
-fn prepare(plan: &mut Plan, (name, unit): (&str, &str), program: (&str, &Path)) -> Result<(), CliError> {
-    if program.1.starts_with("/root") || program.1.starts_with("/home") {
-        let text =
-            format!("{} is in a home, where services cannot run it: install it below /usr/local", program.1.display());
-        return Err(CliError::Failed(text));
-    }
-    if let Some(place) = open_to_others(program.1) {
-        let text = format!(
-            "others than root can replace {}, which root will run: install it below /usr/local (`sudo install {} /usr/local/bin`)",
-            place.display(),
-            program.1.display()
-        );
-        return Err(CliError::Failed(text));
-    }
-    if !is_ok("id", &["-u", USER]) {
-        plan.run(["useradd", "--system", "--no-create-home", "--shell", "/usr/sbin/nologin", USER]);
-    }
-    let is_packaged =
-        ["/usr/lib/systemd/system", "/lib/systemd/system"].iter().any(|units| Path::new(units).join(name).exists());
-    if !is_packaged {
-        let unit = unit.replace(program.0, &program.1.display().to_string());
-        plan.write(Path::new(UNITS).join(name), format!("{MARK}{unit}"));
-    }
-    Ok(())
-}
-
-/// The group of those who may write below /usr/local, and so be root (Debian Policy §9.1.2).
-const STAFF: u32 = 50;
-
-/// What of a program and the directories above it another user than root could replace.
-fn open_to_others(program: &Path) -> Option<PathBuf> {
-    let is_open = |path: &Path| {
-        let Ok(metadata) = path.metadata() else { return true };
-        let by_group = metadata.mode() & 0o020 != 0 && ![0, STAFF].contains(&metadata.gid());
-        metadata.uid() != 0 || by_group || metadata.mode() & 0o002 != 0
-    };
-    // Where it is, and where links on the way lead.
-    let paths = [std::path::absolute(program).ok(), program.canonicalize().ok()];
-    let mut places = paths.iter().flatten().flat_map(|path| path.ancestors());
-    places.find(|place| is_open(place)).map(Path::to_owned)
-}
-
 /// Whether `isthmus setup` has written a file.
 fn is_marked(file: &Path) -> bool {
     std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
-}
-
-/// The program `name`, beside this one or where packages put it.
-fn program(name: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?.with_file_name(name);
-    [own, Path::new("/usr/bin").join(name)].into_iter().find(|path| path.is_file())
 }
 
 /// Whether a command ends well.
@@ -230,19 +179,4 @@ fn ask_ready(address: SocketAddr) -> std::io::Result<String> {
     let mut answer = String::new();
     stream.take(4_096).read_to_string(&mut answer)?;
     Ok(answer)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn root_runs_no_program_that_others_can_replace() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let program = directory.path().join("isthmus");
-        std::fs::write(&program, "").expect("written");
-        assert!(open_to_others(&program).is_some(), "everybody can write to the directory of temporary files");
-        assert_eq!(open_to_others(Path::new("/usr/bin/env")), None);
-        assert!(open_to_others(Path::new("/usr/bin/none")).is_some());
-    }
 }

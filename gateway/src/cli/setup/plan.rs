@@ -7,7 +7,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{USER, tell};
+use super::tell;
 
 const MODE: u32 = 0o644;
 /// Of files with a token, which only root and the gateway's or sidecar's user read.
@@ -21,7 +21,8 @@ enum Change {
     Write {
         path: PathBuf,
         text: String,
-        is_secret: bool,
+        /// The only user beside root who may read it, if it is a secret.
+        reader: Option<&'static str>,
     },
     Create(PathBuf),
     Remove(PathBuf),
@@ -35,12 +36,12 @@ enum Change {
 impl Plan {
     /// Writes a file, with the directories above it.
     pub(super) fn write(&mut self, path: impl Into<PathBuf>, text: String) {
-        self.0.push(Change::Write { path: path.into(), text, is_secret: false });
+        self.0.push(Change::Write { path: path.into(), text, reader: None });
     }
 
-    /// The same for a file that not everybody may read. Its text is not shown.
-    pub(super) fn write_secret(&mut self, path: impl Into<PathBuf>, text: String) {
-        self.0.push(Change::Write { path: path.into(), text, is_secret: true });
+    /// The same for a file that only root and the user `reader` may read. Its text is not shown.
+    pub(super) fn write_secret(&mut self, path: impl Into<PathBuf>, text: String, reader: &'static str) {
+        self.0.push(Change::Write { path: path.into(), text, reader: Some(reader) });
     }
 
     pub(super) fn create_directory(&mut self, path: impl Into<PathBuf>) {
@@ -88,7 +89,7 @@ impl Change {
     fn make(&self) -> Result<(), String> {
         let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
         match self {
-            Self::Write { path, text, is_secret } => write(path, text, *is_secret).map_err(|error| failed(path, error)),
+            Self::Write { path, text, reader } => write(path, text, *reader).map_err(|error| failed(path, error)),
             Self::Create(path) => fs::create_dir_all(path).map_err(|error| failed(path, error)),
             Self::Remove(path) if path.is_dir() => fs::remove_dir_all(path).map_err(|error| failed(path, error)),
             Self::Remove(path) => fs::remove_file(path).map_err(|error| failed(path, error)),
@@ -114,12 +115,12 @@ impl Change {
 }
 
 /// Writes in place: /etc/resolv.conf can be a mount.
-fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
+fn write(path: &Path, text: &str, reader: Option<&str>) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
-    if is_secret {
-        return write_secret(path, text, group()?);
+    if let Some(reader) = reader {
+        return write_secret(path, text, group(reader)?);
     }
     let is_new = !path.exists();
     fs::write(path, text)?;
@@ -138,18 +139,18 @@ fn write_secret(path: &Path, text: &str, group: u32) -> io::Result<()> {
     fs::rename(draft, path)
 }
 
-/// The number of the user's group.
-fn group() -> io::Result<u32> {
-    let output = Command::new("id").args(["-g", USER]).output()?;
+/// The number of a user's group.
+fn group(user: &str) -> io::Result<u32> {
+    let output = Command::new("id").args(["-g", user]).output()?;
     let number = String::from_utf8_lossy(&output.stdout).trim().parse();
-    number.map_err(|_| io::Error::other(format!("there is no user {USER}")))
+    number.map_err(|_| io::Error::other(format!("there is no user {user}")))
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for change in &self.0 {
             match change {
-                Change::Write { path, is_secret: true, .. } => {
+                Change::Write { path, reader: Some(_), .. } => {
                     writeln!(f, "==> {} (a token, not shown)\n", path.display())?
                 }
                 Change::Write { path, text, .. } => writeln!(f, "==> {}\n{text}", path.display())?,

@@ -11,7 +11,8 @@ use isthmus_model::spiffe::WorkloadName;
 use isthmus_proxy::config::{METRICS_PORT, OUTBOUND_PORT};
 
 use super::resolver::{self, Resolver};
-use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, USER, carry_out, prepare, program, show_start, start};
+use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
+use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, show_start, start};
 use crate::admin::api::{Grant, TokenCreated, TokenRequest};
 use crate::cli::gateway::TokenArgument;
 use crate::cli::{Asker, CliError, client, tell};
@@ -27,7 +28,6 @@ Examples:
   isthmus setup sidecar shop/reviews --port 9080 --token @reviews.token";
 
 const UNIT: &str = "isthmus-sidecar@.service";
-const UNIT_TEXT: &str = include_str!("../../../../deploy/packages/isthmus-sidecar@.service");
 /// How long a token works that is made here: for the first start.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
 /// How long a gateway may take to answer a question.
@@ -74,7 +74,7 @@ fn title(workload: &WorkloadName) -> String {
 fn drop_in(program: &Path, ports: &[u16], vip_range: IpNet) -> String {
     let (program, ports) = (program.display(), ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
     format!(
-        "{MARK}[Service]\nExecStartPost=+{program} redirect --to {vip_range} --port {ports} --uid {USER}\n\
+        "{MARK}[Service]\nExecStartPost=+{program} redirect --to {vip_range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER}\n\
          ExecStopPost=+{program} redirect --remove\n"
     )
 }
@@ -93,18 +93,15 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         let text = format!("{} is for another workload, or not from `isthmus setup`: remove it first", file.display());
         return Err(CliError::Failed(text));
     }
-    let program = program("isthmus-proxy").ok_or_else(|| {
-        CliError::Failed("there is no isthmus-proxy beside this program or in /usr/bin: install it".to_owned())
-    })?;
+    let mut plan = plan(&args, name, address)?;
     let token = match &args.token {
         Some(token) => token.read("--token")?,
-        None if args.common.print => return show(&args, name, address, &program),
+        None if args.common.print => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
         // A sidecar that has its certificate by another token would not know it any more.
         None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
         None => own_token(asker, &args.workload).await?,
     };
-    let mut plan = plan(&args, name, address, &program)?;
-    plan.write_secret(&token_file, format!("{token}\n"));
+    plan.write_secret(&token_file, format!("{token}\n"), SIDECAR_USER);
     plan.run(["systemctl", "daemon-reload"]);
     let unit = unit(name);
     let gateways: Vec<SocketAddr> = token.contacts.iter().filter_map(|contact| dns_of(contact.ip())).collect();
@@ -125,21 +122,16 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// What does not need the token.
-fn plan(args: &Args, name: &str, address: IpAddr, program: &Path) -> Result<Plan, CliError> {
+fn plan(args: &Args, name: &str, address: IpAddr) -> Result<Plan, CliError> {
     let (mut plan, vip_range) = (Plan::default(), args.common.vip_range);
-    prepare(&mut plan, (UNIT, UNIT_TEXT), ("/usr/bin/isthmus-proxy", program))?;
+    let program = SIDECAR.prepare(&mut plan)?;
     plan.write(
         Path::new(DIRECTORY).join(SIDECARS).join(format!("{name}.yaml")),
         config(&args.workload, address, vip_range),
     );
-    let drop_in = drop_in(program, &args.port, vip_range);
+    let drop_in = drop_in(&program, &args.port, vip_range);
     plan.write(Path::new(UNITS).join(format!("{}.d/{DROP_IN}", unit(name))), drop_in);
     Ok(plan)
-}
-
-fn show(args: &Args, name: &str, address: IpAddr, program: &Path) -> Result<(), CliError> {
-    carry_out(&plan(args, name, address, program)?, true)?;
-    show_start(&unit(name))
 }
 
 /// Another sidecar that was set up here.
@@ -193,7 +185,7 @@ mod tests {
     fn the_unit_has_the_rules_as_long_as_the_sidecar_runs() {
         let vip_range = "10.11.0.0/16".parse().expect("valid");
         let text = drop_in(Path::new("/usr/bin/isthmus-proxy"), &[9080, 9090], vip_range);
-        let rules = "redirect --to 10.11.0.0/16 --port 9080,9090 --uid isthmus\n";
+        let rules = "redirect --to 10.11.0.0/16 --port 9080,9090 --uid isthmus,isthmus-sidecar\n";
         assert!(
             text.contains(rules) && text.contains("ExecStopPost=+/usr/bin/isthmus-proxy redirect --remove\n"),
             "{text}"
