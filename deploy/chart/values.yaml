@@ -46,6 +46,9 @@ webhook:
 nodeSelector: {}
 tolerations: []
 
+# Take away the gateways' right to get ConfigMaps of all namespaces. Only BackendTLSPolicies with caCertificateRefs need it.
+withoutConfigMaps: false
+
 # Admit connections to the gateways' own ports only.
 networkPolicy: true
 

@@ -23,6 +23,12 @@ manifests: /etc/isthmus/manifests
 # Programs of plug-ins that WasmPlugins name by `file://`.
 plugins: /etc/isthmus/plugins
 
+# Memory of each process that runs a plug-in for this gateway, also while it compiles. With `source: kubernetes`, the default is 256MiB.
+plugin_memory: 2GiB
+
+# Servers from which keys of token issuers and plug-ins are fetched: names, `*.` before them, or networks. Default: all.
+# fetch_hosts: [idp.example.com, 10.8.0.0/16]
+
 # Namespaces whose objects can apply to clients of all namespaces (docs/access.md#namespaces): "*" for all, which is the default with
 # `manifests`. With `source: kubernetes`, only isthmus-system and istio-system can, unless you list others.
 trusted_namespaces: ["*"]

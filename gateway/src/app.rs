@@ -36,8 +36,8 @@ use crate::admin::{AdminServer, AdminState};
 use crate::config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use crate::control::{self, ControlListener, ControlService, PlaintextCalls, RefusedSidecars};
 use crate::east_west::{EastWestListener, Named};
-use crate::fetch::Fetched;
 use crate::fetch::problems::FetchProblems;
+use crate::fetch::{Fetched, Servers};
 use crate::kube::{self, InPod, LeaderInputs, Pod};
 use crate::live::{self, Live};
 use crate::own_identity::OwnIdentity;
@@ -168,6 +168,7 @@ impl Gateway {
             others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone())),
             plaintext: PlaintextCalls::default(),
             fetched,
+            plugins: parts.plane.plugins().states(),
             unreaching,
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
@@ -324,7 +325,7 @@ impl Parts {
         let trusted = &self.config.trusted_proxies;
         self.tasks.spawn(egress.trusting(trusted.clone()).serve(self.shutdown.clone()));
         self.tasks.spawn(vips.keep(self.shutdown.clone()));
-        let extending = plugins::run(self.plane.clone(), programs);
+        let extending = plugins::run(self.plane.clone(), programs, self.config.plugin_memory.get());
         self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(extending));
         if let Some(config) = &self.config.ingress {
             let load_balancers = &self.config.proxy_protocol.ingress;
@@ -390,7 +391,7 @@ async fn enroll(
             "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
         ),
         (None, None) => anyhow::bail!(
-            "{directory} is empty: join with --join TOKEN (from `isthmus token create --cluster {}` at a member), \
+            "{directory} is empty: join with --join @TOKEN_FILE (from `isthmus token create --cluster {}` at a member), \
              or start a new federation with `isthmus init` or `found: true`",
             config.cluster
         ),
@@ -461,9 +462,10 @@ async fn services(
     };
     let catalog = catalog(source.state(), tasks, shutdown.clone());
     let allow_loopback = is_loopback(config.listen.east_west.ip());
-    let problems = FetchProblems::default();
-    let catalog = token_keys::resolved(catalog, allow_loopback, problems.clone(), tasks, shutdown);
-    let places = plugins::Places { directory: config.plugins.clone(), allow_loopback };
+    let (servers, problems) =
+        (Servers { allow_loopback, listed: config.fetch_hosts.clone() }, FetchProblems::default());
+    let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
+    let places = plugins::Places { directory: config.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let failed = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),

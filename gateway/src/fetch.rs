@@ -6,6 +6,7 @@ pub(crate) mod problems;
 pub(crate) mod tests;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use problems::FetchProblems;
 
+use crate::config::FetchHost;
 use crate::plugins::Programs;
 
 /// What objects refer to, as far as gateways fetch it. Clones share it.
@@ -60,6 +62,8 @@ pub(crate) enum FetchError {
     Address(String),
     #[error("{0} leads to no address outside this machine")]
     Inside(String),
+    #[error("`fetch_hosts` in gateway.yaml does not list {0}")]
+    Unlisted(String),
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("no answer within {0:?}")]
@@ -123,12 +127,35 @@ where
     Ok(Response::from_parts(parts, body.to_bytes()))
 }
 
+/// The servers that objects may name.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Servers {
+    /// Whether they may be on this machine, as in a federation for trials.
+    pub(crate) allow_loopback: bool,
+    /// `None`: all others, in private networks too, where many issuers of tokens and registries are.
+    pub(crate) listed: Option<Arc<[FetchHost]>>,
+}
+
+impl Servers {
+    /// The addresses of `host` that may be connected to.
+    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, FetchError> {
+        let found = tokio::net::lookup_host((host, port)).await?;
+        let mut found: Vec<SocketAddr> = found.filter(|found| is_external(found.ip(), self.allow_loopback)).collect();
+        if found.is_empty() {
+            return Err(FetchError::Inside(host.to_owned()));
+        }
+        if let Some(listed) = &self.listed {
+            found.retain(|found| listed.iter().any(|entry| entry.admits(host, found.ip())));
+        }
+        if found.is_empty() { Err(FetchError::Unlisted(host.to_owned())) } else { Ok(found) }
+    }
+}
+
 /// Asks servers that objects name. Many may write those, and this gateway reaches more than they do.
 #[derive(Clone)]
 pub(crate) struct Outside {
     pub(crate) tls: TlsConnector,
-    /// Whether servers may be on this machine, as in a federation for trials.
-    pub(crate) allow_loopback: bool,
+    pub(crate) servers: Servers,
 }
 
 impl Outside {
@@ -143,11 +170,7 @@ impl Outside {
         let uri: Uri = address.parse().map_err(|_| malformed())?;
         let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else { return Err(malformed()) };
         let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-        let found = tokio::net::lookup_host((host, authority.port_u16().unwrap_or(443))).await?;
-        let outside: Vec<SocketAddr> = found.filter(|found| is_external(found.ip(), self.allow_loopback)).collect();
-        if outside.is_empty() {
-            return Err(FetchError::Inside(host.to_owned()));
-        }
+        let outside = self.servers.addresses(host, authority.port_u16().unwrap_or(443)).await?;
         let name = ServerName::try_from(host.to_owned()).map_err(|_| malformed())?;
         let stream = self.tls.connect(name, TcpStream::connect(&outside[..]).await?).await?;
         let target = uri.path_and_query().map_or("/", |target| target.as_str());

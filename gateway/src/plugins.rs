@@ -19,7 +19,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::plugin::{Module, Plugin, WasmPlugin};
 use isthmus_model::registry::token::Digest;
-use isthmus_model::tenancy::admit;
+use isthmus_model::tenancy::SharedLimit;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::plugins::Modules;
@@ -30,19 +30,19 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::fetch::kept::{Event, Kept};
-use crate::fetch::problems::FetchProblems;
-use crate::fetch::{FetchError, GetError, Outside, connector};
+use crate::fetch::problems::{FetchProblems, Problem};
+use crate::fetch::{FetchError, GetError, Outside, Servers, connector};
 
 /// The longest program. Large ones, such as a web application firewall in Go, have 15 MiB.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 /// How long fetching one may take.
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
-/// All programs of one cluster, in bytes. Its sidecars get them from memory.
-const PROGRAMS_LEN_MAX: usize = 512 * 1024 * 1024;
-/// What a program counts at least, also while its length is not known.
-const PROGRAM_LEN_LEAST: usize = 8 * 1024 * 1024;
-/// Plug-ins that a gateway runs for requests from outside. Each is a process with up to 32 MiB for the plug-in, and its compiled program.
-const PROCESSES_MAX: usize = 16;
+/// All programs of one cluster. Its sidecars get them from memory.
+const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" };
+/// What a program counts at least, in MiB, also while its length is not known.
+const PROGRAM_MIB_LEAST: usize = 4;
+/// Each is a process of the gateway, with up to 32 MiB for the plug-in, and its compiled program.
+const PROCESSES: SharedLimit = SharedLimit { limit: 16, unit: "plug-ins for requests from outside" };
 /// Redirects that are followed: many places that keep files send clients on to others.
 const REDIRECTS_MAX: usize = 5;
 
@@ -67,7 +67,7 @@ impl Modules for Programs {
 pub(crate) struct Places {
     /// The directory for `file`.
     pub(crate) directory: PathBuf,
-    pub(crate) allow_loopback: bool,
+    pub(crate) servers: Servers,
 }
 
 /// The catalog, with the SHA-256 of programs that were fetched, and these programs.
@@ -90,12 +90,12 @@ pub(crate) fn resolved(
 }
 
 /// Runs the plug-ins that are for requests from outside.
-pub(crate) async fn run(plane: DataPlane, programs: Programs) {
+pub(crate) async fn run(plane: DataPlane, programs: Programs, memory_max: u64) {
     let wanted = move |view: &View| {
         let objects = view.plugins.iter().filter(|(_, object)| is_for_ingress(object));
         objects.map(|(name, object)| (name.clone(), object.plugin.clone())).collect()
     };
-    plane.run_plugins(Arc::new(programs), wanted).await;
+    plane.run_plugins(Arc::new(programs), memory_max, wanted).await;
 }
 
 /// The SHA-256 that a program must have, if one is given, and its address: after a change of either, it has to be fetched again.
@@ -168,39 +168,30 @@ impl Fetcher {
         self.lengths.extend(self.digests.values().map(|(key, program)| (key.clone(), program.bytes.len())));
         let named: BTreeSet<String> = catalog.plugins.values().map(|object| key(&object.plugin.module)).collect();
         self.lengths.retain(|key, _| named.contains(key));
-        let programs = programs(catalog, &self.lengths);
-        self.digests.follow(&programs);
-        let known = programs.keys().filter_map(|key| self.digests.get(key));
-        let known = known.map(|program| (program.digest, program.bytes.clone())).collect();
+        self.digests.follow(&programs(catalog, &self.lengths));
+        let known = self.digests.values().map(|(_, program)| (program.digest, program.bytes.clone())).collect();
         *self.programs.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
         let processes = processes(catalog);
         let problems = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
         let problems = problems.filter_map(|(name, object)| {
             let (key, url) = (key(&object.plugin.module), &object.plugin.module.url);
-            let reason = if !programs.contains_key(&key) {
-                format!(
-                    "the cluster's programs have more than {} MiB, and those of {} the most",
-                    PROGRAMS_LEN_MAX >> 20,
-                    name.namespace
-                )
+            let problem: Problem = if !self.digests.has(&key) {
+                PROGRAMS.left_out(&name.namespace).into()
             } else if is_for_ingress(object) && !processes.contains(name) {
-                format!(
-                    "a gateway runs {PROCESSES_MAX} plug-ins for requests from outside, and {} has the most",
-                    name.namespace
-                )
+                PROCESSES.left_out(&name.namespace).into()
             } else {
-                self.digests.problem(&key)?.to_owned()
+                self.digests.problem(&key)?.clone()
             };
-            Some((name.clone(), format!("{url}: {reason}")))
+            Some((name.clone(), problem.at(url)))
         });
-        self.problems.replace(Kind::WasmPlugin, problems.collect::<Vec<_>>());
+        self.problems.replace(Kind::WasmPlugin, problems.collect());
     }
 
     fn fetch(&mut self) {
         let Self { places, digests, outside, .. } = self;
-        let allow_loopback = places.allow_loopback;
-        let outside = outside.get_or_insert_with(|| Outside { tls: connector(), allow_loopback });
-        digests.fetch(|key| {
+        let outside = outside.get_or_insert_with(|| Outside { tls: connector(), servers: places.servers.clone() });
+        let (outside, places) = (outside.clone(), places.clone());
+        digests.fetch(move |key| {
             let (outside, places) = (outside.clone(), places.clone());
             async move {
                 let (expected, url) = parts(&key);
@@ -244,21 +235,19 @@ impl Fetcher {
     }
 }
 
-/// The keys of the programs that are fetched and kept, each with a namespace that needs it.
-fn programs(catalog: &LocalCatalog, lengths: &BTreeMap<String, usize>) -> BTreeMap<String, Label> {
+/// The keys of the programs that are fetched and kept, with the namespaces that need them.
+fn programs<'a>(catalog: &'a LocalCatalog, lengths: &BTreeMap<String, usize>) -> BTreeSet<(&'a Label, String)> {
     let used = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
-    let used: Vec<(&Label, String)> =
-        used.map(|(name, object)| (&name.namespace, key(&object.plugin.module))).collect();
-    let length = |key: &String| lengths.get(key).copied().unwrap_or_default().max(PROGRAM_LEN_LEAST);
-    let admitted = admit(PROGRAMS_LEN_MAX, used.iter().map(|(namespace, key)| (*namespace, key, length(key))));
-    let admitted = used.iter().filter(|(_, key)| admitted.contains(key));
-    admitted.map(|(namespace, key)| (key.clone(), (*namespace).clone())).collect()
+    let used: BTreeSet<_> = used.map(|(name, object)| (&name.namespace, key(&object.plugin.module))).collect();
+    let mib = |key: &String| lengths.get(key).map_or(0, |length| length.div_ceil(1 << 20)).max(PROGRAM_MIB_LEAST);
+    let admitted = PROGRAMS.admit(used.iter().map(|(namespace, key)| (*namespace, key, mib(key))));
+    used.iter().filter(|(_, key)| admitted.contains(key)).cloned().collect()
 }
 
 /// The plug-ins that a gateway runs.
 fn processes(catalog: &LocalCatalog) -> BTreeSet<&NamespacedName> {
     let wanted = catalog.plugins.iter().filter(|(_, object)| is_for_ingress(object) && is_used(catalog, object));
-    admit(PROCESSES_MAX, wanted.map(|(name, _)| (&name.namespace, name, 1)))
+    PROCESSES.admit(wanted.map(|(name, _)| (&name.namespace, name, 1)))
 }
 
 /// The program, and the SHA-256 of the image that it is in.
@@ -281,10 +270,10 @@ async fn read_file(directory: &Path, path: &str) -> Result<Bytes, FetchError> {
     let no_directory =
         |error| FetchError::Content(format!("{}: {error}; see `plugins` in gateway.yaml", directory.display()));
     let directory = reading(directory.to_owned()).await.map_err(no_directory)?;
-    let file = reading(directory.join(path)).await?;
-    if !file.starts_with(&directory) {
-        return Err(FetchError::Content(format!("files have to be below {}", directory.display())));
-    }
+    // One error for both, which does not tell what other files the machine has.
+    let file = reading(directory.join(path)).await.ok().filter(|file| file.starts_with(&directory));
+    let file =
+        file.ok_or_else(|| FetchError::Content(format!("there is no such file below {}", directory.display())))?;
     if tokio::fs::metadata(&file).await?.len() > PROGRAM_LEN_MAX as u64 {
         return Err(GetError::Body(PROGRAM_LEN_MAX).into());
     }
@@ -320,7 +309,7 @@ mod tests {
     use isthmus_model::plugin::Phase;
 
     use super::*;
-    use crate::fetch::tests::provider;
+    use crate::fetch::tests::{on_loopback, provider};
 
     #[test]
     fn redirects_lead_to_addresses_or_paths() {
@@ -335,14 +324,14 @@ mod tests {
     async fn programs_come_by_https_also_from_where_a_server_sends_on() {
         let (answers, watched) = watch::channel(BTreeMap::new());
         let (address, tls) = provider(watched).await;
-        let outside = Outside { tls, allow_loopback: true };
+        let outside = on_loopback(tls);
         answers.send_replace(BTreeMap::from([
             ("/a.wasm", ("200 OK", "\0asm".to_owned())),
             ("/latest", ("302 Found\r\nLocation: /a.wasm", String::new())),
             ("/circle", ("302 Found\r\nLocation: /circle", String::new())),
             ("/page", ("200 OK", "<html>".to_owned())),
         ]));
-        let places = Places { directory: PathBuf::new(), allow_loopback: true };
+        let places = Places { directory: PathBuf::new(), servers: Servers::default() };
         for path in ["/a.wasm", "/latest"] {
             let (program, image) = program_at(&format!("{address}{path}"), &places, &outside).await.expect(path);
             assert_eq!((&*program, image), (&b"\0asm"[..], None), "{path}");
@@ -368,12 +357,16 @@ mod tests {
         let catalog = LocalCatalog { plugins: plugins.collect(), ..LocalCatalog::default() };
         let own = name("shop/login".to_owned());
         let processes = processes(&catalog);
-        assert!(processes.len() == PROCESSES_MAX && processes.contains(&own));
+        assert!(processes.len() == PROCESSES.limit && processes.contains(&own));
         let login = key(&catalog.plugins[&own].plugin.module);
         let lengths = catalog.plugins.values().map(|object| (key(&object.plugin.module), PROGRAM_LEN_MAX)).collect();
-        for (lengths, expected) in [(&BTreeMap::new(), 64), (&lengths, 16)] {
+        for (lengths, expected) in [(&BTreeMap::new(), 64), (&lengths, 8)] {
             let programs = programs(&catalog, lengths);
-            assert!(programs.len() == expected && programs.contains_key(&login), "{}", programs.len());
+            assert!(
+                programs.len() == expected && programs.contains(&(&own.namespace, login.clone())),
+                "{}",
+                programs.len()
+            );
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each gateway fetches them, and its sidecars get them with their view: thousands of sidecars must not ask an identity provider.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use http::header::ACCEPT;
 use isthmus_model::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::tenancy::admit;
+use isthmus_model::tenancy::SharedLimit;
 use isthmus_sources::{Kind, jwks};
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -19,26 +19,26 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::fetch::kept::{Event, Kept};
-use crate::fetch::problems::FetchProblems;
-use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, connector, text};
+use crate::fetch::problems::{FetchProblems, Problem};
+use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, Servers, connector, text};
 
 /// How often keys are fetched, as in Istio. Issuers publish a new key at least as long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
 /// The longest answer. Large providers' have 10 KiB.
 const ANSWER_LEN_MAX: usize = 256 * 1024;
 /// Addresses from which the keys of one cluster are fetched.
-const ISSUERS_MAX: usize = 1_000;
+const ISSUERS: SharedLimit = SharedLimit { limit: 1_000, unit: "addresses of keys" };
 
 /// The catalog, with the keys in place of their addresses.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    allow_loopback: bool,
+    servers: Servers,
     problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> watch::Receiver<Arc<LocalCatalog>> {
     let issuers = Kept::new(Some(FETCH_EVERY));
-    let mut fetcher = Fetcher { catalog, allow_loopback, issuers, outside: None, problems };
+    let mut fetcher = Fetcher { catalog, servers, issuers, outside: None, problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
     let shutdown = shutdown.clone();
@@ -48,7 +48,7 @@ pub(crate) fn resolved(
 
 struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    allow_loopback: bool,
+    servers: Servers,
     issuers: Kept<Arc<[Jwk]>>,
     /// Made when it is needed first: it has all roots that the machine trusts.
     outside: Option<Outside>,
@@ -59,9 +59,8 @@ impl Fetcher {
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
-            let used = used(&catalog);
-            self.issuers.follow(&used);
-            self.problems.replace(Kind::RequestAuthentication, self.problems_of(&catalog, &used));
+            self.issuers.follow(&used(&catalog));
+            self.problems.replace(Kind::RequestAuthentication, self.problems_of(&catalog));
             publish.send_if_modified(|known| {
                 let next = self.resolve(&catalog);
                 let is_new = !Arc::ptr_eq(known, &next) && **known != *next;
@@ -85,28 +84,20 @@ impl Fetcher {
     }
 
     fn fetch(&mut self) {
-        let allow_loopback = self.allow_loopback;
-        let outside = self.outside.get_or_insert_with(|| Outside { tls: connector(), allow_loopback });
-        self.issuers.fetch(|address| {
+        let outside = self.outside.get_or_insert_with(|| Outside { tls: connector(), servers: self.servers.clone() });
+        let outside = outside.clone();
+        self.issuers.fetch(move |address| {
             let outside = outside.clone();
             async move { keys_at(&address, &outside).await.map(Arc::from) }
         });
     }
 
-    /// RequestAuthentications whose keys are missing. Who may write them learns nothing about the servers that the gateway reaches.
-    fn problems_of(&self, catalog: &LocalCatalog, used: &BTreeMap<String, Label>) -> Vec<(NamespacedName, String)> {
+    /// RequestAuthentications whose keys are missing.
+    fn problems_of(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, Problem)> {
         let problems = addresses(catalog).filter_map(|(name, address)| {
-            let reason = if !used.contains_key(address) {
-                format!(
-                    "the keys at {address} are not fetched: the cluster has more than {ISSUERS_MAX} addresses of keys, and {} the most",
-                    name.namespace
-                )
-            } else if self.issuers.problem(address).is_some() {
-                format!("cannot fetch keys from {address}: tokens of this issuer are refused; the gateway's log has the reason")
-            } else {
-                return None;
-            };
-            Some((name.clone(), reason))
+            let left_out = (!self.issuers.has(address)).then(|| ISSUERS.left_out(&name.namespace).into());
+            let problem = left_out.as_ref().or_else(|| self.issuers.problem(address))?;
+            Some((name.clone(), problem.at(&format!("tokens are refused without the keys at {address}"))))
         });
         problems.collect()
     }
@@ -137,11 +128,11 @@ fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = (&NamespacedName, &
     })
 }
 
-/// The addresses from which keys are fetched, each with a namespace that names it.
-fn used(catalog: &LocalCatalog) -> BTreeMap<String, Label> {
-    let admitted = admit(ISSUERS_MAX, addresses(catalog).map(|(name, address)| (&name.namespace, address, 1)));
+/// The addresses from which keys are fetched, with the namespaces that name them.
+fn used(catalog: &LocalCatalog) -> BTreeSet<(&Label, String)> {
+    let admitted = ISSUERS.admit(addresses(catalog).map(|(name, address)| (&name.namespace, address, 1)));
     let used = addresses(catalog).filter(|(_, address)| admitted.contains(address));
-    used.map(|(name, address)| (address.clone(), name.namespace.clone())).collect()
+    used.map(|(name, address)| (&name.namespace, address.clone())).collect()
 }
 
 /// What OpenID Connect Discovery says about an issuer.

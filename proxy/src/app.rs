@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use clap::Parser;
 use isthmus_model::view::View;
+use isthmus_wire::plugin::MEMORY_MAX;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -293,7 +294,7 @@ impl Sidecar {
         };
         let all =
             |view: &View| view.plugins.iter().map(|(name, object)| (name.clone(), object.plugin.clone())).collect();
-        let extending = plane.run_plugins(Arc::new(self.agent.modules.clone()), all);
+        let extending = plane.run_plugins(Arc::new(self.agent.modules.clone()), MEMORY_MAX, all);
         let extending = Box::pin(drained.run_until_cancelled(extending));
         let exporting = Box::pin(plane.export_spans(drained.clone().cancelled_owned()));
         let probing =

@@ -10,6 +10,7 @@ pub mod agent;
 pub mod app;
 pub mod config;
 pub mod data_plane;
+pub mod fair_queue;
 pub mod http;
 pub mod listeners;
 pub mod log;

@@ -1,12 +1,13 @@
 //! Plug-ins in WebAssembly. Each runs in a process of its own, `isthmus-wasm`, which runs only while the view has the plug-in. So the runtime takes
 //! no memory without plug-ins, and a crash does not end the data plane.
 //!
-//! [`process`] starts these programs, [`link`] speaks with them, and `pipeline/extend.rs` shows them requests. A new version of a plug-in takes
+//! [`process`] keeps these programs running, [`link`] speaks with them, and `pipeline/extend.rs` shows them requests. A new version of a plug-in takes
 //! over when it is ready. Requests that are under way end with the one that they began with.
 
 pub(crate) mod link;
 mod metrics;
 mod process;
+mod spawn;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::plugin::Plugin;
 use isthmus_model::registry::token::Digest;
+use isthmus_model::tenancy::SharedLimit;
 use isthmus_model::view::View;
 use link::Link;
 use metrics::PluginMetrics;
@@ -27,9 +29,14 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::data_plane::DataPlane;
+use crate::fair_queue::FairQueue;
 
 /// How long a request waits for a plug-in that is starting. After a failure, that takes a fraction.
 const READY_WITHIN: Duration = Duration::from_secs(2);
+/// Compiling takes a core, and many times the memory that a running plug-in needs.
+const STARTING: SharedLimit = SharedLimit { limit: 2, unit: "plug-ins that start" };
+/// Versions that were replaced and still have requests. Beyond it, they end at once.
+const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins" };
 
 /// Where the programs of plug-ins come from.
 pub trait Modules: Send + Sync + 'static {
@@ -41,7 +48,6 @@ pub trait Modules: Send + Sync + 'static {
 #[derive(Clone, Default)]
 pub struct Plugins(Arc<Shared>);
 
-#[derive(Default)]
 struct Shared {
     is_any: AtomicBool,
     /// In the order in which requests pass them.
@@ -49,6 +55,22 @@ struct Shared {
     /// What each came to that the view has, for the operator.
     states: watch::Sender<BTreeMap<NamespacedName, PluginState>>,
     metrics: PluginMetrics,
+    starting: FairQueue,
+    retiring: FairQueue,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        let (is_any, running, states, metrics) = Default::default();
+        Self {
+            is_any,
+            running,
+            states,
+            metrics,
+            starting: FairQueue::new(STARTING),
+            retiring: FairQueue::new(RETIRING),
+        }
+    }
 }
 
 /// The status of a plug-in, which the sidecar reports to its gateway.
@@ -60,12 +82,16 @@ pub struct PluginState {
     pub digest: Option<Digest>,
     /// Why the one that it should have does not run.
     pub problem: Option<String>,
+    /// Whether it runs on a kernel without Landlock, where only seccomp restricts its process.
+    pub lacks_landlock: bool,
 }
 
 /// A plug-in with its process.
 pub(crate) struct Running {
     pub(crate) name: NamespacedName,
     pub(crate) plugin: Arc<Plugin>,
+    /// The memory that its process may have.
+    memory_max: u64,
     state: watch::Receiver<State>,
 }
 
@@ -73,7 +99,10 @@ pub(crate) struct Running {
 #[derive(Clone)]
 enum State {
     Starting,
-    Ready(Arc<Link>),
+    Ready {
+        link: Arc<Link>,
+        lacks_landlock: bool,
+    },
     /// It is started again after a while.
     Failed(String),
 }
@@ -84,7 +113,7 @@ impl Running {
         let mut state = self.state.clone();
         let settled = timeout(READY_WITHIN, state.wait_for(|state| !matches!(state, State::Starting))).await;
         match settled.ok()?.ok()?.clone() {
-            State::Ready(link) => Some(link),
+            State::Ready { link, .. } => Some(link),
             State::Starting | State::Failed(_) => None,
         }
     }
@@ -101,9 +130,14 @@ struct Kept {
 }
 
 impl Kept {
-    fn start(plane: &DataPlane, modules: &Arc<dyn Modules>, name: &NamespacedName, plugin: &Arc<Plugin>) -> Self {
+    fn start(
+        plane: &DataPlane,
+        (modules, memory_max): (&Arc<dyn Modules>, u64),
+        name: &NamespacedName,
+        plugin: &Arc<Plugin>,
+    ) -> Self {
         let (publish, state) = watch::channel(State::Starting);
-        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), state });
+        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), memory_max, state });
         let retired = CancellationToken::new();
         tokio::spawn(process::keep(plane.clone(), modules.clone(), running.clone(), publish, retired.clone()));
         Self { running, _wanted: retired.drop_guard() }
@@ -125,6 +159,14 @@ impl Plugins {
 
     pub(crate) fn metrics(&self) -> &PluginMetrics {
         &self.0.metrics
+    }
+
+    fn starting(&self) -> &FairQueue {
+        &self.0.starting
+    }
+
+    fn retiring(&self) -> &FairQueue {
+        &self.0.retiring
     }
 
     /// What each came to, by name.
@@ -167,19 +209,21 @@ impl Versions {
     fn state(&self) -> PluginState {
         let problem = match self.latest().state() {
             State::Failed(problem) => Some(problem),
-            State::Starting | State::Ready(_) => None,
+            State::Starting | State::Ready { .. } => None,
         };
-        let ready = self.present.as_ref().filter(|present| matches!(present.running.state(), State::Ready(_)));
+        let ready = self.present.as_ref().filter(|present| matches!(present.running.state(), State::Ready { .. }));
         let digest = ready.and_then(|ready| ready.running.plugin.module.digest);
         let url = self.present.as_ref().map_or(self.latest(), |present| &present.running).plugin.module.url.clone();
-        PluginState { url, digest, problem }
+        let lacks_landlock =
+            ready.is_some_and(|ready| matches!(ready.running.state(), State::Ready { lacks_landlock: true, .. }));
+        PluginState { url, digest, problem, lacks_landlock }
     }
 
     /// Has the next version take over, if it is ready. One that fails does only if there is no other.
     fn turn(&mut self) {
         let is_new = self.present.is_none();
         let takes_over = |next: &mut Kept| match next.running.state() {
-            State::Ready(_) => true,
+            State::Ready { .. } => true,
             State::Failed(_) => is_new,
             State::Starting => false,
         };
@@ -211,10 +255,11 @@ impl Versions {
 }
 
 impl DataPlane {
-    /// Runs the plug-ins that `wanted` finds in the view, as long as the view goes on.
+    /// Runs the plug-ins that `wanted` finds in the view, as long as the view goes on. The process of each may have `memory_max` bytes.
     pub async fn run_plugins(
         &self,
         modules: Arc<dyn Modules>,
+        memory_max: u64,
         wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
     ) {
         let mut view = self.watch();
@@ -233,7 +278,7 @@ impl DataPlane {
                     is_wanted
                 });
                 for (name, plugin) in &wanted {
-                    let start = || Kept::start(self, &modules, name, plugin);
+                    let start = || Kept::start(self, (&modules, memory_max), name, plugin);
                     let Some(versions) = kept.get_mut(name) else {
                         let (present, next) = if is_known { (None, Some(start())) } else { (Some(start()), None) };
                         kept.insert(name.clone(), Versions { present, next });

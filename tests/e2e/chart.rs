@@ -28,6 +28,7 @@ webhook: {port: 9443}
 nodeSelector: {kubernetes.io/arch: amd64}
 tolerations: [{operator: Exists}]
 networkPolicy: false
+withoutConfigMaps: true
 "#,
     r#"
 config: {federation: acme.mesh, cluster: us-west, locality: us-west-2, opaque_ports: [9042]}

@@ -13,6 +13,7 @@ mod mesh;
 mod outages;
 mod outbound;
 mod pods;
+mod tenancy;
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -303,6 +304,7 @@ impl Kubernetes {
             (ISTIO, "Gateway", "gateways", "Namespaced"),
             (ISTIO, "ServiceEntry", "serviceentries", "Namespaced"),
             (ISTIO, "VirtualService", "virtualservices", "Namespaced"),
+            ("security.istio.io", "AuthorizationPolicy", "authorizationpolicies", "Namespaced"),
             ("about.k8s.io", "ClusterProperty", "clusterproperties", "Cluster"),
         ];
         self.apply_all(&kinds.map(definition)).await;

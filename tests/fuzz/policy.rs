@@ -95,6 +95,7 @@ impl Offered {
                 ready: instance.ready,
                 silent: BTreeSet::new(),
                 secondary: false,
+                unconfirmed: false,
                 place: None,
                 labels: None,
             }

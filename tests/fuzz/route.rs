@@ -99,6 +99,7 @@ impl World {
             ready: instance.ready,
             silent: BTreeSet::new(),
             secondary: false,
+            unconfirmed: false,
             place: None,
             labels: None,
         };

@@ -13,10 +13,12 @@ rules:
   - apiGroups: [""]
     resources: [services, pods, namespaces]
     verbs: [list, watch]
+{{- if not .Values.withoutConfigMaps }}
   # Certificate authorities that BackendTLSPolicies name.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [get]
+{{- end }}
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]

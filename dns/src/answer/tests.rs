@@ -109,6 +109,7 @@ fn instances_of_headless_services_have_names() {
         ready: true,
         silent: Default::default(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };

@@ -92,6 +92,10 @@ pub struct Endpoint {
     /// Whether it is a further address of a dual-stack pod, which takes its work at another one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
+    /// Whether only an EndpointSlice of an untrusted namespace says that the address is that namespace's. It may be another team's pod, or a
+    /// database outside. Only gateways know and need it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     /// Its zone or node, whichever its service's [`Preference`] is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Box<str>>,
@@ -409,6 +413,7 @@ mod tests {
             ready: true,
             silent: BTreeSet::new(),
             secondary: false,
+            unconfirmed: false,
             place: None,
             labels: None,
         };

@@ -54,29 +54,47 @@ impl From<TrustedNamespaces> for Vec<String> {
     }
 }
 
-/// Admits items to a pool that all namespaces share. A namespace that takes little gets all that it wants. Only what the others leave is missing
-/// to those that want most, so that none takes the places of others.
-///
-/// `wanted` has the namespace of each item, and how much of `limit` the item takes. An item that several namespaces want is admitted once.
-pub fn admit<'a, T: Ord + Clone>(limit: usize, wanted: impl IntoIterator<Item = (&'a Label, T, usize)>) -> BTreeSet<T> {
-    let mut waiting: BTreeMap<&Label, BTreeMap<T, usize>> = BTreeMap::new();
-    for (namespace, item, size) in wanted {
-        waiting.entry(namespace).or_default().insert(item, size);
-    }
-    // The next one is from the namespace that has got least.
-    let mut turns: BTreeSet<(usize, &Label)> = waiting.keys().map(|namespace| (0, *namespace)).collect();
-    let (mut admitted, mut left) = (BTreeSet::new(), limit);
-    while let Some((got, namespace)) = turns.pop_first() {
-        let Some((item, size)) = waiting.get_mut(namespace).and_then(BTreeMap::pop_first) else { continue };
-        let is_new = !admitted.contains(&item);
-        let taken = if is_new && size <= left { size } else { 0 };
-        if is_new && size <= left {
-            left -= size;
-            admitted.insert(item);
+/// A limit for all namespaces together, with a fair share for each. Below the limit, every namespace gets all that it wants. Above it, those
+/// that want most go short, so that none takes the places of others.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedLimit {
+    /// How much there is.
+    pub limit: usize,
+    /// What is counted, in the plural: "ServiceEntries".
+    pub unit: &'static str,
+}
+
+impl SharedLimit {
+    /// The items that get a place. `wanted` has the namespace of each item, and how much of the limit the item takes. An item that several
+    /// namespaces want counts once. Among equals, the least item comes first.
+    pub fn admit<'a, T: Ord + Clone>(&self, wanted: impl IntoIterator<Item = (&'a Label, T, usize)>) -> BTreeSet<T> {
+        let mut waiting: BTreeMap<&Label, BTreeMap<T, usize>> = BTreeMap::new();
+        for (namespace, item, size) in wanted {
+            waiting.entry(namespace).or_default().insert(item, size);
         }
-        turns.insert((got + taken, namespace));
+        let namespaces: Vec<&Label> = waiting.keys().copied().collect();
+        let mut next = |namespace: &'a Label, got: usize| {
+            let (item, size) = waiting.get_mut(namespace)?.pop_first()?;
+            Some((got, item, size, namespace))
+        };
+        // The next turn is that of the namespace that has got least.
+        let mut turns = BTreeSet::new();
+        turns.extend(namespaces.into_iter().filter_map(|namespace| next(namespace, 0)));
+        let (mut admitted, mut left) = (BTreeSet::new(), self.limit);
+        while let Some((got, item, size, namespace)) = turns.pop_first() {
+            let taken = if size <= left && admitted.insert(item) { size } else { 0 };
+            left -= taken;
+            turns.extend(next(namespace, got + taken));
+        }
+        admitted
     }
-    admitted
+
+    /// The reason to report for an item of `namespace` that got no place.
+    #[must_use]
+    pub fn left_out(&self, namespace: &Label) -> String {
+        let Self { limit, unit } = self;
+        format!("it is left out: all namespaces together can have {limit} {unit}, and {namespace} has used its share")
+    }
 }
 
 #[cfg(test)]
@@ -107,12 +125,14 @@ mod tests {
         let (shop, other) = (label("shop"), label("other"));
         let flood = || (0..100).map(|number| (&other, number, 1));
         let few = || (200..203).map(|number| (&shop, number, 1));
-        assert_eq!(admit(200, flood().chain(few())).len(), 103, "there is room for all");
-        let admitted = admit(10, flood().chain(few()));
+        let of = |limit| SharedLimit { limit, unit: "places" };
+        assert_eq!(of(200).admit(flood().chain(few())).len(), 103, "there is room for all");
+        assert_eq!(of(100).admit(flood()).len(), 100, "one namespace may use all that nobody else wants");
+        let admitted = of(10).admit(flood().chain(few()));
         assert_eq!((admitted.len(), admitted.range(200..).count()), (10, 3));
-        let shared = admit(1, [(&shop, 1, 1), (&other, 1, 1)]);
-        assert_eq!(shared, [1].into(), "both want the same one");
-        let by_size = admit(10, [(&other, 1, 8), (&other, 2, 8), (&shop, 3, 2), (&shop, 4, 9)]);
+        assert_eq!(of(1).admit([(&shop, 1, 1), (&other, 1, 1)]), [1].into(), "both want the same one");
+        assert_eq!(of(1).admit([(&shop, 1, 1), (&other, 2, 1)]), [1].into(), "the least of equals");
+        let by_size = of(10).admit([(&other, 1, 8), (&other, 2, 8), (&shop, 3, 2), (&shop, 4, 9)]);
         assert_eq!(by_size, [1, 3].into());
     }
 }

@@ -394,7 +394,10 @@ impl View {
                 workload.is_some_and(|workload| workload.namespace == *namespace)
             }
             (Selector::Workload(name), PolicyTarget::Workload(workload, _)) => workload == Some(name),
-            (Selector::Service(service), PolicyTarget::Workload(_, address)) => self.has_instance(service, address),
+            (Selector::Service(name), PolicyTarget::Workload(workload, address)) => {
+                let owns = |service: &Arc<Service>| service.owns(address, workload.map(|own| &own.namespace));
+                self.has_instance(name, address) && self.services.get(name).is_none_or(owns)
+            }
             (Selector::Gateway(name), PolicyTarget::Ingress(gateways)) => gateways.contains(name),
             _ => false,
         })

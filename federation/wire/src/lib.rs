@@ -57,6 +57,9 @@ pub mod otlp {
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod plugin {
     tonic::include_proto!("isthmus.plugin.v1");
+
+    /// The most memory that the process can be given, in bytes. Compiling takes about 50 times a program's length.
+    pub const MEMORY_MAX: u64 = 2 << 30;
 }
 
 /// Health checks of gRPC applications.

@@ -30,7 +30,7 @@ use isthmus_model::rules::http::{ByService, Parent, TooLarge};
 use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, Labels};
 use isthmus_model::shared::OrdMap;
 use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::tenancy::admit;
+use isthmus_model::tenancy::{SharedLimit, TrustedNamespaces};
 pub(crate) use joined::JoinedServices;
 use policies::Policies;
 pub(crate) use route_policies::{is_limited, is_processed};
@@ -38,6 +38,8 @@ use tls::BackendTls;
 use traffic::Destinations;
 
 use crate::object::{ExportRecord, Instance, Kind, Object, ObjectKey, Readiness, ServiceRecord, SliceRecord};
+
+const ENTRIES: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
 
 /// Something that only shows when objects are seen together.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,7 +70,7 @@ pub(crate) fn build<'a>(
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
     let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
     objects.iter().for_each(|(key, object)| services.touch(key, [None, Some(object)]));
-    services.join(&mut catalog.services, &Pods::new(), |key| {
+    services.join(&mut catalog.services, (&Pods::new(), &TrustedNamespaces::All), |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
     });
     let mut errors: Vec<_> = services.into_errors().collect();
@@ -150,10 +152,9 @@ fn external_hosts(
     entries: &[(&ObjectKey, &ExternalHost)],
     errors: &mut Vec<ReferenceError>,
 ) -> OrdMap<NamespacedName, Arc<ExternalHost>> {
-    let used = admit(ENTRIES_MAX, entries.iter().map(|(key, _)| (&key.namespace, *key, 1)));
+    let used = ENTRIES.admit(entries.iter().map(|(key, _)| (&key.namespace, *key, 1)));
     for (key, _) in entries.iter().filter(|(key, _)| !used.contains(key)) {
-        let reason = format!("the cluster has more than {ENTRIES_MAX} ServiceEntries, the most that are used");
-        errors.push(ReferenceError { key: (*key).clone(), reason });
+        errors.push(ReferenceError { key: (*key).clone(), reason: ENTRIES.left_out(&key.namespace) });
     }
     let used = entries.iter().filter(|(key, _)| used.contains(key));
     used.map(|(key, entry)| (key.namespaced(), Arc::new((*entry).clone()))).collect()
@@ -249,12 +250,17 @@ impl ServiceObjects<'_> {
     }
 
     /// The service, if there is a Service object.
-    fn join(&self, name: &ServiceName, pods: &Pods, mismatches: &mut Vec<ReferenceError>) -> Option<LocalService> {
+    fn join(
+        &self,
+        name: &ServiceName,
+        (pods, trusted): (&Pods, &TrustedNamespaces),
+        mismatches: &mut Vec<ReferenceError>,
+    ) -> Option<LocalService> {
         let Some(record) = self.service else {
             self.report_orphans(name, mismatches);
             return None;
         };
-        let mut instances = Instances::default();
+        let mut instances = Instances { is_trusted: trusted.contains(&name.namespace), ..Instances::default() };
         for (key, slice) in if self.slices.is_empty() { &self.legacy } else { &self.slices } {
             let ports = match_ports(&record.ports, slice);
             if ports.is_empty() && !slice.instances.is_empty() {
@@ -324,6 +330,8 @@ struct Identity {
 /// also for a moment while slices are rearranged.
 #[derive(Default)]
 struct Instances {
+    /// Whether their namespace may list any address as its own.
+    is_trusted: bool,
     known: BTreeMap<Identity, Vec<(Endpoint, Readiness)>>,
     /// The addresses of each pod.
     pods: BTreeMap<String, BTreeSet<IpAddr>>,
@@ -349,6 +357,7 @@ impl Instances {
             if let Some(pod) = pod {
                 self.pods.entry(pod.clone()).or_default().insert(*address);
             }
+            let unconfirmed = !self.is_trusted && known.is_none_or(|pod| !pod.addresses.contains(address));
             let workload = WorkloadName { namespace: namespace.clone(), service_account: service_account.clone() };
             let identity = Identity { address: *address, sidecar_port, service_account };
             let known = self.known.entry(identity).or_default();
@@ -365,8 +374,18 @@ impl Instances {
                     let (ready, secondary) = (false, false);
                     let place = place.by(service.settings.preference()).map(Into::into);
                     let labels = variant(&mut self.variants, service, labels);
-                    let endpoint =
-                        Endpoint { address, ports, sidecar_port, workload, ready, silent, secondary, place, labels };
+                    let endpoint = Endpoint {
+                        address,
+                        ports,
+                        sidecar_port,
+                        workload,
+                        ready,
+                        silent,
+                        secondary,
+                        unconfirmed,
+                        place,
+                        labels,
+                    };
                     known.push((endpoint, *readiness));
                 }
             }

@@ -8,6 +8,7 @@ mod authorities;
 pub(crate) mod gateways;
 mod imports;
 mod index;
+mod route_hosts;
 mod saved;
 mod watch;
 
@@ -58,6 +59,7 @@ impl Source {
         tracing::info!(server = %config.cluster_url, "reading services from the Kubernetes API");
         let client = Client::try_from(config).map_err(|error| cluster(&error))?;
         let (changes, changed) = mpsc::channel(CHANGES_MAX);
+        let index = Index::new(options.trusted.clone());
         let (stop, watcher) = (CancellationToken::new(), Watcher { client, options, changes });
         // Ends the watches also if this is given up while it waits.
         let guard = stop.clone().drop_guard();
@@ -76,7 +78,7 @@ impl Source {
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().pods()));
         let (authorities, wanted) = channel::channel(None);
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.authorities(wanted)));
-        let mut following = Following::new(changed, saved, authorities);
+        let mut following = Following::new(index, changed, saved, authorities);
         let first = following.first(before).await;
         let (publisher, state) = channel::channel(Arc::new(SourceState::first(first)));
         tokio::spawn(stop.run_until_cancelled_owned(following.publish(publisher)));
@@ -132,6 +134,7 @@ struct Following {
 
 impl Following {
     fn new(
+        index: Index,
         changed: mpsc::Receiver<Change>,
         saved: Saved,
         authorities: channel::Sender<Option<BTreeSet<NamespacedName>>>,
@@ -140,7 +143,7 @@ impl Following {
         let objects = CUSTOM.into_iter().chain(others).map(Watched::Objects);
         let awaited =
             objects.chain([Watched::Pods, Watched::Namespaces, Watched::Imports, Watched::Gateways]).collect();
-        Self { index: Index::default(), changed, awaited, saved, authorities }
+        Self { index, changed, awaited, saved, authorities }
     }
 
     /// What the API server has, or had `before`, when a gateway last ran here.

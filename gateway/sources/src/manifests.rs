@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::tenancy::TrustedNamespaces;
 
 use crate::catalog::{self, JoinedServices, Pods, ReferenceError};
 use crate::document::Reading;
@@ -40,7 +41,10 @@ impl Manifests {
         }
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, Pods::new());
-        self.services.join(&mut next.services, &pods, |key| index.get(key).map(|(key, placed)| (key, &*placed.object)));
+        // Whoever writes the directory says where all instances are.
+        self.services.join(&mut next.services, (&pods, &TrustedNamespaces::All), |key| {
+            index.get(key).map(|(key, placed)| (key, &*placed.object))
+        });
         let objects = index.objects().map(|(key, placed)| (key, &*placed.object));
         let has_rules = index.objects().next_back().is_some_and(|(last, _)| !last.kind.is_of_service());
         if has_rules || rules_changed {

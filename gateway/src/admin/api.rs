@@ -140,6 +140,18 @@ pub struct Status {
     /// How gateways' certificates stand.
     #[serde(default)]
     pub issuance: Issuance,
+    /// Where plug-ins run on a kernel without Landlock.
+    #[serde(default)]
+    pub without_landlock: WithoutLandlock,
+}
+
+/// Data planes whose plug-ins are restricted by seccomp alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithoutLandlock {
+    /// Whether this gateway is one.
+    pub gateway: bool,
+    /// How many of its sidecars are.
+    pub sidecars: usize,
 }
 
 /// Virtual addresses, each with its ports counted one by one.

@@ -59,6 +59,7 @@ fn catalog() -> LocalCatalog {
         ready,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };
@@ -219,6 +220,7 @@ impl World {
             others: None,
             plaintext: PlaintextCalls::default(),
             fetched: Fetched::default(),
+            plugins: watch::Sender::default().subscribe(),
             unreaching: watch::Sender::default().subscribe(),
             replicas: Arc::new(replicas),
             opening_key: OpeningKey::generate().expect("made"),

@@ -27,7 +27,7 @@ mod tokens;
 mod traffic;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -36,10 +36,11 @@ use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
 use isthmus_model::command::{Command, Outcome};
 use isthmus_model::health::PeerTable;
-use isthmus_model::name::ClusterName;
+use isthmus_model::name::{ClusterName, NamespacedName};
 use isthmus_model::registry::Registry;
 use isthmus_model::view::View;
 use isthmus_proxy::data_plane::EmptyServices;
+use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
 use tokio::sync::watch;
 
@@ -92,6 +93,8 @@ pub struct AdminState {
     pub plaintext: PlaintextCalls,
     /// What objects refer to.
     pub(crate) fetched: Fetched,
+    /// The plug-ins that this gateway runs.
+    pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
     /// Clusters that answer this gateway and do not reach it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
     /// Takes a look at the registry's replicas.

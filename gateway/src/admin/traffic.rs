@@ -37,7 +37,7 @@ pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Prox
 }
 
 fn plugin(state: PluginState) -> api::RunningPlugin {
-    let PluginState { name, url, digest, problem } = state;
+    let PluginState { name, url, digest, problem, .. } = state;
     let digest = digest.try_into().ok().map(Digest);
     api::RunningPlugin { name, url, digest, problem: Some(problem).filter(|problem| !problem.is_empty()) }
 }

@@ -21,9 +21,8 @@ Examples:
   # The first gateway of a federation, with `found: true` in its configuration
   isthmus gateway --config gateway.yaml
   # A cluster joins, once; after that the gateway starts without the token
-  isthmus gateway --config gateway.yaml --join isthmus1.AbC...
-  # The same, without the token in the list of processes
-  isthmus gateway --config gateway.yaml --join @token.txt";
+  # With @FILE, other users do not see the token in the list of processes
+  isthmus gateway --config gateway.yaml --join @join.token";
 
 /// The longest file that is read as a token.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;

@@ -83,7 +83,7 @@ const EXAMPLES: &str = "\
 Examples:
   isthmus gateway --config gateway.yaml
   isthmus --admin unix:/var/lib/isthmus/admin.sock token create --cluster us-west --ttl 10m
-  isthmus gateway --config gateway.yaml --join isthmus1.AbC...
+  isthmus gateway --config gateway.yaml --join @join.token
   isthmus status
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway could not be reached.";

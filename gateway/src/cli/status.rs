@@ -6,7 +6,7 @@ use isthmus_federation::status::Role;
 
 use super::table::printable;
 use super::time;
-use crate::admin::api::{Issuance, Member, RegistryState, Status, UnboundVip, Vips};
+use crate::admin::api::{Issuance, Member, RegistryState, Status, UnboundVip, Vips, WithoutLandlock};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,8 @@ pub(super) fn table(status: &Status) -> String {
         ("problems", problems),
     ];
     let registry_problems = registry.problems.iter().map(|problem| ("", printable(problem)));
-    lines.into_iter().chain(registry_problems).fold(String::new(), |mut text, (name, value)| {
+    let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
+    lines.into_iter().chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<11} {value}");
         text
@@ -99,6 +100,16 @@ fn addresses_line(vips: &Vips) -> String {
             format!("{bound} virtual, {unbound} more cannot be listened on: {address}: {reason}")
         }
     }
+}
+
+fn landlock_line(without: &WithoutLandlock) -> Option<String> {
+    let place = match (without.gateway, without.sidecars) {
+        (false, 0) => return None,
+        (true, 0) => "this gateway".to_owned(),
+        (false, count) => format!("{count} of its sidecars"),
+        (true, count) => format!("this gateway and {count} of its sidecars"),
+    };
+    Some(format!("restricted by seccomp alone at {place}: the kernel has no Landlock (Linux 5.13, `lsm=landlock`)"))
 }
 
 fn member(member: &Member) -> String {

@@ -115,9 +115,9 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
     let grant = args.grant.read()?;
     let hint = match &grant {
         Grant::Join(Invitation { cluster: Some(cluster), .. }) => {
-            format!("in cluster {cluster}: isthmus gateway --config FILE --join TOKEN")
+            format!("in cluster {cluster}: isthmus gateway --config FILE --join @TOKEN_FILE")
         }
-        Grant::Join(_) => "in a new cluster: isthmus gateway --config FILE --join TOKEN".to_owned(),
+        Grant::Join(_) => "in a new cluster: isthmus gateway --config FILE --join @TOKEN_FILE".to_owned(),
         Grant::Workload { workload } => format!("for the sidecars of {workload}"),
     };
     let request = TokenRequest { grant, ttl_seconds: args.ttl.as_secs() };

@@ -7,6 +7,7 @@
 mod backup;
 mod display;
 pub mod duration;
+mod fetch_hosts;
 pub(crate) mod machine;
 mod providers;
 mod read;
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -36,6 +38,7 @@ use isthmus_sources::{OwnListeners, ReadOptions};
 use serde::Serialize;
 
 pub use backup::BackupSchedule;
+pub use fetch_hosts::FetchHost;
 pub use isthmus_proxy::config::section::ConfigError;
 pub use isthmus_proxy::config::tree::Problem;
 pub use providers::ExtensionProviders;
@@ -64,8 +67,14 @@ pub struct GatewayConfig {
     pub source: CatalogSource,
     /// Where WasmPlugins find programs that they name by `file`.
     pub plugins: PathBuf,
+    /// The memory that the process of each of its plug-ins may have, also while it compiles.
+    #[serde(with = "size::text")]
+    pub plugin_memory: NonZeroU64,
     /// Namespaces whose objects may concern clients of others.
     pub trusted_namespaces: TrustedNamespaces,
+    /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fetch_hosts: Option<Arc<[FetchHost]>>,
     /// What it listens on.
     pub listen: Listen,
     /// Who stands before a listener and says whose connections it passes on.

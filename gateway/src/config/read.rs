@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,7 +19,9 @@ use isthmus_proxy::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use isthmus_proxy::net::limits::{ClientLimits, Limits};
 use isthmus_proxy::net::unix::{PATH_BYTES_MAX, is_one_user};
 use isthmus_sources::OPAQUE_PORTS;
+use isthmus_wire::plugin::MEMORY_MAX;
 
+use super::size;
 use super::{
     ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol, backup,
     duration, is_loopback, providers, telemetry, timing,
@@ -38,6 +41,12 @@ const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(60);
 const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Namespaces in one list.
 const NAMESPACES_MAX: usize = 256;
+/// The least memory with which a small plug-in compiles and runs.
+const PLUGIN_MEMORY_MIN: u64 = 64 << 20;
+/// Two plug-ins that compile with so much fit the chart's limit of 1 GiB, beside the gateway and the cluster's programs.
+const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
+/// Entries of `fetch_hosts`.
+const FETCH_HOSTS_MAX: usize = 256;
 /// Users of the control socket: the workloads of one machine.
 const USERS_MAX: usize = 1_024;
 /// The shortest that streams from outside may be quiet: a slow application must not look like a silent one.
@@ -62,7 +71,9 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let data_dir = top.required("data_dir", path);
     let source = source(top, path);
     let plugins = top.scalar("plugins", path);
+    let plugin_memory = plugin_memory(top, source.as_ref());
     let trusted_namespaces = trusted_namespaces(top, source.as_ref());
+    let fetch_hosts = top.list("fetch_hosts", FETCH_HOSTS_MAX, str::parse);
     let listen = listen(top);
     let has_ingress = top.has("ingress");
     // In a Kubernetes cluster, the Gateways' ports are one.
@@ -100,7 +111,9 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         data_dir: data_dir?,
         source: source?,
         plugins: plugins.map_or_else(|| base.join("plugins"), |plugins| plugins.value),
+        plugin_memory,
         trusted_namespaces,
+        fetch_hosts: fetch_hosts.map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
         listen: listen?,
         proxy_protocol,
         control_socket,
@@ -143,6 +156,20 @@ fn source(top: &mut Section<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static
         top.report(manifests.line, "`manifests` and `source` exclude each other: keep one".to_owned());
     }
     source.map(|source| CatalogSource::Api(source.value))
+}
+
+fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
+    let amount = |text: &str| match size::parse(text) {
+        Ok(bytes) if (PLUGIN_MEMORY_MIN..=MEMORY_MAX).contains(&bytes.get()) => Ok(bytes),
+        Ok(_) => Err(format!(
+            "{text} is out of bounds: from {}MiB to {}GiB is allowed",
+            PLUGIN_MEMORY_MIN >> 20,
+            MEMORY_MAX >> 30
+        )),
+        Err(error) => Err(error.to_string()),
+    };
+    let default = if matches!(source, Some(CatalogSource::Api(_))) { PLUGIN_MEMORY_IN_POD } else { MEMORY_MAX };
+    top.scalar("plugin_memory", amount).map_or(NonZeroU64::new(default).expect("not zero"), |bytes| bytes.value)
 }
 
 /// Whoever writes a directory of manifests writes the objects of all namespaces. In a Kubernetes cluster, teams write their own.

@@ -157,7 +157,7 @@ fn every_problem_is_told_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, trusted_namespaces, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
             ),
             (8, "`dns.upstreams`"),
         ]
@@ -310,7 +310,23 @@ fn namespaces_are_trusted_if_one_team_writes_them_all() {
     let shared = "federation: acme.mesh\ncluster: us\nlocality: r\ndata_dir: /d\nsource: kubernetes\n";
     let shared = GatewayConfig::parse(shared, Path::new("")).expect("valid");
     assert_eq!(shared.trusted_namespaces, TrustedNamespaces::default());
+    assert_eq!(
+        [shared.plugin_memory, config("plugin_memory: 1GiB\n").plugin_memory].map(u64::from),
+        [256 << 20, 1 << 30]
+    );
+    assert!(the_problem("plugin_memory: 3GiB\n").contains("from 64MiB to 2GiB"));
     assert!(the_problem("trusted_namespaces: [Shop]\n").starts_with("6: `trusted_namespaces`"));
+}
+
+#[test]
+fn servers_to_fetch_from_are_names_or_networks() {
+    assert_eq!(config("").fetch_hosts, None);
+    let listed = config("fetch_hosts: [IdP.example.com, '*.example.org', 10.1.0.0/16, 192.0.2.7]\n").to_string();
+    assert!(
+        listed.contains(r#"fetch_hosts: ["idp.example.com", "*.example.org", "10.1.0.0/16", "192.0.2.7/32"]"#),
+        "{listed}"
+    );
+    assert!(the_problem("fetch_hosts: ['https://a.example']\n").contains("write a host"));
 }
 
 #[test]

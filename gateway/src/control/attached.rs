@@ -221,6 +221,13 @@ impl Attached {
         list
     }
 
+    /// How many of them run plug-ins on a kernel without Landlock.
+    #[must_use]
+    pub fn without_landlock(&self) -> usize {
+        let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
+        self.seats().taken.values().filter(lacks).count()
+    }
+
     /// Whether a sidecar has this ticket.
     pub(super) fn has(&self, ticket: &[u8]) -> bool {
         self.seats().taken.values().any(|sidecar| sidecar.ticket.0 == *ticket)

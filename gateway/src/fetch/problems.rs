@@ -6,23 +6,84 @@ use std::sync::{Arc, Mutex, PoisonError};
 use isthmus_model::name::NamespacedName;
 use isthmus_sources::{Kind, ObjectKey};
 
-/// These objects, with the reasons. Clones share them.
+use super::{FetchError, GetError};
+
+/// Why an object goes without.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Problem {
+    /// The text for the object's status.
+    pub(crate) reason: String,
+    /// Details for operators only. Authors of objects could explore the gateway's networks with them.
+    pub(crate) cause: Option<String>,
+}
+
+impl Problem {
+    /// The same, about what is at `address`.
+    pub(crate) fn at(&self, address: &str) -> Self {
+        Self { reason: format!("{address}: {}", self.reason), cause: self.cause.clone() }
+    }
+
+    /// The text for operators.
+    pub(crate) fn whole(&self) -> String {
+        self.cause.as_ref().map_or_else(|| self.reason.clone(), |cause| format!("{}: {cause}", self.reason))
+    }
+}
+
+impl From<String> for Problem {
+    fn from(reason: String) -> Self {
+        Self { reason, cause: None }
+    }
+}
+
+impl From<&FetchError> for Problem {
+    /// Unknown names, closed ports, silent hosts and servers without a trusted certificate all read the same.
+    fn from(error: &FetchError) -> Self {
+        use FetchError::{Get, Inside, Io, Timeout, Unlisted};
+        if !matches!(error, Io(_) | Timeout(_) | Inside(_) | Unlisted(_) | Get(GetError::Http(_))) {
+            return error.to_string().into();
+        }
+        let reason = "no server that the gateway may ask and trusts answers there".to_owned();
+        Self { reason, cause: Some(error.to_string()) }
+    }
+}
+
+/// These objects, with their problems. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct FetchProblems(Arc<Mutex<BTreeMap<ObjectKey, String>>>);
+pub(crate) struct FetchProblems(Arc<Mutex<BTreeMap<ObjectKey, Problem>>>);
 
 impl FetchProblems {
     /// Replaces those of a kind.
-    pub(crate) fn replace(&self, kind: Kind, problems: impl IntoIterator<Item = (NamespacedName, String)>) {
-        let of_kind = problems.into_iter().map(|(NamespacedName { namespace, name }, reason)| {
-            let key = ObjectKey { kind, namespace, name };
-            (key, reason)
-        });
+    pub(crate) fn replace(&self, kind: Kind, problems: Vec<(NamespacedName, Problem)>) {
+        let key = |NamespacedName { namespace, name }| ObjectKey { kind, namespace, name };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|key, _| key.kind != kind);
-        all.extend(of_kind);
+        all.extend(problems.into_iter().map(|(name, problem)| (key(name), problem)));
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<ObjectKey, String> {
+    pub(crate) fn all(&self) -> BTreeMap<ObjectKey, Problem> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::io::ErrorKind;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_status_of_an_object_tells_no_hosts_apart() {
+        let errors = [
+            FetchError::Io(ErrorKind::ConnectionRefused.into()),
+            FetchError::Io(ErrorKind::InvalidData.into()),
+            FetchError::Timeout(Duration::from_secs(10)),
+            FetchError::Inside("a".to_owned()),
+            FetchError::Unlisted("a".to_owned()),
+        ];
+        let problems = errors.each_ref().map(Problem::from);
+        assert_eq!(problems.iter().map(|problem| &problem.reason).collect::<BTreeSet<_>>().len(), 1);
+        assert_eq!(problems.iter().map(Problem::whole).collect::<BTreeSet<_>>().len(), errors.len());
     }
 }

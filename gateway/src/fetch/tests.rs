@@ -12,6 +12,8 @@ use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::{FetchError, Outside, Servers};
+
 /// Answers each request with what `answers` has now for its path. Returns its address, and a client that trusts it.
 pub(crate) async fn provider(
     answers: watch::Receiver<BTreeMap<&'static str, (&'static str, String)>>,
@@ -43,4 +45,24 @@ pub(crate) async fn provider(
         }
     });
     (address, TlsConnector::from(web_client_config([certificate])))
+}
+
+/// Asks the servers of tests.
+pub(crate) fn on_loopback(tls: TlsConnector) -> Outside {
+    Outside { tls, servers: Servers { allow_loopback: true, listed: None } }
+}
+
+#[tokio::test]
+async fn only_listed_servers_are_asked() {
+    let (address, tls) = provider(watch::channel(BTreeMap::new()).1).await;
+    for (listed, is_asked) in
+        [("LocalHost", true), ("a.example 127.0.0.0/8", true), ("*.localhost 10.0.0.0/8 127.0.0.2", false), ("", false)]
+    {
+        let mut outside = on_loopback(tls.clone());
+        outside.servers.listed = Some(listed.split_whitespace().map(|host| host.parse().expect("valid")).collect());
+        match outside.ask(&address, &[], 100).await {
+            Ok(_) => assert!(is_asked, "{listed}"),
+            Err(error) => assert!(!is_asked && matches!(error, FetchError::Unlisted(_)), "{listed}: {error}"),
+        }
+    }
 }

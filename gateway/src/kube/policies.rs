@@ -58,7 +58,7 @@ impl InPod {
                     .or_else(|| Some((Severity::Error, certificate()?)))
                     .or_else(|| {
                         let NamespacedName { namespace, name } = name.clone();
-                        Some((Severity::Error, unfetched.get(&ObjectKey { kind, namespace, name })?.clone()))
+                        Some((Severity::Error, unfetched.get(&ObjectKey { kind, namespace, name })?.reason.clone()))
                     })
                     .or_else(|| remark(Severity::Warning));
                 let status = match kind {

@@ -7,7 +7,7 @@ use isthmus_model::shared::OrdMap;
 use tokio_rustls::TlsConnector;
 
 use super::*;
-use crate::fetch::tests::provider;
+use crate::fetch::tests::{on_loopback, provider};
 
 fn key_set(id: &str) -> String {
     let point = "A".repeat(43);
@@ -18,7 +18,7 @@ fn key_set(id: &str) -> String {
 async fn keys_are_fetched_also_by_the_issuers_own_word_and_nothing_else_is() {
     let (answers, watched) = watch::channel(BTreeMap::new());
     let (address, tls) = provider(watched).await;
-    let outside = Outside { tls, allow_loopback: true };
+    let outside = on_loopback(tls);
     answers.send_replace(BTreeMap::from([
         ("/keys", ("200 OK", key_set("a"))),
         ("/.well-known/openid-configuration", ("200 OK", format!(r#"{{"jwks_uri": "{address}/keys"}}"#))),
@@ -34,10 +34,10 @@ async fn keys_are_fetched_also_by_the_issuers_own_word_and_nothing_else_is() {
         let error = keys_at(&format!("{address}{path}"), &outside).await.expect_err(path).to_string();
         assert!(error.contains(reason) && !error.contains("password"), "{error}");
     }
-    let strict = Outside { allow_loopback: false, ..outside };
+    let strict = Outside { servers: Servers::default(), ..outside };
     let inside = keys_at(&format!("{address}/keys"), &strict).await.expect_err("it is on loopback");
     assert!(matches!(inside, FetchError::Inside(_)), "{inside}");
-    let stranger = Outside { tls: TlsConnector::from(web_client_config([])), allow_loopback: true };
+    let stranger = on_loopback(TlsConnector::from(web_client_config([])));
     assert!(matches!(keys_at(&format!("{address}/keys"), &stranger).await, Err(FetchError::Io(_))));
 }
 
@@ -58,9 +58,9 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let policy = RequestAuthentication { selects: vec![Selector::All], rules: Arc::from([rule]) };
     let catalog = LocalCatalog { authentications: OrdMap::unit(name.clone(), policy), ..LocalCatalog::default() };
     let (_source, catalog) = watch::channel(Arc::new(catalog));
-    let outside = Some(Outside { tls, allow_loopback: true });
+    let outside = Some(on_loopback(tls));
     let (issuers, problems) = (Kept::new(Some(FETCH_EVERY)), FetchProblems::default());
-    let mut fetcher = Fetcher { catalog, allow_loopback: true, issuers, outside, problems };
+    let mut fetcher = Fetcher { catalog, servers: Servers::default(), issuers, outside, problems };
     let catalog = fetcher.catalog.borrow().clone();
     let known = |fetcher: &Fetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
         Keys::Known(keys) => keys.iter().filter_map(|key| key.id.clone()).collect::<Vec<_>>(),
@@ -77,7 +77,7 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         assert!(matches!(fetcher.issuers.next().await, Event::Fetched(..)));
         assert_eq!(known(&fetcher), [expected]);
     }
-    fetcher.issuers.follow(&BTreeMap::new());
+    fetcher.issuers.follow(&BTreeSet::new());
     assert!(known(&fetcher).is_empty());
 }
 
@@ -91,7 +91,7 @@ fn a_namespace_cannot_keep_others_from_their_keys() {
     };
     let name = |name: String| NamespacedName::try_from(name).expect("valid");
     let whole = |namespace: &str| vec![Selector::Namespace(namespace.parse().expect("valid"))];
-    let flood = (0..ISSUERS_MAX + 9)
+    let flood = (0..ISSUERS.limit + 9)
         .map(|number| (name(format!("other/{number}")), policy(whole("other"), format!("https://a.example/{number}"))));
     let (own, in_vain) = ("https://idp.example/keys".to_owned(), "https://idp.example/none".to_owned());
     let few = [
@@ -99,6 +99,6 @@ fn a_namespace_cannot_keep_others_from_their_keys() {
         (name("other/in-vain".to_owned()), policy(Vec::new(), in_vain.clone())),
     ];
     let catalog = LocalCatalog { authentications: flood.chain(few).collect(), ..LocalCatalog::default() };
-    let used = used(&catalog);
-    assert!(used.len() == ISSUERS_MAX && used.contains_key(&own) && !used.contains_key(&in_vain));
+    let used: BTreeSet<String> = used(&catalog).into_iter().map(|(_, address)| address).collect();
+    assert!(used.len() == ISSUERS.limit && used.contains(&own) && !used.contains(&in_vain));
 }

@@ -50,6 +50,7 @@ fn encode_plugin((name, state): (NamespacedName, PluginState)) -> PluginMessage 
         url: state.url,
         digest: state.digest.map(|digest| digest.0.to_vec()).unwrap_or_default(),
         problem: state.problem.unwrap_or_default(),
+        lacks_landlock: state.lacks_landlock,
     }
 }
 

@@ -261,6 +261,7 @@ mod tests {
             ready,
             silent: BTreeSet::new(),
             secondary: false,
+            unconfirmed: false,
             place: None,
             labels: None,
         };

@@ -1,34 +1,28 @@
 //! The process of one plug-in: it is started, spoken with, and started again when it ends.
 
-use std::io;
-use std::os::fd::OwnedFd;
-use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use isthmus_wire::plugin::from_plugin::Message as FromPlugin;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
-use isthmus_wire::plugin::{Line, Start, Variable};
-use tokio::net::UnixStream;
+use isthmus_wire::plugin::{Line, Start, Started, Variable};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::link::Link;
+use super::spawn::spawn;
 use super::{Modules, READY_WITHIN, Running, State};
 use crate::data_plane::DataPlane;
+use crate::fair_queue::Ticket;
 
-/// The program, which is installed beside this one.
-const PROGRAM: &str = "isthmus-wasm";
 /// Pauses before the process is started again, the first and the longest. One that ran for longer than that has the first again.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LAST: Duration = Duration::from_secs(30);
-/// How long a process may take to end by itself.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
+/// How long a process may take to compile and start its plug-in. The largest ones take half a minute.
+const STARTS_WITHIN: Duration = Duration::from_secs(180);
 
 /// Keeps a plug-in's process running until it is `retired`, and says in `state` what it is doing.
 pub(super) async fn keep(
@@ -50,7 +44,14 @@ pub(super) async fn keep(
                 }
                 Err(problem) => Err(problem),
             },
-            Some(module) => run(&plane, module, &running, &state, &retired).await,
+            Some(module) => {
+                let turn = plane.plugins().starting().join(&running.name.namespace);
+                let Some(()) = retired.run_until_cancelled(turn.granted()).await else { return };
+                match run(&plane, module, &running, &state, (turn, &retired)).await {
+                    Ok(End::Displaced) => continue,
+                    ended => ended.map(drop),
+                }
+            }
         };
         if began.elapsed() > PAUSE_LAST {
             pause = PAUSE_FIRST;
@@ -80,29 +81,23 @@ async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String
     modules.fetch(digest).await
 }
 
-/// Where the program is: beside this one, or where the system looks for programs.
-fn program() -> PathBuf {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM));
-    beside.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into())
+/// Why a process ended that has no problem to report.
+enum End {
+    /// It had served, or was retired.
+    Over,
+    /// It was starting, and another namespace needed its turn.
+    Displaced,
 }
 
-fn spawn() -> io::Result<(Child, UnixStream)> {
-    let (own, other) = std::os::unix::net::UnixStream::pair()?;
-    own.set_nonblocking(true)?;
-    let child = Command::new(program()).stdin(Stdio::from(OwnedFd::from(other))).stdout(Stdio::null()).spawn()?;
-    Ok((child, UnixStream::from_std(own)?))
-}
-
-/// Runs the process until it ends. An error says why it does not serve.
+/// Runs the process until it ends. It starts in its `turn`. An error says why it does not serve.
 async fn run(
     plane: &DataPlane,
     module: &Bytes,
     running: &Arc<Running>,
     state: &watch::Sender<State>,
-    retired: &CancellationToken,
-) -> Result<(), String> {
-    let (child, socket) =
-        spawn().map_err(|error| format!("cannot start {}: {error}; is it installed?", program().display()))?;
+    (turn, retired): (Ticket, &CancellationToken),
+) -> Result<End, String> {
+    let (process, socket) = spawn().await?;
     let link = Arc::new(Link::new(socket));
     let variable = |(name, value): &(String, String)| Variable { name: name.clone(), value: value.clone() };
     let plugin = &running.plugin;
@@ -111,17 +106,18 @@ async fn run(
         name: running.name.to_string(),
         configuration: plugin.configuration.clone().into(),
         environment: plugin.environment.iter().map(variable).collect(),
+        memory_max: running.memory_max,
     };
     link.send(0, ToPlugin::Start(start));
     let flushed = link.clone();
     let _flushing = AbortOnDropHandle::new(tokio::spawn(async move { flushed.flush().await }));
-    let (mut has_started, mut problem) = (false, None);
+    let (started, mut problem) = (CancellationToken::new(), None);
     let weak = Arc::downgrade(&link);
     let received = link.receive(|number, message| match message {
-        FromPlugin::Started(_) => {
-            has_started = true;
+        FromPlugin::Started(Started { lacks_landlock }) => {
+            started.cancel();
             tracing::info!(plugin = %running.name, url = plugin.module.url, "a plug-in runs");
-            state.send_replace(State::Ready(link.clone()));
+            state.send_replace(State::Ready { link: link.clone(), lacks_landlock });
         }
         FromPlugin::Failed(why) => problem = Some(why),
         FromPlugin::Line(Line { level, text }) => log(running, level, &text),
@@ -133,45 +129,42 @@ async fn run(
         }
         FromPlugin::Passed(_) | FromPlugin::Reply(_) | FromPlugin::Wanted(_) => {}
     });
-    let ended = tokio::select! {
-        ended = received => ended,
-        () = async { retired.cancelled().await; link.unused().await } => Ok(()),
-    };
-    state.send_if_modified(|state| {
-        let was_ready = matches!(state, State::Ready(_));
-        *state = State::Starting;
-        was_ready
-    });
-    link.close();
-    let status = spawn_blocking(move || reap(child)).await.ok().and_then(Result::ok);
-    if let Some(problem) = problem {
-        return Err(problem);
-    }
-    if retired.is_cancelled() {
-        return Ok(());
-    }
-    if has_started {
-        let (plugin, status) = (&running.name, status.map(|status| status.to_string()));
-        tracing::warn!(%plugin, status, error = ended.err().map(tracing::field::display), "a plug-in's process ended; it is started again");
-        return Ok(());
-    }
-    Err(format!(
-        "its process ended at the start: {}",
-        status.map_or_else(|| "unknown".to_owned(), |status| status.to_string())
-    ))
-}
-
-/// Waits for a process that ends without its socket, and ends it if it does not. One that nobody waits for would stay in the system's table.
-fn reap(mut child: Child) -> io::Result<ExitStatus> {
-    let end = Instant::now() + ENDS_WITHIN;
-    while Instant::now() < end {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
+    let unwanted = async {
+        tokio::select! {
+            biased;
+            () = started.cancelled() => drop(turn),
+            () = retired.cancelled() => return Ok(End::Over),
+            () = turn.revoked() => return Ok(End::Displaced),
+            () = sleep(STARTS_WITHIN) => return Err(format!("it does not start within {} s", STARTS_WITHIN.as_secs())),
         }
-        std::thread::sleep(Duration::from_millis(10));
+        retired.cancelled().await;
+        let place = plane.plugins().retiring().join(&running.name.namespace);
+        tokio::select! {
+            () = link.unused() => Ok(End::Over),
+            () = place.revoked() => Ok(End::Over),
+        }
+    };
+    let ended = tokio::select! {
+        received = received => Err(received.err()),
+        end = unwanted => Ok(end),
+    };
+    state.send_if_modified(|state| matches!(std::mem::replace(state, State::Starting), State::Ready { .. }));
+    link.close();
+    let status = process.end().await;
+    match (ended, problem) {
+        (_, Some(problem)) => Err(problem),
+        (Ok(end), None) => end,
+        (Err(_), None) if retired.is_cancelled() => Ok(End::Over),
+        (Err(error), None) if started.is_cancelled() => {
+            let (plugin, error) = (&running.name, error.map(tracing::field::display));
+            tracing::warn!(%plugin, status, error, "a plug-in's process ended; it is started again");
+            Ok(End::Over)
+        }
+        (Err(_), None) => Err(format!(
+            "its process ended at the start ({status}): compiling it may need more than {} MiB of memory",
+            running.memory_max >> 20
+        )),
     }
-    child.kill()?;
-    child.wait()
 }
 
 /// Writes a plug-in's line into this process's log.

@@ -1,11 +1,12 @@
-//! Runs one plug-in for a data plane, which starts this program and speaks with it over its standard input, a socket. A plug-in that fails, or
-//! takes what the machine has, thus harms nobody else. Read `plugin` first.
+//! Runs one plug-in for a data plane, which speaks with this program over its standard input, a socket. In its `sandbox`, a
+//! plug-in that fails or breaks out of the engine harms nobody else. Read `plugin` first.
 
 mod calls;
 mod headers;
 mod host;
 mod link;
 mod plugin;
+mod sandbox;
 mod serve;
 mod stream;
 

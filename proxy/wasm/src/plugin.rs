@@ -278,6 +278,8 @@ impl Plugin {
     pub(crate) fn start(module: &[u8], host: Host) -> wasmtime::Result<Self> {
         let mut config = Config::new();
         config.consume_fuel(true);
+        // It would keep the initial memory in a file.
+        config.memory_init_cow(false);
         let engine = Engine::new(&config)?;
         let module = Module::new(&engine, module)?;
         if !VERSIONS.iter().any(|version| module.get_export(version).is_some()) {

@@ -12,6 +12,7 @@ use isthmus_wire::plugin::{Start, Started};
 use crate::host::Host;
 use crate::link::Link;
 use crate::plugin::{Plugin, reason};
+use crate::sandbox::Sandbox;
 
 /// The shortest time that a socket can be waited for.
 const SOON: Duration = Duration::from_millis(1);
@@ -19,9 +20,10 @@ const SOON: Duration = Duration::from_millis(1);
 /// Serves the data plane at standard input until that closes it.
 pub(crate) fn serve() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let mut link = Link::new(socket.try_clone()?);
-    let Some(start) = first(&mut link)? else { return Err(ErrorKind::InvalidData.into()) };
-    let Err(error) = run(start, link) else { return Ok(()) };
+    let link = Link::new(socket.try_clone()?);
+    // Standard input may be something else.
+    socket.peer_addr()?;
+    let Err(error) = run(link) else { return Ok(()) };
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof) {
         return Ok(());
     }
@@ -30,24 +32,26 @@ pub(crate) fn serve() -> io::Result<()> {
     link.flush()
 }
 
-fn first(link: &mut Link) -> io::Result<Option<Start>> {
+fn first(link: &mut Link, _: &Sandbox) -> wasmtime::Result<Start> {
     loop {
-        match link.next()? {
-            Some(message) => {
-                return Ok(message
-                    .message
-                    .and_then(|message| if let In::Start(start) = message { Some(start) } else { None }));
-            }
+        match link.next()?.map(|message| message.message) {
+            Some(Some(In::Start(start))) => return Ok(start),
+            Some(_) => wasmtime::bail!("the first message has no plug-in"),
             None => link.wait(None)?,
         };
     }
 }
 
-fn run(mut start: Start, link: Link) -> wasmtime::Result<()> {
+fn run(mut link: Link) -> wasmtime::Result<()> {
+    let sandbox = Sandbox::enter().map_err(|error| wasmtime::format_err!("cannot restrict its process: {error}"))?;
+    let mut start = first(&mut link, &sandbox)?;
+    if start.memory_max > 0 {
+        sandbox.limit_memory(start.memory_max)?;
+    }
     let module = std::mem::take(&mut start.module);
     let mut plugin = Plugin::start(&module, Host::new(link, start))?;
     drop(module);
-    plugin.host().link.send(0, Out::Started(Started {}));
+    plugin.host().link.send(0, Out::Started(Started { lacks_landlock: !sandbox.has_landlock }));
     let mut ticked = Instant::now();
     loop {
         while let Some(message) = plugin.host().link.next()? {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use isthmus_wire::plugin::from_plugin::Message as Told;
 use isthmus_wire::plugin::to_plugin::Message as Said;
-use isthmus_wire::plugin::{FromPlugin, Part, Passed, Start, Started, ToPlugin, Variable};
+use isthmus_wire::plugin::{FromPlugin, Part, Passed, Start, ToPlugin, Variable};
 use prost::Message;
 
 /// Longer than anything takes that is expected to happen.
@@ -32,6 +32,7 @@ impl Program {
             name: "shop/tested".to_owned(),
             configuration: "{}".into(),
             environment: vec![Variable { name: "LEVEL".to_owned(), value: "7".to_owned() }],
+            memory_max: 128 << 20,
         };
         program.say(0, Said::Start(start));
         program
@@ -81,7 +82,35 @@ fn a_program_for_wasi_finds_its_environment_and_writes_lines() {
     );
     let (_, Told::Line(line)) = program.hear() else { unreachable!("it writes a line first") };
     assert_eq!((line.level, line.text.as_str()), (4, "LEVEL=7"));
-    assert_eq!(program.hear(), (0, Told::Started(Started {})));
+    assert!(matches!(program.hear(), (0, Told::Started(_))));
+}
+
+#[test]
+fn the_process_is_restricted_before_it_reads_a_plugin() {
+    let (socket, other) = UnixStream::pair().expect("a pair");
+    let process = Command::new(env!("CARGO_BIN_EXE_isthmus-wasm")).stdin(Stdio::from(OwnedFd::from(other))).spawn();
+    let mut program = Program { process: process.expect("it runs"), socket };
+    // More than the socket holds, of a message that never ends: the process has begun to read.
+    program.socket.write_all(&[0x7f; 4 << 20]).expect("it reads");
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{}/{file}", program.process.id())).expect("it runs");
+    let status = read("status");
+    assert!(status.contains("NoNewPrivs:\t1") && status.contains("Seccomp:\t2"), "{status}");
+    let limits = read("limits");
+    assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
+}
+
+#[test]
+fn a_plugin_gets_random_bytes() {
+    let mut program = Program::start(
+        r#"(module
+            (import "wasi_snapshot_preview1" "random_get" (func $random (param i32 i32) (result i32)))
+            (memory (export "memory") 1)
+            (func (export "proxy_abi_version_0_2_1"))
+            (func (export "_start")
+                (drop (call $random (i32.const 0) (i32.const 1000)))
+                (if (i64.eqz (i64.load (i32.const 992))) (then (unreachable)))))"#,
+    );
+    assert!(matches!(program.hear(), (0, Told::Started(_))));
 }
 
 #[test]
@@ -111,7 +140,7 @@ fn a_request_that_makes_the_plugin_fail_ends_and_the_others_go_on() {
         r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
             (if (i32.eqz (local.get 1)) (then (unreachable))) (i32.const 0))"#,
     ));
-    assert_eq!(program.hear(), (0, Told::Started(Started {})));
+    assert!(matches!(program.hear(), (0, Told::Started(_))));
     let headers = |count: u8| match count {
         0 => vec![0, 0, 0, 0],
         _ => vec![1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, b'a', 0, b'b', 0],

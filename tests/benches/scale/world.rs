@@ -131,6 +131,7 @@ fn endpoints(number: usize) -> Arc<[Endpoint]> {
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };

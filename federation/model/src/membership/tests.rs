@@ -42,6 +42,7 @@ fn view() -> View {
         ready: false,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };

@@ -302,6 +302,14 @@ impl Service {
         by_cluster.flat_map(|(cluster, instances)| instances.iter().map(move |instance| (cluster, instance)))
     }
 
+    /// Whether workloads of `namespace` take `address` for an instance of the service, if it has one there. Otherwise a namespace could put its
+    /// policies and routes on any address, by listing it in an EndpointSlice.
+    #[must_use]
+    pub fn owns(&self, address: IpAddr, namespace: Option<&Label>) -> bool {
+        namespace.is_none_or(|namespace| *namespace == self.name.namespace)
+            || self.endpoints.iter().any(|endpoint| endpoint.address == address && !endpoint.unconfirmed)
+    }
+
     /// The instance that connections to `address` lead to, if it is of another cluster than `own`.
     #[must_use]
     pub fn elsewhere(&self, address: IpAddr, own: &ClusterName) -> Option<(&ClusterName, &NamedInstance)> {
@@ -337,6 +345,7 @@ impl Service {
             ready: true,
             silent: BTreeSet::new(),
             secondary: false,
+            unconfirmed: false,
             ..endpoint.clone()
         });
         let endpoints: Arc<[Endpoint]> = chosen.collect();

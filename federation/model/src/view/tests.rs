@@ -64,6 +64,7 @@ fn endpoint(host: u8) -> Endpoint {
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     }

@@ -207,6 +207,7 @@ fn endpoint(record: &control::Endpoint) -> Result<Endpoint, WireError> {
         workload: field::name("services.endpoints.workload", &record.workload)?,
         ready: record.ready || !record.silent.is_empty(),
         secondary: record.secondary,
+        unconfirmed: false,
         place: Some(record.place.as_str()).filter(|place| !place.is_empty()).map(Into::into),
         labels: None,
         silent: record.silent.iter().map(|port| field::port(SILENT, *port)).collect::<Result<_, _>>()?,

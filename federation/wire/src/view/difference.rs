@@ -39,6 +39,7 @@ pub fn difference(from: &View, full: &View, asked: &Asked) -> (View, Option<cont
 /// The part of `full` for a sidecar: what it asked, what it has already, and what lives at its address.
 fn part(from: &View, full: &View, asked: &Asked) -> View {
     let (from_absent, from_absent_addresses) = absent(from);
+    let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
     let names = from.services.keys().chain(from_absent.into_iter().flatten()).chain(&asked.services);
     let mut services: OrdMap<ServiceName, Arc<Service>> = OrdMap::new();
     let mut absent = HashSet::new();
@@ -55,24 +56,30 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             // It may be an instance's, whose services tell how to reach it. Earlier sidecars hear only that it is no service's.
             None => {
                 absent_addresses.insert(*address);
-                // A sidecar that restricts external hosts has to know which addresses are none of theirs.
-                let has_sidecar = |endpoint: &Endpoint| {
-                    endpoint.address == *address && (endpoint.sidecar_port.is_some() || asked.external_hosts)
+                let is_told = |service: &&Arc<Service>| {
+                    let has_sidecar = |one: &Endpoint| one.address == *address && one.sidecar_port.is_some();
+                    // A sidecar that restricts external hosts has to know which addresses are none of theirs.
+                    match service.endpoints.iter().any(has_sidecar) {
+                        true => service.owns(*address, namespace),
+                        false => asked.external_hosts,
+                    }
                 };
-                let there = full.at(*address).filter(|service| service.endpoints.iter().any(has_sidecar));
+                let there = full.at(*address).filter(is_told);
                 let there = there.chain(full.elsewhere_at(*address));
                 services.extend(there.map(|service| (service.name.clone(), service.clone())));
             }
         }
     }
-    if let Some(own_address) = asked.own_address {
-        services.extend(full.at(own_address).map(|service| (service.name.clone(), service.clone())));
-    }
     let overtaxed = authorization::is_overtaxed(full, asked);
-    if overtaxed {
-        services = services.into_iter().map(|(name, service)| (name, away_from(asked.own_address, service))).collect();
+    if let Some(own_address) = asked.own_address {
+        for service in full.at(own_address) {
+            let is_own = service.owns(own_address, namespace);
+            if is_own || services.contains_key(&service.name) {
+                let told = if is_own && !overtaxed { service.clone() } else { away_from(own_address, service) };
+                services.insert(service.name.clone(), told);
+            }
+        }
     }
-    let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
     let consumed = services.values().filter(|service| !service.consumer_routes.is_empty());
     let consumed: Vec<_> = consumed.map(|service| with_routes_of(namespace, service)).collect();
     services.extend(consumed.into_iter().map(|service| (service.name.clone(), service)));
@@ -117,14 +124,10 @@ fn external_hosts(full: &View, namespace: Option<&Label>) -> ExternalHosts {
 }
 
 /// The service, without an instance at that address.
-fn away_from(address: Option<IpAddr>, service: Arc<Service>) -> Arc<Service> {
-    let is_there = |endpoint: &Endpoint| Some(endpoint.address) == address;
-    if !service.endpoints.iter().any(is_there) {
-        return service;
-    }
-    let endpoints = service.endpoints.iter().filter(|endpoint| !is_there(endpoint)).cloned().collect();
+fn away_from(address: IpAddr, service: &Service) -> Arc<Service> {
+    let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.address != address).cloned().collect();
     let subsets = service.known_subsets();
-    Arc::new(Service { endpoints, ..Service::clone(&service) }.with_subsets(&subsets))
+    Arc::new(Service { endpoints, ..service.clone() }.with_subsets(&subsets))
 }
 
 /// The service for clients of a namespace.

@@ -96,6 +96,7 @@ fn endpoint() -> impl Strategy<Value = Endpoint> {
             ready,
             silent,
             secondary: !ready,
+            unconfirmed: false,
             place: (!ready).then(|| "a".into()),
             labels: None,
         }

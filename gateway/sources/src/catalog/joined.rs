@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::catalog::LocalService;
 use isthmus_model::name::ServiceName;
 use isthmus_model::shared::OrdMap;
+use isthmus_model::tenancy::TrustedNamespaces;
 
 use super::{Pods, ReferenceError, ServiceObjects, service_of};
 use crate::object::{Kind, Object, ObjectKey};
@@ -42,11 +43,11 @@ impl JoinedServices {
         !self.changed.is_empty()
     }
 
-    /// Joins the changed services again, whose objects `find` looks up.
+    /// Joins the changed services again, whose objects `find` looks up. Only `pods` confirm the addresses of untrusted namespaces.
     pub(crate) fn join<'a>(
         &mut self,
         services: &mut OrdMap<ServiceName, LocalService>,
-        pods: &Pods,
+        pods: (&Pods, &TrustedNamespaces),
         find: impl Fn(&ObjectKey) -> Option<(&'a ObjectKey, &'a Object)>,
     ) {
         for name in std::mem::take(&mut self.changed) {

@@ -1,5 +1,4 @@
 mod rules;
-mod tenancy;
 
 use isthmus_model::authorization::ValueMatch;
 use isthmus_model::rules::http::{Action, Backend};
@@ -10,7 +9,8 @@ use crate::object::ReadOptions;
 
 /// Reads manifests and joins them.
 fn build_text(text: &str) -> (LocalCatalog, Vec<String>) {
-    let options = ReadOptions { allow_loopback: true, ingress: Some("public".to_owned()), ..ReadOptions::default() };
+    let (ingress, trusted) = (Some("public".to_owned()), TrustedNamespaces::All);
+    let options = ReadOptions { allow_loopback: true, ingress, trusted, ..ReadOptions::default() };
     let reading = document::read("shop.yaml", text.as_bytes(), &options);
     assert!(reading.problems.list.is_empty(), "{:?}", reading.problems);
     let (catalog, mismatches) = build(reading.accepted.iter().map(|accepted| (&accepted.key, &*accepted.object)));

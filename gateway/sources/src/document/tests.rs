@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use isthmus_model::authorization::external::{CheckProtocol, ExternalAuthorizer};
+use isthmus_model::tenancy::TrustedNamespaces;
 
 use super::*;
 
@@ -89,7 +90,8 @@ fn the_manual_s_examples_are_read_without_a_problem() {
         body: None,
     };
     let providers = [("login".to_owned(), Arc::new(login))].into();
-    let options = ReadOptions { trust_domain, ingress, providers, ..ReadOptions::default() };
+    let options =
+        ReadOptions { trust_domain, ingress, providers, trusted: TrustedNamespaces::All, ..ReadOptions::default() };
     for example in manifests {
         let reading = read("manifests.md", example.as_bytes(), &options);
         assert!(!reading.accepted.is_empty() && reading.problems.list.is_empty(), "{example}{reading:?}");

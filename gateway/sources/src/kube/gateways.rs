@@ -124,7 +124,7 @@ impl Watcher {
     }
 }
 
-fn change(event: Event<DynamicObject>) -> Option<Change> {
+pub(super) fn change(event: Event<DynamicObject>) -> Option<Change> {
     match event {
         Event::Apply(object) | Event::InitApply(object) => {
             let name = name(&object)?;

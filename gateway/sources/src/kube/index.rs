@@ -11,9 +11,11 @@ use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::http::HttpRoute;
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::shared::OrdMap;
+use isthmus_model::tenancy::TrustedNamespaces;
 
 use super::attachment::{Gateways, ParentGateway, attach, counted, is_foreign};
 use super::gateways::{GatewayRecord, Namespaces, name_in_istio, of_istio, undisputed};
+use super::route_hosts;
 use crate::catalog::{self, JoinedServices, Pod, Pods, ReferenceError, service_of};
 use crate::index::OBJECTS_MAX;
 use crate::object::{FieldError, Kind, Object, ObjectKey, check_name};
@@ -67,7 +69,7 @@ pub(super) enum Change {
 
 pub(super) type PodName = (Label, String);
 
-type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
+pub(super) type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
 
 /// An object as it was read.
 #[derive(Debug)]
@@ -101,6 +103,7 @@ struct Known {
 /// Objects and pods, and what they came to.
 #[derive(Debug, Default)]
 pub(super) struct Index {
+    trusted: TrustedNamespaces,
     objects: BTreeMap<ObjectKey, Known>,
     services: JoinedServices,
     pods: Pods,
@@ -121,6 +124,10 @@ pub(super) struct Index {
 }
 
 impl Index {
+    pub(super) fn new(trusted: TrustedNamespaces) -> Self {
+        Self { trusted, ..Self::default() }
+    }
+
     pub(super) fn apply(&mut self, change: Change) {
         match change {
             Change::Object(key, reading) => self.set(key, *reading),
@@ -282,7 +289,7 @@ impl Index {
             return self.catalog.clone();
         }
         let mut next = LocalCatalog { imports: Some(self.imports.clone()), ..LocalCatalog::clone(&self.catalog) };
-        self.services.join(&mut next.services, &self.pods, |key| {
+        self.services.join(&mut next.services, (&self.pods, &self.trusted), |key| {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });
@@ -293,6 +300,7 @@ impl Index {
             let objects = self.objects.iter().filter_map(|(key, known)| Some((key, known.object.as_deref()?)));
             catalog::add_rules(&mut next, objects.clone(), &self.pods, &mut errors);
             self.selects_callers = next.routes.values().any(|route| route.selects_callers());
+            errors.extend(route_hosts::settle(&mut next.routes, &self.trusted));
             (next.gateways, next.routes) = self.attached(&next.routes);
             errors.extend(self.disputes(&next.gateways));
             catalog::settle(&mut next, objects, &mut errors);

@@ -189,16 +189,7 @@ impl Watcher {
             let this = self.clone();
             async move {
                 let api: Api<DynamicObject> = Api::all_with(this.client.clone(), &resource);
-                let read = |key: &ObjectKey, object: &DynamicObject| {
-                    let json = serde_json::to_value(object).map_err(|error| FieldError::new(error.to_string()));
-                    let manifest = json.as_ref().map_err(Clone::clone);
-                    let check = |warnings: &mut _| object::check(key, manifest?, &this.options, warnings);
-                    let has_gateways = kind.route().is_some() && this.options.has_gateways;
-                    let reading = Reading::of(check);
-                    let broken = json.as_ref().ok().filter(|_| reading.object.is_err());
-                    let stand_in = broken.and_then(|json| Object::unreadable(key, json, &this.options));
-                    Reading { parents: if has_gateways { parents(object) } else { Vec::new() }, stand_in, ..reading }
-                };
+                let read = |key: &ObjectKey, object: &DynamicObject| read_custom(key, object, &this.options);
                 let events = watch(api, config()).backoff(Pauses::default());
                 let events = events.map(|event| event.map(|event| this.without_others(kind, event)));
                 this.objects(kind, events, read).await
@@ -395,6 +386,16 @@ fn is_for_others(route: &DynamicObject, ingress: Option<&str>) -> bool {
         parent["kind"].as_str().unwrap_or("Gateway") == "Gateway" && parent["name"].as_str() != ingress
     };
     !parents.is_empty() && parents.iter().all(is_others)
+}
+
+/// Reads an object of a kind with a CustomResourceDefinition.
+pub(super) fn read_custom(key: &ObjectKey, object: &DynamicObject, options: &ReadOptions) -> Reading {
+    let json = serde_json::to_value(object).map_err(|error| FieldError::new(error.to_string()));
+    let reading = Reading::of(|warnings| object::check(key, json.as_ref().map_err(Clone::clone)?, options, warnings));
+    let broken = json.as_ref().ok().filter(|_| reading.object.is_err());
+    let stand_in = broken.and_then(|json| Object::unreadable(key, json, options));
+    let has_gateways = key.kind.route().is_some() && options.has_gateways;
+    Reading { parents: if has_gateways { parents(object) } else { Vec::new() }, stand_in, ..reading }
 }
 
 fn pod_name(pod: &WatchedPod) -> Option<PodName> {

@@ -20,7 +20,7 @@ pub(super) enum Class {
 }
 
 /// The kinds of the catalog: group, kind, versions that are read with the newest last, and how to write that one.
-const CATALOG_KINDS: &[(&str, &str, &[&str], &str, Kind)] = &[
+pub(crate) const CATALOG_KINDS: &[(&str, &str, &[&str], &str, Kind)] = &[
     ("", "Service", &["v1"], "v1", Kind::Service),
     ("", "Endpoints", &["v1"], "v1", Kind::Endpoints),
     ("discovery.k8s.io", "EndpointSlice", &["v1"], "discovery.k8s.io/v1", Kind::EndpointSlice),

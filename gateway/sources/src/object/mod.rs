@@ -48,6 +48,8 @@ pub(crate) use endpoint_slice::{Instance, Readiness, SliceRecord};
 pub use endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 pub(crate) use extension_policy::ProcessorRecord;
 pub use http_route::SHARE_LOST;
+#[cfg(test)]
+pub(crate) use kinds::CATALOG_KINDS;
 pub(crate) use kinds::served;
 use manifest::typed;
 pub(crate) use manifest::{Manifest, drop_nulls};

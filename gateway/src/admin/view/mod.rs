@@ -11,16 +11,18 @@ use std::time::SystemTime;
 
 use isthmus_federation::RegistryStatus;
 use isthmus_model::health::{PeerTable, Reach};
-use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::spiffe::WorkloadName;
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::View;
-use isthmus_sources::{ObjectKey, Severity, SourceState};
+use isthmus_proxy::plugins::PluginState;
+use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
 
 use super::{AdminState, Looker, api};
 use crate::config::{CatalogSource, GatewayConfig};
+use crate::fetch::problems::Problem;
 use crate::time::{CLOCKS_APART_MAX, apart};
 use crate::vips::BoundListeners;
 
@@ -48,7 +50,11 @@ pub(crate) struct Reading {
     unreaching: BTreeSet<ClusterName>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
     /// Objects that refer to something which cannot be fetched.
-    unfetched: BTreeMap<ObjectKey, String>,
+    unfetched: BTreeMap<ObjectKey, Problem>,
+    /// The plug-ins of this gateway.
+    plugins: BTreeMap<NamespacedName, PluginState>,
+    /// Attached sidecars that run plug-ins without Landlock.
+    sidecars_without_landlock: usize,
     replicas: Looker,
 }
 
@@ -70,6 +76,8 @@ impl AdminState {
             unreaching: self.unreaching.borrow().clone(),
             plaintext: self.plaintext.current(),
             unfetched: self.fetched.problems.all(),
+            plugins: self.plugins.borrow().clone(),
+            sidecars_without_landlock: self.attached.without_landlock(),
             replicas: self.replicas.clone(),
         }
     }
@@ -109,12 +117,16 @@ impl Reading {
                 + self.unreaching.len()
                 + self.clocks_apart().len()
                 + self.forbidden_exports().len()
-                + self.unfetched.len()
+                + self.of_objects().count()
                 + self.source.problems.len()
                 + self.source.problems_suppressed,
             services_stale_for_ms: self.ago(self.source.stale_since.map(Into::into)),
             vips: self.vips(),
             issuance: self.issuance(),
+            without_landlock: api::WithoutLandlock {
+                gateway: self.plugins.values().any(|plugin| plugin.lacks_landlock),
+                sidecars: self.sidecars_without_landlock,
+            },
         }
     }
 
@@ -186,8 +198,7 @@ impl Reading {
             let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
             problem(format!("cluster {name}"), "warning", &why)
         });
-        let unfetched = self.unfetched.iter().map(|(object, why)| problem(object.to_string(), "error", why));
-        let others = registry.chain(unreaching).chain(clocks).chain(refused).chain(empty).chain(unfetched);
+        let others = registry.chain(unreaching).chain(clocks).chain(refused).chain(empty).chain(self.of_objects());
         let others = others.chain(self.forbidden_exports());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
@@ -204,6 +215,16 @@ impl Reading {
         });
         let problems = others.chain(manifests).chain(self.shared_exports()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
+    }
+
+    /// Objects that go without what they refer to, and plug-ins that this gateway has fetched and cannot run.
+    fn of_objects(&self) -> impl Iterator<Item = api::Problem> {
+        let failed = self.plugins.iter().filter_map(|(NamespacedName { namespace, name }, plugin)| {
+            let object = ObjectKey { kind: Kind::WasmPlugin, namespace: namespace.clone(), name: name.clone() };
+            Some((object, plugin.problem.clone()?)).filter(|(object, _)| !self.unfetched.contains_key(object))
+        });
+        let unfetched = self.unfetched.iter().map(|(object, problem)| (object.clone(), problem.whole()));
+        unfetched.chain(failed).map(|(object, why)| api::Problem::about(object.to_string(), "error", &why))
     }
 
     /// Clusters with a gateway whose clock is not this one's, and how many milliseconds it is ahead.

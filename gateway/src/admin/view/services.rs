@@ -198,6 +198,7 @@ mod tests {
             ready: true,
             silent: BTreeSet::new(),
             secondary: false,
+            unconfirmed: false,
             place: None,
             labels: None,
         };

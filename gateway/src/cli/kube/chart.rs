@@ -1,8 +1,8 @@
 //! The Helm chart, which is part of the binary, and what it renders to.
 //!
 //! Templates use three things only: `{{ .Values.a.b | toJson }}`, once or twice `toJson`; the same for a file, as in
-//! `{{ .Files.Get "F" | fromYaml | toJson }}`; and whole lines `{{- if .Values.a.b }}` and `{{- end }}`. JSON is YAML, so that this gives
-//! what Helm gives.
+//! `{{ .Files.Get "F" | fromYaml | toJson }}`; and whole lines `{{- if .Values.a.b }}`, also with `not`, and `{{- end }}`. JSON is YAML,
+//! so that this gives what Helm gives.
 
 use serde_json::Value;
 
@@ -52,7 +52,8 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
     for line in template.lines() {
         let unknown = || UnknownTemplate(line.to_owned());
         if let Some(condition) = line.strip_prefix("{{- if ").and_then(|rest| rest.strip_suffix(" }}")) {
-            open.push(is_true(find(values, condition).ok_or_else(unknown)?));
+            let (path, wanted) = condition.strip_prefix("not ").map_or((condition, true), |path| (path, false));
+            open.push(is_true(find(values, path).ok_or_else(unknown)?) == wanted);
         } else if line == "{{- end }}" {
             open.pop().ok_or_else(unknown)?;
         } else if open.iter().all(|wanted| *wanted) {

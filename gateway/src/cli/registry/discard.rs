@@ -46,7 +46,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
             "{directory} was rolled back to an earlier state: the gateway's membership is moved aside, and it has to join again\n\
              Create a token at another gateway of {cluster}, or in a cluster that administers the federation:\n\
              isthmus token create --cluster {cluster}\n\
-             Start the gateway with it: isthmus gateway --config {file} --join TOKEN\n"
+             Start the gateway with it: isthmus gateway --config {file} --join @TOKEN_FILE\n"
         )),
     }
 }

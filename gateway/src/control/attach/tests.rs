@@ -195,6 +195,7 @@ async fn a_sidecar_that_does_not_understand_the_policies_about_its_workload_is_n
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     });

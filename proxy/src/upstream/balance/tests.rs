@@ -24,6 +24,7 @@ pub(crate) fn service(endpoints: u8) -> Arc<Service> {
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };

@@ -284,6 +284,7 @@ pub(crate) fn endpoint(workload: &str, app: SocketAddr, tcp: SocketAddr, sidecar
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     }

@@ -1,8 +1,6 @@
 //! What programs for WASI need of it: the log as output, time, chance and variables. There are no files and no network.
 
-use std::fs::File;
-use std::io::Read;
-
+use rustix::rand::{GetRandomFlags, getrandom};
 use wasmtime::{Caller, Linker, bail};
 
 use super::other::{LINE_LEN_MAX, log, nanoseconds};
@@ -51,9 +49,12 @@ fn random(mut call: Call<'_>, at: i32, length: i32) -> Result<(), Failure> {
     call.charge_for(length.cast_unsigned() as usize)?;
     let (memory, _) = call.memory()?;
     let (start, length) = (at.cast_unsigned() as usize, length.cast_unsigned() as usize);
-    let place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(Status::BadArgument)?;
-    let read = File::open("/dev/urandom").and_then(|mut source| source.read_exact(place));
-    read.map_err(|error| Failure::Fatal(error.into()))
+    let mut place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(Status::BadArgument)?;
+    while !place.is_empty() {
+        let filled = getrandom(&mut *place, GetRandomFlags::empty()).map_err(|error| Failure::Fatal(error.into()))?;
+        place = &mut place[filled..];
+    }
+    Ok(())
 }
 
 /// Says that all has come that the plug-in waits for: no time passes in a callback. Sizes and places are those of WASI's `subscription` and

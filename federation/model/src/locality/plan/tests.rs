@@ -35,6 +35,7 @@ fn endpoint(host: u8, ready: bool) -> Endpoint {
         ready,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     }

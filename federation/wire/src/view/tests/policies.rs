@@ -139,6 +139,7 @@ fn guarded() -> View {
         ready: true,
         silent: BTreeSet::new(),
         secondary: false,
+        unconfirmed: false,
         place: None,
         labels: None,
     };
@@ -208,4 +209,43 @@ fn a_bad_policy_is_refused_with_the_field_that_is_bad() {
     let policies = &mut twice.authorizations.as_mut().expect("told").policies;
     policies.push(policies[0].clone());
     assert!(matches!(apply(&start(), twice), Err(WireError::Duplicate { field: "authorizations.name", .. })));
+}
+
+#[test]
+fn a_service_of_another_namespace_cannot_claim_an_address() {
+    let (own, database): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [192, 0, 2, 7].into());
+    for unconfirmed in [false, true] {
+        let name: ServiceName = "other/evil".parse().expect("valid");
+        let endpoint = |address| Endpoint {
+            address,
+            ports: BTreeMap::from([(80, 8080)]),
+            sidecar_port: Some(15_006),
+            workload: "other/default".parse().expect("valid"),
+            ready: true,
+            silent: BTreeSet::new(),
+            secondary: false,
+            unconfirmed,
+            place: None,
+            labels: None,
+        };
+        let mut full = two_services(Reach::Up);
+        let any = Service::clone(full.services.values().next().expect("two"));
+        let endpoints = [own, database].map(endpoint).into();
+        full.insert(Arc::new(Service { name: name.clone(), vip: None, endpoints, ..any }));
+        let says = Arc::new(AccessRules { action: Action::Deny, rules: std::vec![Rule::default()] });
+        let policy = AuthorizationPolicy { selects: std::vec![Selector::Service(name.clone())], says };
+        full.authorizations.insert("other/deny".to_owned().try_into().expect("valid"), policy);
+        let workload = Some("shop/reviews".parse().expect("valid"));
+        let mut asked = Asked { own_address: Some(own), workload, rules_form: FORM, ..Asked::default() };
+        asked.addresses.insert(database);
+        let (told, _) = difference(&start(), &full, &asked);
+        assert_eq!(
+            (told.services.contains_key(&name), told.authorizations.len()),
+            (!unconfirmed, usize::from(!unconfirmed))
+        );
+        // A workload that calls the service does not become an instance of it.
+        asked.services.insert(name.clone());
+        let (told, _) = difference(&start(), &full, &asked);
+        assert_eq!(told.services[&name].endpoints.iter().any(|endpoint| endpoint.address == own), !unconfirmed);
+    }
 }

@@ -1,3 +1,5 @@
+mod tenancy;
+
 use isthmus_model::catalog::{IngressGateway, IngressListener};
 use isthmus_model::rules::RouteKind;
 use isthmus_model::rules::http::Scheme;

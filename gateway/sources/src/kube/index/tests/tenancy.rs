@@ -1,0 +1,123 @@
+//! Objects of one namespace change nothing for another one: at its workloads, for its clients, at the ingress, and at external hosts.
+
+use isthmus_model::registry::Registry;
+use isthmus_model::view::{PolicyTarget, Site, Sources, View};
+use kube::api::DynamicObject;
+use kube::runtime::watcher::Event;
+use proptest::prelude::*;
+use proptest::sample::subsequence;
+
+use super::*;
+use crate::kube::watch::read_custom;
+use crate::object::CATALOG_KINDS;
+
+const SHOP: &str = include_str!("tenancy/shop.yaml");
+const OTHER: &str = include_str!("tenancy/other.yaml");
+const HOST: &str = "shop.example.com";
+
+/// The documents of a text.
+fn objects(text: &str) -> Vec<Value> {
+    serde_saphyr::from_multiple(text).expect("YAML")
+}
+
+fn kind_of(object: &Value) -> Option<Kind> {
+    let group = object["apiVersion"].as_str()?.split_once('/').map_or("", |(group, _)| group);
+    let known = CATALOG_KINDS.iter().find(|(of, name, ..)| *of == group && object["kind"] == *name);
+    known.map(|(.., kind)| *kind)
+}
+
+/// The change that a watch reports for an object that was created on that day.
+fn created(object: &Value, (namespace, day): (&str, u8), options: &ReadOptions) -> Change {
+    let mut object = object.clone();
+    object["metadata"]["namespace"] = namespace.into();
+    object["metadata"]["creationTimestamp"] = format!("2026-01-0{day}T00:00:00Z").into();
+    let Some(kind) = kind_of(&object) else {
+        return crate::kube::gateways::change(Event::Apply(from(object))).expect("a Gateway");
+    };
+    let object: DynamicObject = from(object);
+    let name = object.metadata.name.clone().expect("it has a name");
+    let key = ObjectKey { kind, namespace: namespace.parse().expect("valid"), name };
+    let reading = read_custom(&key, &object, options);
+    Change::Object(key, Box::new(reading))
+}
+
+/// The view of a cluster with the objects of `shop`, and younger ones of another namespace. Its ingress is Gateways, or that of gateway.yaml.
+fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc<LocalCatalog>) {
+    let ingress = (!has_gateways).then(|| "public".to_owned());
+    let options = ReadOptions { has_gateways, ingress, ..ReadOptions::default() };
+    let shop = objects(SHOP).into_iter().map(|object| created(&object, ("shop", 1), &options));
+    let catalog = index(shop.chain(others.iter().map(|object| created(object, (namespace, 2), &options)))).catalog();
+    let site = Site {
+        federation: "acme.mesh".parse().expect("valid"),
+        cluster: "us".parse().expect("valid"),
+        locality: "us".parse().expect("valid"),
+    };
+    let sources = Sources {
+        site: Arc::new(site),
+        registry: Arc::new(Registry::default()),
+        catalog: catalog.clone(),
+        peers: Arc::default(),
+        failed: Arc::default(),
+        vip_range: None,
+        ingress: None,
+        pod_networks: Arc::default(),
+        agreement: Default::default(),
+    };
+    (sources.build(1), catalog)
+}
+
+/// Everything that decides about the traffic of `shop`.
+fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
+    let (view, catalog) = view(others, has_gateways);
+    let policies = |target: PolicyTarget<'_>| {
+        let rules: Vec<_> = view.rules_about(target).collect();
+        let (tokens, telemetry): (Vec<_>, Vec<_>) =
+            (view.tokens_about(target).collect(), view.telemetry_about(target).collect());
+        format!("{rules:?} {tokens:?} {telemetry:?} {:?}", view.plugins_about(target))
+    };
+    let workload = "shop/default".parse().expect("valid");
+    let at_workload = policies(PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into()));
+    let from_outside = catalog.routes.values().filter(|route| {
+        route.parents.iter().any(|parent| matches!(parent, isthmus_model::rules::http::Parent::Gateway { .. }))
+            && route.hostnames.iter().any(|host| host.exact() == Some(HOST))
+    });
+    let at_ingress: Vec<_> =
+        from_outside.map(|route| (route, policies(PolicyTarget::Ingress(&route.gateways)))).collect();
+    assert!(!at_ingress.is_empty(), "shop has requests from outside");
+    let hosts = view.outside_by_namespace.get(&workload.namespace).unwrap_or(&view.outside);
+    let outside = ["api.example.com", "db.example.com"].map(|host| [80, 443].map(|port| hosts.permits(host, port)));
+    let service = view.service("shop", "reviews").expect("it is there");
+    let routes = service.consumer_routes.get(&workload.namespace).unwrap_or(&service.routes).routes();
+    let called = (routes, &service.traffic, service.known_subsets(), &service.endpoints, service.exported_here);
+    vec![at_workload, format!("{at_ingress:?}"), format!("{outside:?}"), format!("{called:?}")]
+}
+
+#[test]
+fn every_kind_that_is_read_is_tried() {
+    let tried: BTreeSet<Kind> = objects(OTHER).iter().filter_map(kind_of).collect();
+    assert_eq!(tried, CATALOG_KINDS.iter().map(|(.., kind)| *kind).collect(), "add the kind to other.yaml");
+}
+
+#[test]
+fn no_object_of_another_namespace_changes_anything() {
+    let alone = [false, true].map(|has_gateways| of_shop(("other", &[]), has_gateways));
+    // Without their Service, many would be about nothing.
+    let (with_service, all): (Vec<Value>, Vec<Value>) =
+        objects(OTHER).into_iter().partition(|object| kind_of(object).is_some_and(Kind::is_of_service));
+    for object in all {
+        let written = [with_service.clone(), vec![object.clone()]].concat();
+        let results = |namespace| [false, true].map(|has_gateways| of_shop((namespace, &written), has_gateways));
+        assert_eq!(results("other"), alone, "{object}");
+        let reaches = object["metadata"]["labels"]["reaches"] == "as-operator";
+        assert!(!reaches || results("isthmus-system") != alone, "the test would not notice {object}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn neither_do_several_together(written in subsequence(objects(OTHER), 1..=objects(OTHER).len()), has_gateways: bool) {
+        prop_assert_eq!(of_shop(("other", &written), has_gateways), of_shop(("other", &[]), has_gateways));
+    }
+}

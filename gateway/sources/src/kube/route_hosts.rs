@@ -1,0 +1,83 @@
+//! The hosts at the ingress of `gateway.yaml`. It takes routes of all namespaces, and has no `allowedRoutes` to keep teams apart.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use isthmus_model::rules::RouteName;
+use isthmus_model::rules::http::{HostPattern, HttpRoute, Parent};
+use isthmus_model::tenancy::TrustedNamespaces;
+
+use super::index::Routes;
+use crate::catalog::ReferenceError;
+use crate::object::ObjectKey;
+
+/// Detaches routes of untrusted namespaces from that ingress if an older route of another namespace has one of their hosts: a longer path or a
+/// more specific name would take its requests. Routes without hosts own none. Call it before routes are attached to Gateways.
+pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
+    let is_ingress = |parent: &Parent| matches!(parent, Parent::Gateway { .. });
+    let mut by_age: Vec<_> = routes.iter().filter(|(_, route)| route.parents.iter().any(is_ingress)).collect();
+    by_age.sort_by_key(|(name, route)| (route.created, &name.name));
+    let mut owners: BTreeMap<HostPattern, &RouteName> = BTreeMap::new();
+    let (mut detached, mut errors) = (Vec::new(), Vec::new());
+    for (name, route) in by_age {
+        let (namespace, is_trusted) = (&name.name.namespace, trusted.contains(&name.name.namespace));
+        let foreign = |host| {
+            let owner = *covering(host).find_map(|pattern| owners.get(&pattern))?;
+            (!is_trusted && owner.name.namespace != *namespace).then_some((host, owner))
+        };
+        if let Some((host, owner)) = route.hostnames.iter().find_map(foreign) {
+            let reason = format!(
+                "it gets no requests from outside: {owner} is older and has the host {host}; use another host, or list {namespace} in \
+                 `trusted_namespaces` of gateway.yaml"
+            );
+            errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
+            let parents = route.parents.iter().filter(|parent| !is_ingress(parent)).cloned().collect();
+            detached.push((name.clone(), Arc::new(HttpRoute { parents, ..HttpRoute::clone(route) })));
+            continue;
+        }
+        // An operator's route for `*.example.com` is a default, below which teams have their hosts.
+        for host in route.hostnames.iter().filter(|host| !is_trusted || host.exact().is_some()) {
+            owners.entry(host.clone()).or_insert(name);
+        }
+    }
+    routes.extend(detached);
+    errors
+}
+
+/// The pattern itself, and then those that include it, from the most specific one.
+fn covering(host: &HostPattern) -> impl Iterator<Item = HostPattern> {
+    let (HostPattern::Exact(name) | HostPattern::Below(name)) = host;
+    let above = name.match_indices('.').map(|(dot, _)| HostPattern::Below(name[dot + 1..].to_owned()));
+    std::iter::once(host.clone()).chain(above)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_belongs_to_the_namespace_that_had_it_first() {
+        let by_age = [
+            ("isthmus-system/default", "*.example.com", true),
+            ("shop/web", "shop.example.com *.shop.example", true),
+            ("shop/api", "shop.example.com", true),
+            ("other/same", "other.example.com shop.example.com", false),
+            ("other/below", "www.shop.example", false),
+            ("other/own", "other.example.com", true),
+            ("other/rest", "", true),
+            ("platform/status", "shop.example.com", true),
+        ];
+        let name = |name: &str| RouteName::try_from(format!("HTTPRoute {name}")).expect("valid");
+        let route = |(created, (text, hosts, _)): (i64, (&str, &str, bool))| {
+            let hostnames = hosts.split_whitespace().map(|host| host.parse().expect("valid")).collect();
+            let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
+            (name(text), Arc::new(HttpRoute { parents, hostnames, created, ..HttpRoute::default() }))
+        };
+        let mut routes: Routes = (0..).zip(by_age).map(route).collect();
+        let errors = settle(&mut routes, &TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
+        for (text, _, is_attached) in by_age {
+            assert_eq!(routes[&name(text)].parents.len(), usize::from(is_attached), "{text}");
+        }
+        assert_eq!(errors.len(), 2);
+    }
+}

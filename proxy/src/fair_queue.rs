@@ -1,0 +1,133 @@
+//! Work that all namespaces queue for, such as fetching and compiling plug-ins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use isthmus_model::name::Label;
+use isthmus_model::tenancy::SharedLimit;
+use tokio::sync::watch;
+
+/// Places for work, by the fair shares of a [`SharedLimit`]. One namespace can use all of them. It loses some again as soon as another one needs
+/// them, because its work may take for ever. Clones share the places.
+#[derive(Clone)]
+pub struct FairQueue(Arc<Shared>);
+
+struct Shared {
+    places: SharedLimit,
+    waiting: Mutex<Waiting>,
+    granted: watch::Sender<BTreeSet<u64>>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    /// Tickets by namespace, also those with a place. Older ones have lower numbers.
+    tickets: BTreeMap<Label, BTreeSet<u64>>,
+    last: u64,
+}
+
+/// A claim to a place, until it is dropped.
+pub struct Ticket {
+    queue: FairQueue,
+    namespace: Label,
+    number: u64,
+}
+
+impl FairQueue {
+    /// An empty queue.
+    #[must_use]
+    pub fn new(places: SharedLimit) -> Self {
+        Self(Arc::new(Shared { places, waiting: Mutex::default(), granted: watch::Sender::default() }))
+    }
+
+    /// Queues for a place.
+    #[must_use]
+    pub fn join(&self, namespace: &Label) -> Ticket {
+        let number = self.change(|waiting| {
+            waiting.last += 1;
+            waiting.tickets.entry(namespace.clone()).or_default().insert(waiting.last);
+            waiting.last
+        });
+        Ticket { queue: self.clone(), namespace: namespace.clone(), number }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Waiting) -> T) -> T {
+        let Shared { places, waiting, granted } = &*self.0;
+        let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = change(&mut waiting);
+        let oldest = waiting.tickets.iter().flat_map(|(namespace, tickets)| {
+            tickets.iter().take(places.limit).map(move |number| (namespace, *number, 1))
+        });
+        let admitted = places.admit(oldest);
+        granted.send_if_modified(|granted| std::mem::replace(granted, admitted) != *granted);
+        changed
+    }
+}
+
+impl Ticket {
+    /// Returns when it has a place.
+    pub async fn granted(&self) {
+        self.until(true).await;
+    }
+
+    /// Returns when it has no place.
+    pub async fn revoked(&self) {
+        self.until(false).await;
+    }
+
+    async fn until(&self, has_place: bool) {
+        let mut granted = self.queue.0.granted.subscribe();
+        // The ticket keeps the sender alive.
+        let _ = granted.wait_for(|granted| granted.contains(&self.number) == has_place).await;
+    }
+
+    /// Does the work in a place. It begins anew if it has lost its place.
+    pub async fn run<F: Future>(self, mut work: impl FnMut() -> F) -> F::Output {
+        loop {
+            self.granted().await;
+            tokio::select! {
+                done = work() => return done,
+                () = self.revoked() => {}
+            }
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.queue.change(|waiting| {
+            let tickets = waiting.tickets.entry(self.namespace.clone()).or_default();
+            tickets.remove(&self.number);
+            if tickets.is_empty() {
+                waiting.tickets.remove(&self.namespace);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::task::JoinSet;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_work_of_one_namespace_holds_up_no_other() {
+        let queue = FairQueue::new(SharedLimit { limit: 2, unit: "places" });
+        let work = |namespace: &str, seconds| {
+            queue.join(&namespace.parse().expect("valid")).run(move || sleep(Duration::from_secs(seconds)))
+        };
+        let began = Instant::now();
+        let mut slow: JoinSet<()> = (0..4).map(|_| work("other", 100)).collect();
+        sleep(Duration::from_secs(10)).await;
+        work("shop", 1).await;
+        assert_eq!(began.elapsed().as_secs(), 11);
+        let mut ends = Vec::new();
+        while slow.join_next().await.is_some() {
+            ends.push(began.elapsed().as_secs());
+        }
+        assert_eq!(ends, [100, 111, 200, 211], "two at a time, and one of them began anew");
+    }
+}

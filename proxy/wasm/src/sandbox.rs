@@ -1,0 +1,150 @@
+//! The limits of this process. They hold before it reads a plug-in, which could take the process over through a bug in the compiler or the engine.
+//!
+//! Afterwards it can compute, and use the socket that it has. The filter for system calls alone keeps it from files, the network and other processes.
+//! Landlock is a second barrier, where the kernel has it.
+
+use std::collections::BTreeMap;
+
+use isthmus_wire::plugin::MEMORY_MAX;
+use landlock::{ABI, Access, AccessFs, AccessNet, Ruleset, RulesetAttr, RulesetStatus, Scope};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    apply_filter,
+};
+
+/// The latest version of Landlock that is used. Older kernels enforce the part that they know.
+const LANDLOCK: ABI = ABI::V6;
+
+/// System calls that succeed. None of them creates a file descriptor or a process, or names a file or another process.
+const SYSTEM_CALLS: &[libc::c_long] = &[
+    // The socket, and its timeout.
+    libc::SYS_recvfrom,
+    libc::SYS_sendto,
+    libc::SYS_read,
+    libc::SYS_write,
+    libc::SYS_setsockopt,
+    libc::SYS_close,
+    // Memory, and compiled code in it.
+    libc::SYS_brk,
+    libc::SYS_mmap,
+    libc::SYS_mprotect,
+    libc::SYS_mremap,
+    libc::SYS_munmap,
+    libc::SYS_madvise,
+    libc::SYS_membarrier,
+    libc::SYS_futex,
+    // Traps of WebAssembly are signals.
+    libc::SYS_rt_sigaction,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_sigaltstack,
+    libc::SYS_restart_syscall,
+    libc::SYS_clock_gettime,
+    libc::SYS_getrandom,
+    libc::SYS_exit,
+    libc::SYS_exit_group,
+];
+
+/// Proves that this process is restricted.
+pub(crate) struct Sandbox {
+    /// Whether the kernel enforces Landlock.
+    pub(crate) has_landlock: bool,
+}
+
+impl Sandbox {
+    /// Restricts this process for good. It must have one thread.
+    pub(crate) fn enter() -> wasmtime::Result<Self> {
+        limit_resources()?;
+        let has_landlock = forbid_files()?;
+        filter_system_calls()?;
+        Ok(Self { has_landlock })
+    }
+
+    /// Lowers the limit for memory.
+    pub(crate) fn limit_memory(&self, bytes: u64) -> wasmtime::Result<()> {
+        limit(Resource::Data, bytes)
+    }
+}
+
+fn limit_resources() -> wasmtime::Result<()> {
+    // Out of memory, the kernel ends this process before the data plane. Not every container has the file.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    // `Data` counts writable memory, and not the gigabytes of addresses that the engine reserves.
+    limit(Resource::Data, MEMORY_MAX)?;
+    [Resource::Core, Resource::Nproc, Resource::Memlock].into_iter().try_for_each(|resource| limit(resource, 0))
+}
+
+/// Sets a limit for good, unless the process was started with a lower one.
+fn limit(resource: Resource, most: u64) -> wasmtime::Result<()> {
+    let most = Some(getrlimit(resource).maximum.map_or(most, |given| given.min(most)));
+    Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
+}
+
+/// Applies rules that allow nothing: no file, no TCP port, no signal to others. Returns whether the kernel enforces them.
+fn forbid_files() -> wasmtime::Result<bool> {
+    let rules = Ruleset::default()
+        .handle_access(AccessFs::from_all(LANDLOCK))?
+        .handle_access(AccessNet::from_all(LANDLOCK))?
+        .scope(Scope::from_all(LANDLOCK))?;
+    Ok(rules.create()?.restrict_self()?.ruleset != RulesetStatus::NotEnforced)
+}
+
+/// Other calls fail, and do not kill the process: C libraries try some that they can do without.
+fn filter_system_calls() -> wasmtime::Result<()> {
+    let mut allowed: BTreeMap<i64, _> = SYSTEM_CALLS.iter().map(|call| (*call, Vec::new())).collect();
+    // Its own limits only: those of process 0.
+    let is_own = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0)?;
+    allowed.insert(libc::SYS_prlimit64, vec![SeccompRule::new(vec![is_own])?]);
+    let refused = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    let filter = SeccompFilter::new(allowed, refused, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
+    Ok(apply_filter(&BpfProgram::try_from(filter)?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::net::{TcpListener, UdpSocket};
+    use std::os::unix::net::UnixDatagram;
+    use std::process::Command;
+
+    use rustix::process::{getppid, test_kill_process};
+
+    use super::*;
+
+    /// Set in the process that enters the sandbox, which is for good.
+    const INSIDE: &str = "ISTHMUS_TEST_INSIDE_SANDBOX";
+
+    #[test]
+    fn no_file_socket_or_process_can_be_had() {
+        let own = std::env::current_exe().expect("the test's program");
+        if std::env::var_os(INSIDE).is_none() {
+            let name = "sandbox::tests::no_file_socket_or_process_can_be_had";
+            let output = Command::new(own).args(["--exact", name]).env(INSIDE, "1").output().expect("it runs");
+            let printed = String::from_utf8_lossy(&output.stdout);
+            assert!(output.status.success() && printed.contains("1 passed"), "{output:?}");
+            return;
+        }
+        let parent = getppid().expect("the test started it");
+        let attempts = || {
+            [
+                ("a file", File::open(&own).is_ok()),
+                ("a TCP socket", TcpListener::bind("127.0.0.1:0").is_ok()),
+                ("a UDP socket", UdpSocket::bind("127.0.0.1:0").is_ok()),
+                ("a Unix socket", UnixDatagram::unbound().is_ok()),
+                ("a process", Command::new("true").status().is_ok()),
+                ("a thread", std::thread::Builder::new().spawn(|| ()).is_ok()),
+                ("a signal", test_kill_process(parent).is_ok()),
+                ("much memory", Vec::<u8>::new().try_reserve(512 << 20).is_ok()),
+            ]
+        };
+        assert!(attempts().iter().all(|(_, succeeds)| *succeeds), "outside: {:?}", attempts());
+        // The filter holds for the thread that enters, and the test's harness has others.
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                Sandbox::enter().expect("the kernel has seccomp").limit_memory(256 << 20).expect("lowered");
+                assert!(attempts().iter().all(|(_, succeeds)| !succeeds), "inside: {:?}", attempts());
+            });
+        });
+    }
+}
