@@ -143,7 +143,10 @@ impl Call {
 
     async fn client<B: Body<Data = Bytes, Error = Infallible> + Unpin + Send + 'static>(&self) -> SendRequest<B> {
         let io = TokioIo::new(TcpStream::connect(self.east.address).await.expect("connected"));
-        let (send, connection) = http2::handshake(TokioExecutor::new(), io).await.expect("a connection");
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        // The client would close its own connection for the frames that come after its resets.
+        builder.max_local_error_reset_streams(None);
+        let (send, connection) = builder.handshake(io).await.expect("a connection");
         tokio::spawn(connection);
         send
     }

@@ -32,6 +32,7 @@ struct Values {
     resources: Map<String, Value>,
     node_selector: BTreeMap<String, String>,
     tolerations: Vec<Map<String, Value>>,
+    without_config_maps: bool,
     network_policy: bool,
     monitoring: Monitoring,
 }
