@@ -19,8 +19,7 @@ pub(crate) struct Taker;
 
 impl Write for Taker {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = one_line(&line[..line.len().min(LINE_LEN_MAX)]);
-        let text = String::from_utf8_lossy(&text).trim_end().to_owned();
+        let text = one_line(&line[..line.len().min(LINE_LEN_MAX)], false).trim_end().to_owned();
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
         if last.len() >= LINES_MAX {
             last.pop_front();

@@ -1,6 +1,5 @@
 //! The process's log on standard error.
 
-use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use tracing_subscriber::filter::Targets;
@@ -15,19 +14,24 @@ pub fn has_colours() -> bool {
 
 /// Starts logging, for the rest of the process.
 pub(crate) fn start(targets: Targets) {
-    let stderr = tracing_subscriber::fmt::layer().with_writer(|| Lines).with_ansi(has_colours());
+    let lines = Lines { has_colours: has_colours() };
+    let stderr = tracing_subscriber::fmt::layer().with_writer(move || lines).with_ansi(lines.has_colours);
     if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
         tracing::warn!("log output was set up before: the sidecar's own log configuration is not used");
     }
 }
 
 /// Writes each event as one line. Clients, plug-ins and objects have a say in many events, and must not be able to write lines of their own.
-pub struct Lines;
+#[derive(Clone, Copy)]
+pub struct Lines {
+    /// Whether the events have colours.
+    pub has_colours: bool,
+}
 
 impl Write for Lines {
     /// Takes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().lock().write_all(&one_line(event))?;
+        io::stderr().lock().write_all(one_line(event, self.has_colours).as_bytes())?;
         Ok(event.len())
     }
 
@@ -36,21 +40,25 @@ impl Write for Lines {
     }
 }
 
-/// An event with escapes for all control characters but the last line's end, and but those that formatters write: tabs and colours. They escape
-/// what texts have of the latter themselves.
+/// An event with escapes, as JSON has them, for all characters that end a line or control a terminal, but the last line's end and tabs.
+/// `keeps_colours`: whether the formatter writes sequences for a terminal itself. It then escapes those in messages.
 #[must_use]
-pub fn one_line(event: &[u8]) -> Cow<'_, [u8]> {
-    let text = event.strip_suffix(b"\n").unwrap_or(event);
-    let is_control = |byte: &u8| byte.is_ascii_control() && !matches!(byte, b'\t' | b'\x1b');
-    if !text.iter().any(is_control) {
-        return Cow::Borrowed(event);
+pub fn one_line(event: &[u8], keeps_colours: bool) -> String {
+    let event = String::from_utf8_lossy(event);
+    let text = event.strip_suffix('\n').unwrap_or(&event);
+    let mut line = String::with_capacity(event.len());
+    for character in text.chars() {
+        match character {
+            '\n' => line.push_str("\\n"),
+            '\t' => line.push(character),
+            '\x1b' if keeps_colours => line.push(character),
+            _ if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') => {
+                line.push_str(&format!("\\u{:04x}", u32::from(character)));
+            }
+            _ => line.push(character),
+        }
     }
-    let mut line = Vec::with_capacity(event.len() + 8);
-    for byte in text {
-        if is_control(byte) { line.extend(byte.escape_ascii()) } else { line.push(*byte) }
-    }
-    line.extend(&event[text.len()..]);
-    Cow::Owned(line)
+    line + &event[text.len()..]
 }
 
 #[cfg(test)]
@@ -59,12 +67,13 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_whatever_texts_it_has() {
-        for (event, expected) in [
-            ("INFO a plug-in runs\n", "INFO a plug-in runs\n"),
-            ("INFO ok\n2026-01-01 WARN forged\r\n", "INFO ok\\n2026-01-01 WARN forged\\r\n"),
-            ("\x1b[32mINFO\x1b[0m é\t\0\n", "\x1b[32mINFO\x1b[0m é\t\\x00\n"),
+        for (event, has_colours, expected) in [
+            ("INFO a plug-in runs\n", false, "INFO a plug-in runs\n"),
+            ("INFO ok\n2026-01-01 WARN forged\r\n", false, "INFO ok\\n2026-01-01 WARN forged\\u000d\n"),
+            ("a\u{2028}b\u{85}c\x1b[1A\n", false, "a\\u2028b\\u0085c\\u001b[1A\n"),
+            ("\x1b[32mINFO\x1b[0m é\t\0\n", true, "\x1b[32mINFO\x1b[0m é\t\\u0000\n"),
         ] {
-            assert_eq!(String::from_utf8_lossy(&one_line(event.as_bytes())), expected);
+            assert_eq!(one_line(event.as_bytes(), has_colours), expected);
         }
     }
 }

@@ -99,7 +99,7 @@ pub(crate) fn add_rules<'a>(
     let (mut routes, mut grants) = (Vec::new(), Grants::new());
     let (mut limits, mut processors) = (Vec::new(), Vec::new());
     let mut backend_tls = BackendTls::default();
-    let (mut entries, mut policies, mut destinations) = (Vec::new(), Policies::default(), Destinations::default());
+    let (mut outside, mut policies, mut destinations) = (OrdMap::new(), Policies::default(), Destinations::default());
     for (key, object) in objects {
         match object {
             Object::HttpRoute(route) => {
@@ -107,7 +107,7 @@ pub(crate) fn add_rules<'a>(
                 routes.extend(name.map(|name| (name, route)));
             }
             Object::ReferenceGrant(grant) => grants.push((&key.namespace, grant)),
-            Object::ServiceEntry(entry) => entries.push((key, entry)),
+            Object::ServiceEntry(entry) => drop(outside.insert(key.namespaced(), Arc::new(entry.clone()))),
             Object::AuthorizationPolicy(record) => policies.authorization.push((key, record)),
             Object::PeerAuthentication(record) => policies.peers.push((key, record)),
             Object::RequestAuthentication(record) => policies.tokens.push((key, record)),
@@ -132,9 +132,8 @@ pub(crate) fn add_rules<'a>(
         (name, route)
     });
     catalog.routes = routes.collect();
-    let mut outside = external_hosts(&entries, errors);
     tls::add_to_external(&mut outside, &destinations.rules, errors);
-    catalog.outside = outside;
+    catalog.outside = within_limit(outside, errors);
     route_policies::add(&mut catalog.routes, &mut limits, errors);
     route_policies::add(&mut catalog.routes, &mut processors, errors);
     callers::look_up(&mut catalog.routes, pods, &destinations.slices);
@@ -147,17 +146,20 @@ pub(crate) fn add_rules<'a>(
     catalog.plugins = policies.resolve_plugins(errors);
 }
 
-/// The ServiceEntries that are used.
-fn external_hosts(
-    entries: &[(&ObjectKey, &ExternalHost)],
+/// The ServiceEntries that are used. A host with TLS settings of its own is an entry too, so that it is never called without them.
+fn within_limit(
+    entries: OrdMap<NamespacedName, Arc<ExternalHost>>,
     errors: &mut Vec<ReferenceError>,
 ) -> OrdMap<NamespacedName, Arc<ExternalHost>> {
-    let used = ENTRIES.admit(entries.iter().map(|(key, _)| (&key.namespace, *key, 1)));
-    for (key, _) in entries.iter().filter(|(key, _)| !used.contains(key)) {
-        errors.push(ReferenceError { key: (*key).clone(), reason: ENTRIES.left_out(&key.namespace) });
+    let used = ENTRIES.admit(entries.keys().map(|name| (&name.namespace, name, 1)));
+    let mut within = entries.clone();
+    for name @ NamespacedName { namespace, name: written } in entries.keys().filter(|name| !used.contains(name)) {
+        within.remove(name);
+        let name = written.split('#').next().unwrap_or(written).to_owned();
+        let key = ObjectKey { kind: Kind::ServiceEntry, namespace: namespace.clone(), name };
+        errors.push(ReferenceError { key, reason: ENTRIES.left_out(namespace) });
     }
-    let used = entries.iter().filter(|(key, _)| used.contains(key));
-    used.map(|(key, entry)| (key.namespaced(), Arc::new((*entry).clone()))).collect()
+    within
 }
 
 /// Resolves conflicts between kinds of routes, adds the policies of gateways, and reports routes without effect. Routes have to be attached to

@@ -57,9 +57,10 @@ impl LogArgs {
     pub fn start(&self) -> Result<(), CliError> {
         let filter = EnvFilter::try_new(&self.log);
         let filter = filter.map_err(|error| CliError::Usage(format!("--log {:?}: {error}", self.log)))?;
-        let log = fmt::layer().with_writer(|| Lines);
+        let lines = Lines { has_colours: has_colours() };
+        let log = fmt::layer().with_writer(move || lines);
         let log = match self.log_format {
-            LogFormat::Text => log.with_ansi(has_colours()).boxed(),
+            LogFormat::Text => log.with_ansi(lines.has_colours).boxed(),
             LogFormat::Json => log.json().boxed(),
         };
         let warnings = fmt::layer().with_ansi(false).with_writer(|| Taker).with_filter(LevelFilter::WARN);

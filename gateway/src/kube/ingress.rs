@@ -10,6 +10,7 @@ use isthmus_identity::{Certificate, IdentityError, PublicCertificates};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http::HostPattern;
+use isthmus_model::tenancy::SharedLimit;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
 use k8s_openapi::api::core::v1::Secret;
@@ -27,6 +28,8 @@ pub(super) const HTTP: u16 = 8080;
 pub(super) const HTTPS: u16 = 8443;
 /// How often to look for renewed certificates.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+
+const CERTIFICATES: SharedLimit = SharedLimit { limit: PublicCertificates::MAX, unit: "certificates" };
 
 /// Why certificates of listeners cannot be used, by their Secret.
 pub type UnusableSecrets = BTreeMap<NamespacedName, String>;
@@ -80,9 +83,12 @@ impl InPod {
         loop {
             let current = catalog.borrow_and_update().clone();
             let wanted = secrets(&current);
-            let mut unusable = UnusableSecrets::new();
-            known.retain(|secret, _| wanted.contains_key(secret));
-            for secret in wanted.keys() {
+            let admitted = CERTIFICATES.admit(wanted.keys().map(|secret| (&secret.namespace, secret, 1)));
+            let left_out = wanted.keys().filter(|secret| !admitted.contains(secret));
+            let mut unusable: UnusableSecrets =
+                left_out.map(|secret| (secret.clone(), CERTIFICATES.left_out(&secret.namespace))).collect();
+            known.retain(|secret, _| admitted.contains(secret));
+            for secret in admitted {
                 match self.certificate(secret).await {
                     Ok(pair) => drop(known.insert(secret.clone(), pair)),
                     Err(Lacking::Answer(_)) if known.contains_key(secret) => {}

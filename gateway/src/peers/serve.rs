@@ -13,6 +13,7 @@ use isthmus_model::selection::{
     SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
 };
 use isthmus_model::shared::OrdMap;
+use isthmus_model::tenancy::SharedLimit;
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_wire::health::{self, Offered};
@@ -85,22 +86,18 @@ fn offered(view: &View, now: UnixMillis) -> Offered {
     }
 }
 
-/// The first services that have not more than `limit` together, by `count`.
+/// Services that have not more than `limit` together, by `count`, with a fair share for each namespace.
 fn within_limit<T>(
     all: &OrdMap<ServiceName, Arc<[T]>>,
     limit: usize,
     count: impl Fn(&Arc<[T]>) -> usize,
 ) -> OrdMap<ServiceName, Arc<[T]>> {
-    let mut left = limit;
-    let mut beyond = all.iter().skip_while(|(_, part)| {
-        let (count, before) = (count(part), left);
-        left = left.saturating_sub(count);
-        count <= before
-    });
-    match beyond.next() {
-        Some((first, _)) => all.split(first).0,
-        None => all.clone(),
+    if all.values().map(&count).sum::<usize>() <= limit {
+        return all.clone();
     }
+    let wanted = all.iter().map(|(name, part)| (&name.namespace, name, count(part)));
+    let admitted = SharedLimit { limit, unit: "instances" }.admit(wanted);
+    all.iter().filter(|(name, _)| admitted.contains(name)).map(|(name, part)| (name.clone(), part.clone())).collect()
 }
 
 async fn tell(

@@ -17,7 +17,7 @@ use super::respond::Error;
 use super::route::MatchedHead;
 use crate::http::Received;
 
-/// Counts that are kept. Beyond it, values that have none yet share one for each limit.
+/// Counts that are kept. Beyond it, the namespace with the most loses some to others, and its new values share one for each limit.
 const COUNTS_MAX: usize = 16_384;
 /// How often to look for counts that are over while there are too many.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -63,7 +63,8 @@ pub(crate) struct RateLimiter {
 
 #[derive(Debug, Default)]
 struct Counts {
-    periods: HashMap<u64, Period>,
+    /// By the namespace of their limits.
+    periods: HashMap<String, HashMap<u64, Period>>,
     swept: Option<Instant>,
 }
 
@@ -106,8 +107,8 @@ impl Counts {
         let periods: Vec<(u64, Period, &RateLimit)> = keys
             .iter()
             .map(|(key, limit)| {
-                let key = if self.has_place(*key, now) { *key } else { shared(limit) };
-                let current = self.periods.get(&key).copied().filter(|period| period.ends > now);
+                let key = if self.has_place(limit.namespace(), *key, now) { *key } else { shared(limit) };
+                let current = self.get(limit.namespace(), key).filter(|period| period.ends > now);
                 (key, current.unwrap_or(Period { ends: now + limit.period, count: 0 }), *limit)
             })
             .collect();
@@ -115,21 +116,40 @@ impl Counts {
         if let Some(ends) = reached.map(|(_, period, _)| period.ends).max() {
             return Err(ends - now);
         }
-        for (key, period, _) in periods {
-            self.periods.insert(key, Period { count: period.count + 1, ..period });
+        for (key, period, limit) in periods {
+            let period = Period { count: period.count + 1, ..period };
+            match self.periods.get_mut(limit.namespace()) {
+                Some(own) => drop(own.insert(key, period)),
+                None => drop(self.periods.insert(limit.namespace().to_owned(), HashMap::from([(key, period)]))),
+            }
         }
         Ok(())
     }
 
-    fn has_place(&mut self, key: u64, now: Instant) -> bool {
-        if self.periods.len() < COUNTS_MAX || self.periods.contains_key(&key) {
+    fn get(&self, namespace: &str, key: u64) -> Option<Period> {
+        self.periods.get(namespace)?.get(&key).copied()
+    }
+
+    fn len(&self) -> usize {
+        self.periods.values().map(HashMap::len).sum()
+    }
+
+    /// Keeps the shares of a `SharedLimit` request by request: that type divides a whole list at once.
+    fn has_place(&mut self, namespace: &str, key: u64, now: Instant) -> bool {
+        if self.get(namespace, key).is_some() || self.len() < COUNTS_MAX {
             return true;
         }
         if self.swept.is_none_or(|swept| now >= swept + SWEEP_EVERY) {
             self.swept = Some(now);
-            self.periods.retain(|_, period| period.ends > now);
+            self.periods.values_mut().for_each(|periods| periods.retain(|_, period| period.ends > now));
+            self.periods.retain(|_, periods| !periods.is_empty());
         }
-        self.periods.len() < COUNTS_MAX
+        if self.len() < COUNTS_MAX {
+            return true;
+        }
+        let own = self.periods.get(namespace).map_or(0, HashMap::len);
+        let most = self.periods.values_mut().max_by_key(|periods| periods.len()).filter(|most| most.len() > own + 1);
+        most.is_some_and(|most| most.extract_if(|_, _| true).next().is_some())
     }
 }
 
@@ -181,7 +201,17 @@ mod tests {
         let passed =
             |now| (1..=2 * COUNTS_MAX as u64).filter(|key| limiter.take(&[(*key, &limit)], now).is_ok()).count();
         assert_eq!(passed(now), COUNTS_MAX + 1);
-        assert!(limiter.counts.lock().expect("whole").periods.len() <= COUNTS_MAX + 1);
+        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
         assert_eq!(passed(now + Duration::from_secs(2)), COUNTS_MAX + 1, "what is over makes room");
+    }
+
+    #[test]
+    fn the_counts_of_one_namespace_take_no_place_from_another() {
+        let (limiter, own, now) = (RateLimiter::default(), limit(1, Duration::from_secs(60)), Instant::now());
+        let other = RateLimit { name: "other/limit".to_owned(), ..own.clone() };
+        let passed = |limit, keys: u64| (0..keys).filter(|key| limiter.take(&[(*key, limit)], now).is_ok()).count();
+        passed(&other, 2 * COUNTS_MAX as u64);
+        assert_eq!([passed(&own, 1_000), passed(&own, 1_000)], [1_000, 0]);
+        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
     }
 }

@@ -4,13 +4,17 @@
 //! Landlock is a second barrier, where the kernel has it.
 
 use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Barrier};
 
 use isthmus_wire::plugin::MEMORY_MAX;
 use landlock::{ABI, Access, AccessFs, AccessNet, Ruleset, RulesetAttr, RulesetStatus, Scope};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
-    apply_filter,
+    apply_filter_all_threads,
 };
 
 /// The latest version of Landlock that is used. Older kernels enforce the part that they know.
@@ -24,6 +28,7 @@ const SYSTEM_CALLS: &[libc::c_long] = &[
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_setsockopt,
+    libc::SYS_ppoll,
     libc::SYS_close,
     // Memory, and compiled code in it.
     libc::SYS_brk,
@@ -53,10 +58,15 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Restricts this process for good. It must have one thread.
-    pub(crate) fn enter() -> wasmtime::Result<Self> {
-        limit_resources()?;
+    /// Restricts this process for good. It must have one thread. It ends as soon as the data plane closes the `socket`, also while it compiles:
+    /// a data plane cannot kill a process of another unit.
+    pub(crate) fn enter(socket: UnixStream) -> wasmtime::Result<Self> {
+        // Not every container has the file. Out of memory, the kernel ends this process before the data plane.
+        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+        // Only threads that start later inherit Landlock's rules.
         let has_landlock = forbid_files()?;
+        end_with(socket)?;
+        limit_resources()?;
         filter_system_calls()?;
         Ok(Self { has_landlock })
     }
@@ -67,9 +77,20 @@ impl Sandbox {
     }
 }
 
+fn end_with(socket: UnixStream) -> std::io::Result<()> {
+    let running = Arc::new(Barrier::new(2));
+    let started = running.clone();
+    std::thread::Builder::new().spawn(move || {
+        started.wait();
+        while poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], None) == Err(Errno::INTR) {}
+        std::process::exit(0);
+    })?;
+    // The start of a thread needs system calls that the filter refuses.
+    running.wait();
+    Ok(())
+}
+
 fn limit_resources() -> wasmtime::Result<()> {
-    // Out of memory, the kernel ends this process before the data plane. Not every container has the file.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     // `Data` counts writable memory, and not the gigabytes of addresses that the engine reserves.
     limit(Resource::Data, MEMORY_MAX)?;
     [Resource::Core, Resource::Nproc, Resource::Memlock].into_iter().try_for_each(|resource| limit(resource, 0))
@@ -98,7 +119,7 @@ fn filter_system_calls() -> wasmtime::Result<()> {
     allowed.insert(libc::SYS_prlimit64, vec![SeccompRule::new(vec![is_own])?]);
     let refused = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     let filter = SeccompFilter::new(allowed, refused, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
-    Ok(apply_filter(&BpfProgram::try_from(filter)?)?)
+    Ok(apply_filter_all_threads(&BpfProgram::try_from(filter)?)?)
 }
 
 #[cfg(test)]
@@ -139,12 +160,10 @@ mod tests {
             ]
         };
         assert!(attempts().iter().all(|(_, succeeds)| *succeeds), "outside: {:?}", attempts());
-        // The filter holds for the thread that enters, and the test's harness has others.
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                Sandbox::enter().expect("the kernel has seccomp").limit_memory(256 << 20).expect("lowered");
-                assert!(attempts().iter().all(|(_, succeeds)| !succeeds), "inside: {:?}", attempts());
-            });
-        });
+        let (socket, other) = UnixStream::pair().expect("a pair");
+        Sandbox::enter(socket).expect("the kernel has seccomp").limit_memory(256 << 20).expect("lowered");
+        assert!(attempts().iter().all(|(_, succeeds)| !succeeds), "inside: {:?}", attempts());
+        // The process would end with it, before the harness reports.
+        std::mem::forget(other);
     }
 }

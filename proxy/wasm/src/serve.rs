@@ -23,7 +23,7 @@ pub(crate) fn serve() -> io::Result<()> {
     let link = Link::new(socket.try_clone()?);
     // Standard input may be something else.
     socket.peer_addr()?;
-    let Err(error) = run(link) else { return Ok(()) };
+    let Err(error) = run(link, socket.try_clone()?) else { return Ok(()) };
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof) {
         return Ok(());
     }
@@ -42,8 +42,9 @@ fn first(link: &mut Link, _: &Sandbox) -> wasmtime::Result<Start> {
     }
 }
 
-fn run(mut link: Link) -> wasmtime::Result<()> {
-    let sandbox = Sandbox::enter().map_err(|error| wasmtime::format_err!("cannot restrict its process: {error}"))?;
+fn run(mut link: Link, socket: UnixStream) -> wasmtime::Result<()> {
+    let sandbox =
+        Sandbox::enter(socket).map_err(|error| wasmtime::format_err!("cannot restrict its process: {error}"))?;
     let mut start = first(&mut link, &sandbox)?;
     if start.memory_max > 0 {
         sandbox.limit_memory(start.memory_max)?;

@@ -56,7 +56,7 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        self.socket.shutdown(std::net::Shutdown::Both).expect("open");
+        let _ = self.socket.shutdown(std::net::Shutdown::Both);
         assert!(self.process.wait().expect("it ran").success(), "it ends with its socket");
     }
 }
@@ -97,6 +97,17 @@ fn the_process_is_restricted_before_it_reads_a_plugin() {
     assert!(status.contains("NoNewPrivs:\t1") && status.contains("Seccomp:\t2"), "{status}");
     let limits = read("limits");
     assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
+}
+
+#[test]
+fn the_process_ends_with_its_socket_while_it_compiles() {
+    let functions = "(func (param i32) (result i32) (loop (br_if 0 (local.get 0))) (local.get 0))".repeat(20_000);
+    let mut program = Program::start(&plugin(&functions));
+    // It still could answer.
+    program.socket.shutdown(std::net::Shutdown::Write).expect("open");
+    let mut answer = Vec::new();
+    let _ = program.socket.read_to_end(&mut answer);
+    assert_eq!(answer, [0; 0]);
 }
 
 #[test]

@@ -24,8 +24,6 @@ use super::{PROVIDER, protocols};
 use crate::error::IdentityError;
 use crate::file::{Secrecy, read_pem};
 
-/// Certificates of one directory.
-const CERTIFICATES_MAX: usize = 256;
 /// Certificates of one chain; public authorities use two or three.
 const CHAIN_LEN_MAX: usize = 8;
 
@@ -77,6 +75,9 @@ pub struct Reading {
 }
 
 impl PublicCertificates {
+    /// How many are shown at most.
+    pub const MAX: usize = 256;
+
     /// Reads every `NAME.crt` of a directory with its `NAME.key`, in the order of names, in place of what was read before.
     ///
     /// # Errors
@@ -92,7 +93,7 @@ impl PublicCertificates {
             }
         }
         files.sort();
-        if files.is_empty() || files.len() > CERTIFICATES_MAX {
+        if files.is_empty() || files.len() > Self::MAX {
             let (path, expected) = (directory.to_owned(), "1 to 256 certificates, each as NAME.crt with NAME.key");
             return Err(IdentityError::FileContent { path, expected });
         }
@@ -105,7 +106,7 @@ impl PublicCertificates {
 
     /// Shows these in place of what was shown before.
     pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> Reading {
-        self.replace(all.into_iter().take(CERTIFICATES_MAX).map(|Certificate { name, chain, key, hosts }| {
+        self.replace(all.into_iter().take(Self::MAX).map(|Certificate { name, chain, key, hosts }| {
             let read = parse(&name, chain, (&name, key)).map(|read| Shown { hosts, ..read });
             (name, read)
         }))

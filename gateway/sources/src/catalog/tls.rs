@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::external::{ENTRIES_MAX, ExternalHost};
+use isthmus_model::external::ExternalHost;
 use isthmus_model::name::{NamespacedName, ServiceName};
 use isthmus_model::server_tls::{ROOTS_BYTES_MAX, ServerTls};
 use isthmus_model::shared::OrdMap;
@@ -115,10 +115,10 @@ pub(super) fn add_to_external(
     rules.sort_by_key(|(key, rule)| std::cmp::Reverse((rule.created, *key)));
     for (key, rule) in rules {
         let RuleHost::External(host) = &rule.host else { continue };
-        let lists = |(name, entry): &(&NamespacedName, &Arc<ExternalHost>)| {
-            name.namespace == key.namespace && entry.hosts.contains(host)
-        };
-        let listing: Vec<_> = outside.iter().filter(lists).map(|(name, entry)| (name.clone(), entry.clone())).collect();
+        let first = NamespacedName { namespace: key.namespace.clone(), name: String::new() };
+        let own = outside.range(first..).take_while(|(name, _)| name.namespace == key.namespace);
+        let listing = own.filter(|(_, entry)| entry.hosts.contains(host));
+        let listing: Vec<_> = listing.map(|(name, entry)| (name.clone(), entry.clone())).collect();
         if listing.is_empty() {
             let reason = format!("no ServiceEntry of its namespace has the host {host}");
             errors.push(ReferenceError { key: key.clone(), reason });
@@ -130,11 +130,6 @@ pub(super) fn add_to_external(
             }
             if entry.hosts.len() == 1 {
                 outside.insert(name, Arc::new(own));
-                continue;
-            }
-            if outside.len() >= ENTRIES_MAX {
-                let reason = format!("there are too many ServiceEntries: write one for {host} alone");
-                errors.push(ReferenceError { key: key.clone(), reason });
                 continue;
             }
             // The other hosts stay as they are. No object can have the name of what is split off.

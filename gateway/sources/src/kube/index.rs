@@ -11,7 +11,7 @@ use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::http::HttpRoute;
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::tenancy::{SharedLimit, TrustedNamespaces};
 
 use super::attachment::{Gateways, ParentGateway, attach, counted, is_foreign};
 use super::gateways::{GatewayRecord, Namespaces, name_in_istio, of_istio, undisputed};
@@ -407,8 +407,9 @@ impl Index {
         let about = |key: &ObjectKey, severity, reason: &str| Problem {
             object: Some(key.clone()),
             severity,
-            ..Problem::of_source(reason)
+            ..Problem::of_source(&printable(reason))
         };
+        let mut of_objects = Vec::new();
         for (key, known) in self.objects.iter().filter(|(_, known)| !known.remarks.is_empty()) {
             let is_of_service = matches!(key.kind, Kind::Service | Kind::EndpointSlice);
             let route = match known.object.as_deref() {
@@ -420,14 +421,17 @@ impl Index {
             {
                 continue;
             }
-            for (severity, reason) in &known.remarks {
-                problems.push(PROBLEMS_MAX, about(key, *severity, reason));
-            }
+            of_objects.extend(known.remarks.iter().map(|(severity, reason)| (key, *severity, reason)));
         }
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
-        for error in exported.map(|(_, error)| error).chain(&self.rule_errors) {
-            problems.push(PROBLEMS_MAX, about(&error.key, Severity::Warning, &printable(&error.reason)));
-        }
+        let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
+        of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason)));
+        // The status of objects is made of these, so that one namespace must not hide those of another.
+        let room = SharedLimit { limit: PROBLEMS_MAX - problems.list.len(), unit: "problems" };
+        let told = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
+        problems.suppressed += of_objects.len() - told.len();
+        let told = told.into_iter().map(|number: usize| of_objects[number]);
+        problems.list.extend(told.map(|(key, severity, reason)| about(key, severity, reason)));
         problems.list.sort();
         problems
     }

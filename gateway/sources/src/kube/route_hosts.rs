@@ -25,7 +25,7 @@ pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<Re
             let owner = *covering(host).find_map(|pattern| owners.get(&pattern))?;
             (!is_trusted && owner.name.namespace != *namespace).then_some((host, owner))
         };
-        if let Some((host, owner)) = route.hostnames.iter().find_map(foreign) {
+        if let Some((host, owner)) = hosts(route).find_map(foreign) {
             let reason = format!(
                 "it gets no requests from outside: {owner} is older and has the host {host}; use another host, or list {namespace} in \
                  `trusted_namespaces` of gateway.yaml"
@@ -36,12 +36,18 @@ pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<Re
             continue;
         }
         // An operator's route for `*.example.com` is a default, below which teams have their hosts.
-        for host in route.hostnames.iter().filter(|host| !is_trusted || host.exact().is_some()) {
+        for host in hosts(route).filter(|host| !is_trusted || host.exact().is_some()) {
             owners.entry(host.clone()).or_insert(name);
         }
     }
     routes.extend(detached);
     errors
+}
+
+/// The hosts that a route names. The TLS server names of a VirtualService count as far as its `hosts` do not narrow them.
+fn hosts(route: &HttpRoute) -> impl Iterator<Item = &HostPattern> {
+    let server_names = route.connections.iter().flat_map(|rule| &rule.hosts).filter(|_| route.hostnames.is_empty());
+    route.hostnames.iter().chain(server_names)
 }
 
 /// The pattern itself, and then those that include it, from the most specific one.

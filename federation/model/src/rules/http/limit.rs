@@ -31,3 +31,11 @@ pub struct RateLimit {
     #[serde(default)]
     pub federated: bool,
 }
+
+impl RateLimit {
+    /// The namespace of its policy, with which its name begins.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.name.split_once('/').map_or("", |(namespace, _)| namespace)
+    }
+}

@@ -117,3 +117,27 @@ spec:
         ]
     );
 }
+
+#[test]
+fn a_host_keeps_its_tls_when_another_namespace_uses_up_the_entries() {
+    let entry = |namespace: &str, number, hosts: &str| {
+        format!(
+            "---\napiVersion: networking.istio.io/v1\nkind: ServiceEntry\nmetadata: {{name: e{number}, namespace: {namespace}}}\n\
+             spec: {{hosts: [{hosts}], ports: [{{number: 80, targetPort: 443, protocol: HTTP}}]}}\n"
+        )
+    };
+    let rule = "---\napiVersion: networking.istio.io/v1\nkind: DestinationRule\nmetadata: {name: a, namespace: shop}\n\
+                spec: {host: api.example.com, trafficPolicy: {tls: {mode: SIMPLE}}}\n";
+    let floods = (0..ENTRIES_MAX).map(|number| entry("other", number, "flood.example.com"));
+    let texts = floods.chain([entry("shop", 0, "api.example.com, www.example.com") + rule]);
+    let readings: Vec<_> =
+        texts.map(|text| document::read("a.yaml", text.as_bytes(), &ReadOptions::default())).collect();
+    let objects = readings.iter().flat_map(|reading| &reading.accepted);
+    let (catalog, errors) = build(objects.map(|accepted| (&accepted.key, &*accepted.object)));
+    let of_shop = catalog.outside.iter().filter(|(name, _)| name.namespace.as_str() == "shop");
+    let has_tls: Vec<_> =
+        of_shop.map(|(_, entry)| (entry.hosts[0].to_string(), entry.ports[0].tls.is_some())).collect();
+    assert_eq!(has_tls, [("www.example.com".to_owned(), false), ("api.example.com".to_owned(), true)]);
+    assert_eq!((catalog.outside.len(), errors.len()), (ENTRIES_MAX, 2));
+    assert!(errors.iter().all(|error| error.reason.contains("other has used its share")), "{errors:?}");
+}

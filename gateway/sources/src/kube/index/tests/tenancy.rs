@@ -1,6 +1,7 @@
 //! Objects of one namespace change nothing for another one: at its workloads, for its clients, at the ingress, and at external hosts.
 
 use isthmus_model::registry::Registry;
+use isthmus_model::rules::http::Parent;
 use isthmus_model::view::{PolicyTarget, Site, Sources, View};
 use kube::api::DynamicObject;
 use kube::runtime::watcher::Event;
@@ -8,6 +9,7 @@ use proptest::prelude::*;
 use proptest::sample::subsequence;
 
 use super::*;
+use crate::kube::gateways::INGRESS;
 use crate::kube::watch::read_custom;
 use crate::object::CATALOG_KINDS;
 
@@ -59,7 +61,7 @@ fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc
         peers: Arc::default(),
         failed: Arc::default(),
         vip_range: None,
-        ingress: None,
+        ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
         agreement: Default::default(),
     };
@@ -78,7 +80,7 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
     let workload = "shop/default".parse().expect("valid");
     let at_workload = policies(PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into()));
     let from_outside = catalog.routes.values().filter(|route| {
-        route.parents.iter().any(|parent| matches!(parent, isthmus_model::rules::http::Parent::Gateway { .. }))
+        route.parents.iter().any(|parent| matches!(parent, Parent::Gateway { .. }))
             && route.hostnames.iter().any(|host| host.exact() == Some(HOST))
     });
     let at_ingress: Vec<_> =
@@ -89,7 +91,12 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
     let service = view.service("shop", "reviews").expect("it is there");
     let routes = service.consumer_routes.get(&workload.namespace).unwrap_or(&service.routes).routes();
     let called = (routes, &service.traffic, service.known_subsets(), &service.endpoints, service.exported_here);
-    vec![at_workload, format!("{at_ingress:?}"), format!("{outside:?}"), format!("{called:?}")]
+    vec![
+        at_workload,
+        format!("{at_ingress:?} {:?}", view.routes.find_connection(HOST)),
+        format!("{outside:?}"),
+        format!("{called:?}"),
+    ]
 }
 
 #[test]
@@ -120,4 +127,19 @@ proptest! {
     fn neither_do_several_together(written in subsequence(objects(OTHER), 1..=objects(OTHER).len()), has_gateways: bool) {
         prop_assert_eq!(of_shop(("other", &written), has_gateways), of_shop(("other", &[]), has_gateways));
     }
+}
+
+#[test]
+fn the_problems_of_one_namespace_hide_none_of_another() {
+    let invalid = |namespace, number: usize| {
+        let metadata = json!({"name": format!("n{number}")});
+        let object =
+            json!({"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry", "metadata": metadata, "spec": {}});
+        created(&object, (namespace, 1), &ReadOptions::default())
+    };
+    let problems =
+        index((0..PROBLEMS_MAX).map(|number| invalid("other", number)).chain([invalid("shop", 0)])).problems();
+    let of_shop =
+        problems.list.iter().flat_map(|problem| &problem.object).filter(|key| key.namespace.as_str() == "shop");
+    assert_eq!((of_shop.count(), problems.list.len(), problems.suppressed), (1, PROBLEMS_MAX, 1));
 }
