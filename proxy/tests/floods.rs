@@ -11,7 +11,8 @@ mod surfaces;
 
 use std::time::{Duration, Instant};
 
-use federation::{get, status};
+use federation::{HOST, TCP, get, status};
+use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::harness::{peak, resident};
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, WINDOW_UPDATE, frame, request};
 use isthmus_tests::hostile::http2::{self, Flood};
@@ -70,6 +71,14 @@ async fn floods_cost_little_and_disturb_nobody() {
 /// Uploads of many clients over the sessions between two data planes, to an application that hangs.
 async fn stuck(surfaces: &Surfaces) {
     let address = surfaces.east.address;
+    // It has used a part of its window by the time that windows shrink.
+    let mut tunnel = connect_via_proxy(address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
+    let mut echo = async |length: usize| {
+        let ((mut from, mut to), sent, mut back) = (tunnel.split(), vec![7; length], vec![0; length]);
+        let both = async { tokio::try_join!(to.write_all(&sent), from.read_exact(&mut back)) };
+        timeout(OVER_WITHIN, both).await.expect("the tunnel goes on").expect("unbroken");
+    };
+    echo(300 << 10).await;
     let before = resident(std::process::id());
     let uploading = async {
         let mut clients = JoinSet::new();
@@ -90,6 +99,7 @@ async fn stuck(surfaces: &Surfaces) {
             let answer = timeout(OVER_WITHIN, get(address, "/")).await.expect("served meanwhile");
             assert_eq!(status(&answer), "200", "{answer}");
         }
+        echo(100 << 10).await;
         clients
     };
     let (clients, most) = peak(std::process::id(), uploading).await;

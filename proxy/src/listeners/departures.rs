@@ -222,7 +222,7 @@ impl DataPlane {
             let mut request = Request::new(Body::empty());
             *request.method_mut() = Method::OPTIONS;
             *request.uri_mut() = format!("http://{HOST}/").parse().expect("a URI");
-            lease.send(request).await.map(drop).map_err(|error| error.to_string())
+            lease.send(request, None).await.map(drop).map_err(|error| error.to_string())
         };
         let told = timeout(ANSWER_WITHIN, telling).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         if let Err(error) = told {

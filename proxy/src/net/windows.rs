@@ -15,11 +15,13 @@ pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// Data that the first stalled streams may hold together. Further ones get smaller windows: 2,000 hold five times as much.
 const BUDGET: u32 = 16 * 1024 * 1024;
 /// Enough for messages and for the beginning of a body.
-const WINDOW_MIN: u32 = 16 * 1024;
+pub(crate) const WINDOW_MIN: u32 = 16 * 1024;
 /// How long the windows stay small after most streams went on: each change costs a message on every connection.
 const SMALL_FOR: Duration = Duration::from_secs(1);
 /// When a connection is told again whose peer has not confirmed the last change.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// How often streams that wait for data look at their window while windows are small: the longest that one stands still after a change.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Streams whose receivers take nothing at present.
 static STALLED: AtomicUsize = AtomicUsize::new(0);
@@ -85,6 +87,16 @@ pub(crate) async fn other_than(window: u32, is_pending: bool) -> u32 {
             Err(_) if *windows.borrow() == next => return next,
             Err(_) => {}
         }
+    }
+}
+
+/// Resolves a moment after windows have become small, or after this is called if they are.
+pub(crate) fn are_small() -> impl Future<Output = ()> + Send + Sync {
+    let mut windows = WINDOW.subscribe();
+    async move {
+        // The sender is static.
+        let _ = windows.wait_for(|window| *window < STREAM_WINDOW).await.is_ok();
+        sleep(LOOK_EVERY).await;
     }
 }
 

@@ -16,6 +16,7 @@ use isthmus_model::rules::http::Routes;
 use isthmus_model::view::{Extent, Site};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 use super::classify::{Detected, Detector, Protocol, guarded};
 use super::forward::SESSIONS_PER_ATTEMPT;
@@ -43,7 +44,6 @@ use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Load, Pick};
 use crate::upstream::dial::DialError;
 use crate::upstream::session::Lease;
-use crate::upstream::session::SendError;
 
 /// One type for all, because what a CONNECT opens is served by the stages again.
 pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -131,7 +131,16 @@ pub(super) async fn open(
     let mut last = None;
     while let Some(mut pick) = attempts.next().await {
         let pending = take(Kind::Pending)?;
-        let opened = open_at(plane, destination, source, &site, &mut pick).await;
+        let (to, silence) = (pick.key().clone(), Notify::new());
+        let leaving = async {
+            silence.notified().await;
+            Box::pin(attempts.leave(plane.sessions(), &to, &site)).await
+        };
+        let opened = tokio::select! {
+            biased;
+            opened = open_at(plane, destination, source, &site, (&mut pick, &silence)) => opened,
+            fault = leaving => Err(NotOpened::Failed(Delivery::NotDelivered, Some(fault), "it gives no sign of life".to_owned())),
+        };
         drop(pending);
         match opened {
             Ok((way, pair)) => {
@@ -157,12 +166,13 @@ pub(super) async fn open(
     }))
 }
 
+/// Opens the stream at one upstream. `silence` is notified if that has the CONNECT and gives no sign of life.
 async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,
     client: Option<IpAddr>,
     site: &Arc<Site>,
-    pick: &mut Pick,
+    (pick, silence): (&mut Pick, &Notify),
 ) -> Result<(Way, Arc<Pair>), NotOpened> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
@@ -187,10 +197,10 @@ async fn open_at(
         *request.uri_mut() = Uri::from(authority.clone());
         PeerFields { client, peer: lease.tell(observer), ..PeerFields::default() }.write(request.headers_mut());
         // None of the client's bytes is on its way before the response: a CONNECT that is lost is repeated elsewhere.
-        let mut response = match lease.send(request).await {
+        let mut response = match lease.send(request, Some(silence)).await {
             Ok(response) => response,
             // The session was just closing: the next is tried.
-            Err(error @ SendError::NotSent(_)) => {
+            Err(error) if plane.sessions().may_try_another(&lease, &error, (pick.key(), name)) => {
                 over = error.to_string();
                 continue;
             }

@@ -6,6 +6,7 @@
 mod lease;
 mod slots;
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -45,6 +46,8 @@ const STREAMS_ASSUMED: usize = 256;
 pub const DESTINATIONS_MAX: usize = 4_096;
 /// Sidecars of a service in other clusters with sessions at a time, unless requests have to go to certain ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
+/// Refusals of sidecars' names that are remembered until the next dial, which mostly follows at once.
+const REFUSALS_MAX: usize = 256;
 
 type Key = (UpstreamKey, ServiceName);
 type Dialed = Result<Arc<Session>, DialError>;
@@ -58,6 +61,8 @@ struct Shared {
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
     slots: Mutex<Slots>,
+    /// Sidecars of other clusters that have refused a session.
+    refusals: Mutex<VecDeque<Key>>,
 }
 
 /// A session that is in no pool, because it carries the requests of one client's connection only.
@@ -89,7 +94,7 @@ impl Pool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
-        Self(Arc::new(Shared { view, identity, metrics, slots: Mutex::default() }))
+        Self(Arc::new(Shared { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
     }
 
     /// A place on a session to `destination`, which has a sidecar or is remote; dials if there is none.
@@ -134,13 +139,30 @@ impl Pool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let dial = Dial::new(destination.clone(), &key.0, service, site.clone());
+                let dial = self.0.dial(destination, &key, site);
                 let opened = dial.run(&self.0.identity, self.0.view.clone(), &self.0.metrics).await?;
                 opened.into_session(&self.0, key.clone())
             }
         };
         *private.session() = Some(PrivateSession { key, session: session.clone() });
         Ok(Lease::new(session))
+    }
+
+    /// Whether another session to the same destination may take a request that failed on that of `lease`.
+    pub(crate) fn may_try_another(
+        &self,
+        lease: &Lease,
+        error: &SendError,
+        (destination, service): (&UpstreamKey, &ServiceName),
+    ) -> bool {
+        match error {
+            SendError::NotSent(_) => true,
+            SendError::Refused => {
+                lease.retire();
+                self.0.note_refusal(&(destination.clone(), service.clone()))
+            }
+            SendError::Broken(_) => false,
+        }
     }
 
     /// Whether the address of a destination, whose session has fallen silent, still answers on other sessions for `service`.
@@ -170,7 +192,7 @@ impl Pool {
         let is_worth_it = u32::try_from(count).is_ok_and(|count| unused_for * count * 2 <= SESSION_IDLE);
         let opening = (!is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL)
             .then(|| {
-                let dial = Dial::new(destination.clone(), &key.0, service, site);
+                let dial = self.0.dial(destination, &key, &site);
                 slots.enter(&key).map(|slot| Opening(slot.dialing.insert(self.start(key.clone(), dial)).clone()))
             })
             .flatten();
@@ -200,7 +222,7 @@ impl Pool {
         let dialing = match &slot.dialing {
             Some(dialing) => Some(dialing.clone()),
             None if wants_another(slot.sessions.len(), streams) => {
-                let dial = Dial::new(destination.clone(), &key.0, service, site.clone());
+                let dial = self.0.dial(destination, &key, site);
                 Some(slot.dialing.insert(self.start(key, dial)).clone())
             }
             None => None,
@@ -262,6 +284,25 @@ enum Pooled {
 impl Shared {
     fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sidecars of version 0.1.0 refuse a server name that means one instance. The next session to such a sidecar therefore names the service
+    /// alone, and the gateway chooses. That cannot keep to a variant, which these sidecars never had. Returns whether the next dial differs.
+    fn note_refusal(&self, key: &Key) -> bool {
+        let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_named && !refusals.contains(key) {
+            refusals.truncate(REFUSALS_MAX - 1);
+            refusals.push_front(key.clone());
+        }
+        is_named
+    }
+
+    fn dial(&self, destination: &Upstream, key: &Key, site: &Arc<Site>) -> Dial {
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let refused = refusals.iter().position(|refused| refused == key).and_then(|at| refusals.remove(at));
+        let unnamed = refused.and_then(|(sidecar, _)| sidecar.gateway());
+        Dial::new(destination.clone(), unnamed.as_ref().unwrap_or(&key.0), &key.1, site.clone())
     }
 
     /// Whether requests should avoid this destination: its gateway, or the sidecar, is gone.
@@ -421,6 +462,9 @@ async fn drive(
         metrics.handshake_failed(Reason::Tls);
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
+        if *heard.borrow() == Word::Refusal {
+            pool.note_refusal(&key);
+        }
         pool.forget(&key, &session);
     }
     match ended {

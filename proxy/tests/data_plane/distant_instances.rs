@@ -3,17 +3,30 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use isthmus_model::health::Capacity;
 use isthmus_model::locality::Proximity::OtherRegion;
 use isthmus_model::selection::{SidecarGroup, SidecarId};
 use isthmus_model::traffic::{Affinity, TrafficPolicy};
 use isthmus_model::view::{RemoteBackend, Service, View};
+use isthmus_proxy::net::preface::Preface;
+use isthmus_tests::harness::http::connect_via_proxy;
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use crate::federation::{Federation, Outbound, Workload, app, echo, naming_gateway, remote, request, reviews, status};
+use crate::federation::{
+    ANY_PORT, Federation, HOST, Outbound, TCP, Workload, app, distant_gateway, echo, naming_gateway, remote, request,
+    reviews, status,
+};
+use crate::first_word::{Turn, turning};
 
 const NAMES: [&str; 4] = ["one", "two", "three", "four"];
+/// Much less than a session stays open without a sign of life.
+const SOON: Duration = Duration::from_secs(20);
 /// Enough to tell equal shares from others.
 const REQUESTS: usize = 600;
 
@@ -140,5 +153,57 @@ async fn each_client_stays_with_one_of_them() {
     }
     for name in &NAMES[..3] {
         assert!(clients.values().filter(|client| client == name).count() > 4, "{clients:?}");
+    }
+}
+
+/// A gateway that passes each session to the workload that it names, unless `turn` has another address for its server name.
+async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<SocketAddr> + Send + 'static) -> SocketAddr {
+    let usual = naming_gateway(west.iter().map(|workload| workload.address).collect()).await;
+    let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+    let address = listener.local_addr().expect("bound");
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let hello = Preface::new(&mut client, SOON).client_hello().await.expect("TLS");
+            let mut upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
+            upstream.write_all(&hello.bytes).await.expect("written");
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut upstream).await });
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sidecars_that_refuse_the_names_of_instances_are_reached() {
+    let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
+    // As those of version 0.1.0 do.
+    let refusing = turning(&federation, Turn::Away).await;
+    let gateway = turning_gateway(&west, move |name| name.starts_with("is--one-").then_some(refusing)).await;
+    let caller = async || federation.outbound("us-east", reviews(vec![], vec![offer(gateway, &west)])).await;
+    let east = caller().await;
+    for _ in 0..50 {
+        instance(&request(east.address, "POST", "/", "", "body").await);
+    }
+    let east = caller().await;
+    connect_via_proxy(east.address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
+    let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
+    for is_tunnel in [false, true] {
+        // The first session leads to an instance that can be frozen, whichever it names.
+        let (frozen, freeze) = distant_gateway(west[0].address, Duration::ZERO).await;
+        let is_first = AtomicBool::new(true);
+        let gateway = turning_gateway(&west, move |_| is_first.swap(false, Ordering::Relaxed).then_some(frozen)).await;
+        let east = federation.outbound("us-east", reviews(vec![], vec![offer(gateway, &west)])).await;
+        instance(&request(east.address, "GET", "/", "", "").await);
+        freeze.send_replace(true);
+        let call = async {
+            match is_tunnel {
+                true => drop(connect_via_proxy(east.address, &format!("{HOST}:{TCP}")).await.expect("a tunnel")),
+                false => drop(instance(&request(east.address, "GET", "/", "", "").await)),
+            }
+        };
+        timeout(SOON, call).await.unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));
     }
 }

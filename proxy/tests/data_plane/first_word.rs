@@ -63,7 +63,7 @@ async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept()
 
 /// What a far side that serves nobody does with a session, once TLS is done for the client.
 #[derive(Clone, Copy, Debug)]
-enum Turn {
+pub(crate) enum Turn {
     /// It does not know who signed the client's certificate, and says so.
     Unknown,
     /// It ends the session in order, when it has looked at who the client is.
@@ -91,7 +91,7 @@ impl Turn {
 const GOING: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// A far side that is who it should be, and serves nobody.
-async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
+pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
     let identity = federation.identity("us-west", SERVICE);
     if let Turn::Unknown = turn {
         identity.set_trust(Federation::found(&["us-east", "us-west"]).bundle());

@@ -1,5 +1,6 @@
 //! The data that come on a stream.
 
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
@@ -7,6 +8,8 @@ use h2::RecvStream;
 use http::HeaderMap;
 
 use super::ping::Heard;
+use crate::net::windows::{self, WINDOW_MIN};
+use crate::seldom::Seldom;
 
 /// Frames that cost `h2` more than their bytes while they wait.
 const MESSAGE_MAX: usize = 1024;
@@ -22,11 +25,22 @@ pub(super) struct Data {
     end: Option<Result<(), h2::Error>>,
     /// Told of what comes.
     heard: Option<Heard>,
+    /// Bytes that were released.
+    released: usize,
+    small_windows: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl Data {
     pub(super) fn new(stream: RecvStream, heard: Option<Heard>) -> Self {
-        Self { stream, joined: BytesMut::new(), has_messages: false, end: None, heard }
+        Self {
+            stream,
+            joined: BytesMut::new(),
+            has_messages: false,
+            end: None,
+            heard,
+            released: 0,
+            small_windows: None,
+        }
     }
 
     /// Joins small frames that come while nobody reads: `h2` ends a connection on which too many wait. The peer gets no more room for them until
@@ -47,12 +61,31 @@ impl Data {
         if !self.joined.is_empty() {
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze())));
         }
-        if self.end.is_none()
-            && let Some(data) = ready!(self.poll_stream(cx))
-        {
-            return Poll::Ready(Some(data));
+        if self.end.is_none() {
+            let data = self.poll_stream(cx);
+            if data.is_pending() && self.released >= WINDOW_MIN as usize {
+                self.keep_window_open(cx);
+            }
+            if let Some(data) = ready!(data) {
+                return Poll::Ready(Some(data));
+            }
         }
         Poll::Ready(self.end.replace(Ok(())).and_then(Result::err).map(Err))
+    }
+
+    /// `h2` tells the peer of released bytes only when they are a third of the window, and only as they are released. After the window has
+    /// shrunk below them, the peer could send nothing, and nothing would be released again.
+    fn keep_window_open(&mut self, cx: &mut Context<'_>) {
+        while self
+            .small_windows
+            .get_or_insert_with(|| Box::pin(Seldom::new(windows::are_small())))
+            .as_mut()
+            .poll(cx)
+            .is_ready()
+        {
+            self.small_windows = None;
+            self.release(0);
+        }
     }
 
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
@@ -66,6 +99,7 @@ impl Data {
 
     /// Lets the peer send as much again.
     pub(super) fn release(&mut self, count: usize) {
+        self.released = self.released.saturating_add(count);
         // Fails when the stream is over, which the next read tells.
         let _ = self.stream.flow_control().release_capacity(count);
     }

@@ -1,6 +1,5 @@
 //! One attempt at one upstream, and what follows for the next one if it ends without a response.
 
-use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -58,13 +57,12 @@ impl Attempt<'_> {
             ended = &mut running => return ended,
             () = self.silence.notified() => {}
         }
-        let others_answer = self.plane.sessions().answers_others(&to, &self.destination.service.name);
-        let fault = if others_answer { Failure::Connect } else { Failure::Address };
-        if self.outgoing.body.is_intact() && attempts.leave(&to, fault) {
-            Err(AttemptError::silent(fault))
-        } else {
-            running.await
-        }
+        let fault = tokio::select! {
+            biased;
+            ended = &mut running => return ended,
+            fault = Box::pin(attempts.leave(self.plane.sessions(), &to, self.site)) => fault,
+        };
+        if self.outgoing.body.is_intact() { Err(AttemptError::silent(fault)) } else { running.await }
     }
 
     async fn run(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
@@ -128,28 +126,20 @@ impl Attempt<'_> {
             None => sessions.lease(&pick.destination, pick.key(), service, site).await,
         };
         let lease = lease.map_err(|error| (error.into(), false))?;
+        let failed = |error: SendError, pick: &Pick| {
+            let has_another = sessions.may_try_another(&lease, &error, (pick.key(), service));
+            (error.into(), has_another)
+        };
         if outgoing.needs_settings() {
-            lease.heard().await.map_err(|error| (error.into(), false))?;
+            lease.heard().await.map_err(|error| failed(error, pick))?;
         }
         drop(pending);
         pick.ask(Instant::now());
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.tell(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
-        let sent = {
-            let mut sending = pin!(lease.send(request));
-            tokio::select! {
-                biased;
-                sent = &mut sending => sent,
-                () = lease.fell_silent(), if outgoing.is_idempotent() && body.is_intact() => {
-                    self.silence.notify_one();
-                    sending.await
-                }
-            }
-        };
-        let mut response = sent.map_err(|error| {
-            let is_closed = matches!(error, SendError::NotSent(_));
-            (error.into(), is_closed)
-        })?;
+        let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
+        let sent = lease.send(request, may_be_repeated.then_some(&self.silence)).await;
+        let mut response = sent.map_err(|error| failed(error, pick))?;
         let told = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.pair(plane.observer(), told, protocol, service));
         *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;

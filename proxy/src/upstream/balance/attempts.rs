@@ -6,7 +6,7 @@
 //! | delivered, without a response | the same, after a pause, and only if the caller takes a retry |
 //! | no capacity | another upstream, at once; if none is left, as above |
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use isthmus_model::locality::Proximity;
 use isthmus_model::locality::plan::UpstreamKey;
 use isthmus_model::rules::http::Retry;
 use isthmus_model::traffic::RetryBudget;
-use isthmus_model::view::Service;
+use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep_until};
 
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
@@ -35,6 +35,8 @@ pub const TRIES_PER_GATEWAY: usize = 3;
 #[derive(Debug, Default)]
 pub struct Tried {
     destinations: Vec<Destination>,
+    /// Where nothing answered, once for each attempt.
+    silent: Vec<SocketAddr>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,10 +73,11 @@ impl Tried {
         self.destinations.iter().filter(|tried| tried.key == *key).all(|tried| tried.promptly)
     }
 
-    /// Whether a destination failed this request.
+    /// Whether a destination failed this request. A gateway that does not answer is not tried once for each sidecar behind it.
     #[must_use]
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
+            || self.silent.iter().filter(|address| **address == key.address()).count() >= TRIES_PER_GATEWAY
     }
 
     /// Whether another attempt could reach another instance.
@@ -259,6 +262,7 @@ impl<'a> Attempts<'a> {
         if let Some(failure) = failure {
             self.charge(pick, failure);
         }
+        self.tried.silent.extend((failure == Some(Failure::Address)).then(|| pick.key().address()));
         self.delivery = Some(delivery);
         // Who sets the number of retries knows how long they take.
         let promptly = self.retry.is_some() || now - self.at <= PROMPT;
@@ -281,27 +285,36 @@ impl<'a> Attempts<'a> {
         is_permitted
     }
 
-    /// Whether a request that may be repeated leaves a destination that has fallen silent: once, if there is another one. That costs no budget,
-    /// because what is under way cannot be more than the service takes. `fault` says whether the whole address is silent.
-    pub(crate) fn leave(&mut self, silent: &UpstreamKey, fault: Failure) -> bool {
-        let is_elsewhere = |other: &UpstreamKey| match fault {
-            Failure::Address => other.address() != silent.address(),
-            _ => other != silent,
+    /// Resolves when a request that may be repeated leaves a destination that has fallen silent, with what counts against that. It leaves once,
+    /// and never without another destination. That costs no budget, because what is under way cannot be more than the service takes.
+    pub(crate) async fn leave(&mut self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Failure {
+        let (service, now) = (self.service, Instant::now().into_std());
+        let has = |is_wanted: &dyn Fn(&UpstreamKey) -> bool| {
+            self.traffic.has_usable(service, self.port, |key| is_wanted(key) && !self.tried.contains(key), now)
         };
-        let now = Instant::now().into_std();
-        let leaves = self.repeated == 0
-            && !self.is_enough()
-            && self.traffic.has_usable(
-                self.service,
-                self.port,
-                |key| is_elsewhere(key) && !self.tried.contains(key),
-                now,
-            );
-        self.repeated += u32::from(leaves);
-        leaves
+        let fault = if self.repeated > 0 || self.is_enough() {
+            None
+        } else if sessions.answers_others(silent, &service.name) {
+            has(&|other| other != silent).then_some(Failure::Connect)
+        } else if has(&|other| other.address() != silent.address()) {
+            Some(Failure::Address)
+        } else {
+            // A session to another instance shows whether the gateway is silent, or one instance behind it.
+            match self.traffic.pick_beside(service, self.port, silent, now) {
+                Some(other) => {
+                    let lease = sessions.lease(&other.destination, other.key(), &service.name, site).await;
+                    let is_heard = async { lease.ok()?.heard().await.ok() };
+                    is_heard.await.map(|()| Failure::Connect)
+                }
+                None => None,
+            }
+        };
+        let Some(fault) = fault else { return std::future::pending().await };
+        self.repeated += 1;
+        fault
     }
 
-    /// The same for an undelivered request, which leaves half of the budget.
+    /// Takes a retry for an undelivered request, which leaves half of the budget.
     fn take_spare_retry(&mut self) -> bool {
         self.take_place() && {
             self.traffic.budget().spend_spare(&self.service.policy(self.port).retries, Instant::now().into_std())

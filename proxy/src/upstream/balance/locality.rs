@@ -291,6 +291,19 @@ impl Traffic {
         members.any(|member| is_wanted(&member.target.key) && member.target.usable(now))
     }
 
+    /// Chooses another destination than `key` at the same address, which is not ejected.
+    #[must_use]
+    pub(super) fn pick_beside(
+        self: &Arc<Self>,
+        service: &Service,
+        port: u16,
+        key: &UpstreamKey,
+        now: Instant,
+    ) -> Option<Pick> {
+        let is_beside = |other: &UpstreamKey| other != key && other.address() == key.address();
+        self.any(service, port, now, |other| is_beside(other) && self.target(other.clone(), now, false).usable(now))
+    }
+
     /// Chooses that destination, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {

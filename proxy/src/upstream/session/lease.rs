@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
 use isthmus_model::spiffe::SpiffeId;
+use tokio::sync::Notify;
 
 use super::super::dial::Word;
 use super::super::streams::Stream;
@@ -61,11 +62,6 @@ impl Lease {
         self.0.over.store(true, Ordering::Relaxed);
     }
 
-    /// Resolves when the peer has given no sign of life for a while.
-    pub(crate) async fn fell_silent(&self) {
-        self.0.pulse.fell_silent().await;
-    }
-
     /// Waits for the peer's settings, which show that it accepted the session. That costs the first requests of a session a round
     /// trip.
     ///
@@ -76,20 +72,32 @@ impl Lease {
         heard.wait_for(|heard| *heard == Word::Settings).await.map(drop).map_err(|_| SendError::Refused)
     }
 
-    /// Sends a request. The peer may still refuse the session, unless it was [`heard`](Self::heard).
+    /// Sends a request. The peer may still refuse the session, unless it was [`heard`](Self::heard). `silence` is notified if the peer gives no
+    /// sign of life for a while before it responds.
     ///
     /// # Errors
     /// Whether the peer may have seen it.
-    pub fn send(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
+    pub fn send(
+        &self,
+        request: Request<Body>,
+        silence: Option<&Notify>,
+    ) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
         let sender = self.0.sender().clone();
         // Not within the block, which would have room for the request too.
-        let sent = sender.send(request);
+        let mut sent = sender.send(request);
         async move {
-            let sent = match sent {
-                Ok(exchange) => exchange.await,
+            let answered = match sent {
+                Ok(ref mut exchange) => tokio::select! {
+                    biased;
+                    answered = &mut *exchange => answered,
+                    () = self.0.pulse.fell_silent(), if silence.is_some() => {
+                        silence.into_iter().for_each(Notify::notify_one);
+                        exchange.await
+                    }
+                },
                 Err(error) => Err(error),
             };
-            sent.map_err(
+            answered.map_err(
                 |error| if *self.0.heard.borrow() == Word::Refusal { SendError::Refused } else { error.into() },
             )
         }
