@@ -149,9 +149,8 @@ impl Gateway {
         let vips = Vips::new(plane.clone(), places(&config, &catalog), config.trusted_proxies.clone());
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(quotas.clone().keep(plane.clone())));
         let parts = Parts { config: config.clone(), view, plane, quotas, tasks, shutdown };
-        let replicating = handle.replicating().clone();
-        let (watchers, unreaching) =
-            Watchers::start(&config.cluster, handle.registry(), peers.clone(), &parts.shutdown);
+        let (registry, replicating) = (handle.registry(), handle.replicating().clone());
+        let (watchers, unreaching) = Watchers::start(&config.cluster, registry, peers.clone(), &parts.shutdown);
         let state = AdminState {
             config: config.clone(),
             snapshots: parts.view.clone(),
@@ -325,7 +324,7 @@ impl Parts {
         let trusted = &self.config.trusted_proxies;
         self.tasks.spawn(egress.trusting(trusted.clone()).serve(self.shutdown.clone()));
         self.tasks.spawn(vips.keep(self.shutdown.clone()));
-        let extending = plugins::run(self.plane.clone(), programs, self.config.plugin_memory.get());
+        let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
         self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(extending));
         if let Some(config) = &self.config.ingress {
             let load_balancers = &self.config.proxy_protocol.ingress;
@@ -463,9 +462,9 @@ async fn services(
     let catalog = catalog(source.state(), tasks, shutdown.clone());
     let allow_loopback = is_loopback(config.listen.east_west.ip());
     let (servers, problems) =
-        (Servers { allow_loopback, listed: config.fetch_hosts.clone() }, FetchProblems::default());
+        (Servers { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
     let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
-    let places = plugins::Places { directory: config.plugins.clone(), servers };
+    let places = plugins::Places { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let failed = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),

@@ -15,6 +15,7 @@ mod authenticate;
 pub(crate) mod authorize;
 mod changes;
 pub mod classify;
+mod connection;
 mod cors;
 mod enter;
 mod export;
@@ -35,182 +36,29 @@ pub(crate) mod respond;
 mod route;
 pub(crate) mod tunnel;
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
+use authorize::LocalEndpoints;
 use authorize::ext_authz::{self, Verdict};
-use authorize::{LandingSite, LocalEndpoints, PlaintextApplication};
-use classify::{DETECT_WITHIN, Detected, Detector, Protocol};
+pub(crate) use connection::{Connection, Scope};
 use filter::Called;
 use http::header::ORIGIN;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response, Uri};
-use identify::{Peer, PeerSession};
 use isthmus_model::authorization::Permitted;
 use isthmus_model::catalog::AppProtocol;
-use isthmus_model::name::ServiceName;
 use isthmus_model::plugin::Phase;
 use isthmus_model::rules::http::{self as rules, Rule, Scheme};
-use isthmus_model::view::Extent;
 use observe::{Record, Underway};
 use read::{Exchange, is_grpc};
-use resolve::{Destination, LastDestination, ServiceDestination};
+use resolve::{Destination, ServiceDestination};
 use respond::Error;
 use route::{CalledPort, MatchedHead, RouteMatch};
-use tokio::time::timeout;
-use tunnel::Serving;
 
-use crate::data_plane::DataPlane;
 use crate::http::idle::IdleTimer;
-use crate::http::server::{Answering, HEAD_WITHIN, PING_EVERY, PONG_WITHIN, serve_client};
+use crate::http::server::Answering;
 use crate::http::upgrade::is_accepted;
 use crate::http::{Body, Received};
-use crate::listeners::Listener;
-use crate::metrics::LastCount;
-use crate::net::accept::Lifetime;
-use crate::net::limits::ConnectionPermit;
-use crate::net::socket::{Prefixed, Stream};
-use crate::observe::pairs::LastPair;
-use crate::upstream::private::PrivateUpstream;
-
-/// How long an HTTP/2 client may leave its connection unread. A client reads its connection even while its streams wait, and it has as much
-/// time to answer a ping.
-const UNREAD_HTTP2_MAX: Duration = Duration::from_secs(PING_EVERY.as_secs() + PONG_WITHIN.as_secs());
-
-/// What a connection's requests are for.
-#[derive(Clone)]
-pub(crate) enum Scope {
-    /// Any service or permitted external host, by the authority of each request.
-    Authority,
-    /// One port of one service, whatever authority a request has.
-    Port(ServiceName, u16, Extent),
-    /// What the rules for clients from outside say, for the TLS server name that the client asked for.
-    Routes(Option<String>),
-    /// The service for which a data plane opened the session.
-    Session(Arc<PeerSession>, LandingSite),
-    /// The application beside this sidecar, called in plaintext.
-    Plaintext(Arc<PlaintextApplication>),
-}
-
-/// A client's connection, or a data plane's session, as its requests see it.
-pub(crate) struct Connection {
-    pub(crate) plane: DataPlane,
-    pub(crate) listener: Arc<Listener>,
-    pub(crate) peer: Peer,
-    pub(crate) scope: Scope,
-    pub(crate) last: LastDestination,
-    pub(crate) counted: LastCount,
-    pub(crate) paired: LastPair,
-    /// Whether a CONNECT opened it. Such a connection takes no further CONNECT.
-    pub(crate) is_within_connect: bool,
-    pub(crate) private: PrivateUpstream,
-    pub(crate) life: Lifetime,
-    /// Its place among the listener's connections; also held by tunnels that outlive it. `None` where somebody else counts.
-    pub(crate) permit: Option<Arc<ConnectionPermit>>,
-}
-
-impl Connection {
-    /// The connection that a CONNECT opens within this one.
-    fn within(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
-        Self {
-            plane: self.plane.clone(),
-            listener: self.listener.clone(),
-            peer: self.peer.clone(),
-            scope,
-            last: LastDestination::default(),
-            counted: LastCount::default(),
-            paired: LastPair::default(),
-            is_within_connect: true,
-            private: PrivateUpstream::default(),
-            life: self.life.clone(),
-            permit,
-        }
-    }
-
-    /// Whether this is the caller's side.
-    fn is_for_callers(&self) -> bool {
-        matches!(self.scope, Scope::Authority | Scope::Port(..) | Scope::Routes(_))
-    }
-
-    /// Reports the client, which calls the workload in plaintext.
-    fn note_plaintext(&self) {
-        if let Some(client) = self.peer.address() {
-            self.plane.note_plaintext(client);
-        }
-    }
-
-    /// What comes of `waiting`. `None` if the connection has to make room for newer ones before, or its listener drains.
-    pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
-        match &self.permit {
-            Some(permit) => permit.pend().wait(waiting, &self.life.drain, self.plane.metrics()).await,
-            None => Some(waiting.await),
-        }
-    }
-
-    /// The result of `detecting`, which lasts while both sides are silent. The connection is pending only at first: a client may open
-    /// connections long before it uses them.
-    async fn while_detecting<T>(&self, detecting: impl Future<Output = T>) -> Option<T> {
-        let mut detecting = pin!(detecting);
-        match self.while_pending(timeout(DETECT_WITHIN, detecting.as_mut())).await? {
-            Ok(detected) => Some(detected),
-            Err(_) => Some(detecting.await),
-        }
-    }
-
-    /// Whether plug-ins, token rules or routes apply to this connection's requests for `port`: the service's at the caller's side, the
-    /// application's at the landing side. Access policies judge opaque bytes themselves.
-    fn judges(&self, port: u16) -> bool {
-        let has_rules = match &self.scope {
-            Scope::Port(name, ..) => {
-                self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
-            }
-            _ => authorize::checks_tokens(self),
-        };
-        has_rules || extend::sees(self, port)
-    }
-
-    /// Serves a client that speaks HTTP, in whichever version.
-    pub(crate) fn serve_http(self, stream: Stream) -> Serving {
-        self.serve_negotiated(None, stream)
-    }
-
-    /// The same for one that agreed on a version with TLS, and must speak it (RFC 7301 §3.2).
-    pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
-        Box::pin(async move {
-            let mut detector = Detector::default();
-            match self.while_pending(detector.http(&mut stream, HEAD_WITHIN)).await {
-                Some(Ok(())) => {
-                    let Detected { protocol, read, .. } = detector.detected();
-                    if negotiated.is_none_or(|negotiated| negotiated == protocol) {
-                        self.serve(protocol, Prefixed::new(read, stream)).await;
-                    } else {
-                        tracing::debug!(
-                            ?negotiated,
-                            ?protocol,
-                            "a client does not speak the protocol that it negotiated"
-                        );
-                    }
-                }
-                Some(Err(error)) => tracing::debug!(%error, "a connection closed before its first request"),
-                None => {}
-            }
-        })
-    }
-
-    /// Serves the requests of a client that speaks `protocol`.
-    pub(crate) fn serve(self, protocol: Protocol, stream: Prefixed<Stream>) -> Serving {
-        Box::pin(async move {
-            if protocol == Protocol::Http2 {
-                stream.get_ref().give_up_unread(UNREAD_HTTP2_MAX);
-            }
-            let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
-            let connection = Arc::new(self);
-            let handle = move |request| run(connection.clone(), request);
-            serve_client(stream, protocol, idle, &drain, Arc::new(handle)).await;
-        })
-    }
-}
 
 /// Answers one request.
 ///

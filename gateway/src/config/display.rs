@@ -21,13 +21,7 @@ impl fmt::Display for GatewayConfig {
             }
             CatalogSource::Api(ApiServer::Kubernetes) => writeln!(f, "source: kubernetes")?,
         }
-        writeln!(f, "plugins: {}", quoted(&self.plugins.to_string_lossy()))?;
-        writeln!(f, "plugin_memory: {}", size::format(self.plugin_memory))?;
-        writeln!(f, "trusted_namespaces: {}", listed(Vec::<String>::from(self.trusted_namespaces.clone())))?;
-        if let Some(hosts) = &self.fetch_hosts {
-            writeln!(f, "fetch_hosts: {}", listed(hosts.iter()))?;
-        }
-        writeln!(f, "listen:")?;
+        writeln!(f, "{}listen:", self.objects)?;
         for (name, address) in self.listen.all() {
             writeln!(f, "  {name}: {}", quoted(&address.to_string()))?;
         }

@@ -7,8 +7,8 @@
 mod backup;
 mod display;
 pub mod duration;
-mod fetch_hosts;
 pub(crate) mod machine;
+mod objects;
 mod providers;
 mod read;
 pub mod size;
@@ -19,7 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -29,7 +28,6 @@ use isthmus_federation::member::GatewayName;
 use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_model::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
-use isthmus_model::tenancy::TrustedNamespaces;
 use isthmus_model::view::Site;
 use isthmus_model::voters::VOTERS_DEFAULT;
 use isthmus_proxy::config::section::read_text;
@@ -38,9 +36,9 @@ use isthmus_sources::{OwnListeners, ReadOptions};
 use serde::Serialize;
 
 pub use backup::BackupSchedule;
-pub use fetch_hosts::FetchHost;
 pub use isthmus_proxy::config::section::ConfigError;
 pub use isthmus_proxy::config::tree::Problem;
+pub use objects::{FetchHost, ObjectSettings};
 pub use providers::ExtensionProviders;
 pub use telemetry::{AccessLog, Prometheus, Tracing};
 
@@ -65,16 +63,9 @@ pub struct GatewayConfig {
     /// Where the cluster's services are read from.
     #[serde(flatten)]
     pub source: CatalogSource,
-    /// Where WasmPlugins find programs that they name by `file`.
-    pub plugins: PathBuf,
-    /// The memory that the process of each of its plug-ins may have, also while it compiles.
-    #[serde(with = "size::text")]
-    pub plugin_memory: NonZeroU64,
-    /// Namespaces whose objects may concern clients of others.
-    pub trusted_namespaces: TrustedNamespaces,
-    /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fetch_hosts: Option<Arc<[FetchHost]>>,
+    /// What objects of the catalog may use.
+    #[serde(flatten)]
+    pub objects: ObjectSettings,
     /// What it listens on.
     pub listen: Listen,
     /// Who stands before a listener and says whose connections it passes on.
@@ -386,7 +377,7 @@ impl GatewayConfig {
             opaque_ports,
             locality,
             providers,
-            trusted: self.trusted_namespaces.clone(),
+            trusted: self.objects.trusted_namespaces.clone(),
         }
     }
 

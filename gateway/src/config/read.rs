@@ -2,16 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_dns::server::private_networks;
-use isthmus_model::name::Label;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::tenancy::TrustedNamespaces;
 use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
 use isthmus_proxy::config::tree::{Located, Problem, Value};
 use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
@@ -19,9 +16,8 @@ use isthmus_proxy::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use isthmus_proxy::net::limits::{ClientLimits, Limits};
 use isthmus_proxy::net::unix::{PATH_BYTES_MAX, is_one_user};
 use isthmus_sources::OPAQUE_PORTS;
-use isthmus_wire::plugin::MEMORY_MAX;
 
-use super::size;
+use super::objects;
 use super::{
     ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol, backup,
     duration, is_loopback, providers, telemetry, timing,
@@ -39,14 +35,6 @@ const CERTIFICATE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(60);
 /// An intermediate lives 90 days; a certificate must not outlive the one that signed it.
 const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Namespaces in one list.
-const NAMESPACES_MAX: usize = 256;
-/// The least memory with which a small plug-in compiles and runs.
-const PLUGIN_MEMORY_MIN: u64 = 64 << 20;
-/// Two plug-ins that compile with so much fit the chart's limit of 1 GiB, beside the gateway and the cluster's programs.
-const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
-/// Entries of `fetch_hosts`.
-const FETCH_HOSTS_MAX: usize = 256;
 /// Users of the control socket: the workloads of one machine.
 const USERS_MAX: usize = 1_024;
 /// The shortest that streams from outside may be quiet: a slow application must not look like a silent one.
@@ -70,10 +58,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
     let data_dir = top.required("data_dir", path);
     let source = source(top, path);
-    let plugins = top.scalar("plugins", path);
-    let plugin_memory = plugin_memory(top, source.as_ref());
-    let trusted_namespaces = trusted_namespaces(top, source.as_ref());
-    let fetch_hosts = top.list("fetch_hosts", FETCH_HOSTS_MAX, str::parse);
+    let objects = objects::read(top, base, source.as_ref());
     let listen = listen(top);
     let has_ingress = top.has("ingress");
     // In a Kubernetes cluster, the Gateways' ports are one.
@@ -110,10 +95,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         found,
         data_dir: data_dir?,
         source: source?,
-        plugins: plugins.map_or_else(|| base.join("plugins"), |plugins| plugins.value),
-        plugin_memory,
-        trusted_namespaces,
-        fetch_hosts: fetch_hosts.map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
+        objects,
         listen: listen?,
         proxy_protocol,
         control_socket,
@@ -156,35 +138,6 @@ fn source(top: &mut Section<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static
         top.report(manifests.line, "`manifests` and `source` exclude each other: keep one".to_owned());
     }
     source.map(|source| CatalogSource::Api(source.value))
-}
-
-fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
-    let amount = |text: &str| match size::parse(text) {
-        Ok(bytes) if (PLUGIN_MEMORY_MIN..=MEMORY_MAX).contains(&bytes.get()) => Ok(bytes),
-        Ok(_) => Err(format!(
-            "{text} is out of bounds: from {}MiB to {}GiB is allowed",
-            PLUGIN_MEMORY_MIN >> 20,
-            MEMORY_MAX >> 30
-        )),
-        Err(error) => Err(error.to_string()),
-    };
-    let default = if matches!(source, Some(CatalogSource::Api(_))) { PLUGIN_MEMORY_IN_POD } else { MEMORY_MAX };
-    top.scalar("plugin_memory", amount).map_or(NonZeroU64::new(default).expect("not zero"), |bytes| bytes.value)
-}
-
-/// Whoever writes a directory of manifests writes the objects of all namespaces. In a Kubernetes cluster, teams write their own.
-fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
-    let namespace = |text: &str| match text {
-        TrustedNamespaces::ALL => Ok(None),
-        text => text.parse::<Label>().map(Some),
-    };
-    let Some(listed) = top.list("trusted_namespaces", NAMESPACES_MAX, namespace) else {
-        let is_shared = matches!(source, Some(CatalogSource::Api(_)));
-        return if is_shared { TrustedNamespaces::default() } else { TrustedNamespaces::All };
-    };
-    // One `*` among them is all.
-    let listed: Option<BTreeSet<Label>> = listed.into_iter().map(|namespace| namespace.value).collect();
-    listed.map_or(TrustedNamespaces::All, TrustedNamespaces::Listed)
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, &'static str> {

@@ -1,6 +1,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use isthmus_model::tenancy::TrustedNamespaces;
+
 use super::*;
 
 /// The fewest lines that make a configuration.
@@ -302,16 +304,16 @@ fn values_without_quotes_are_what_yaml_takes_them_for() {
 
 #[test]
 fn namespaces_are_trusted_if_one_team_writes_them_all() {
-    let trusted = |extra: &str| Vec::from(config(extra).trusted_namespaces);
+    let trusted = |extra: &str| Vec::from(config(extra).objects.trusted_namespaces);
     assert_eq!(trusted(""), ["*"]);
     assert_eq!(trusted("trusted_namespaces: []\n"), [""; 0]);
     assert_eq!(trusted("trusted_namespaces: [shop, platform]\n"), ["platform", "shop"]);
     assert_eq!(trusted("trusted_namespaces: [platform, '*']\n"), ["*"]);
     let shared = "federation: acme.mesh\ncluster: us\nlocality: r\ndata_dir: /d\nsource: kubernetes\n";
     let shared = GatewayConfig::parse(shared, Path::new("")).expect("valid");
-    assert_eq!(shared.trusted_namespaces, TrustedNamespaces::default());
+    assert_eq!(shared.objects.trusted_namespaces, TrustedNamespaces::default());
     assert_eq!(
-        [shared.plugin_memory, config("plugin_memory: 1GiB\n").plugin_memory].map(u64::from),
+        [shared.objects.plugin_memory, config("plugin_memory: 1GiB\n").objects.plugin_memory].map(u64::from),
         [256 << 20, 1 << 30]
     );
     assert!(the_problem("plugin_memory: 3GiB\n").contains("from 64MiB to 2GiB"));
@@ -320,7 +322,7 @@ fn namespaces_are_trusted_if_one_team_writes_them_all() {
 
 #[test]
 fn servers_to_fetch_from_are_names_or_networks() {
-    assert_eq!(config("").fetch_hosts, None);
+    assert_eq!(config("").objects.fetch_hosts, None);
     let listed = config("fetch_hosts: [IdP.example.com, '*.example.org', 10.1.0.0/16, 192.0.2.7]\n").to_string();
     assert!(
         listed.contains(r#"fetch_hosts: ["idp.example.com", "*.example.org", "10.1.0.0/16", "192.0.2.7/32"]"#),

@@ -56,16 +56,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             // It may be an instance's, whose services tell how to reach it. Earlier sidecars hear only that it is no service's.
             None => {
                 absent_addresses.insert(*address);
-                let is_told = |service: &&Arc<Service>| {
-                    let has_sidecar = |one: &Endpoint| one.address == *address && one.sidecar_port.is_some();
-                    // A sidecar that restricts external hosts has to know which addresses are none of theirs.
-                    match service.endpoints.iter().any(has_sidecar) {
-                        true => service.owns(*address, namespace),
-                        false => asked.external_hosts,
-                    }
-                };
-                let there = full.at(*address).filter(is_told);
-                let there = there.chain(full.elsewhere_at(*address));
+                let there = with_instance_at(*address, full, asked);
                 services.extend(there.map(|service| (service.name.clone(), service.clone())));
             }
         }
@@ -115,6 +106,17 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         outside: if asked.external_hosts { external_hosts(full, namespace) } else { ExternalHosts::default() },
         ..View::empty(Site::clone(&full.site), coverage)
     }
+}
+
+/// The services that a sidecar has to know for its workload's connections to an instance's `address`.
+fn with_instance_at<'a>(address: IpAddr, full: &'a View, asked: &'a Asked) -> impl Iterator<Item = &'a Arc<Service>> {
+    let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
+    let is_told = move |service: &&Arc<Service>| {
+        let has_sidecar = |one: &Endpoint| one.address == address && one.sidecar_port.is_some();
+        // A sidecar that restricts external hosts has to know which addresses are none of theirs.
+        if service.endpoints.iter().any(has_sidecar) { service.owns(address, namespace) } else { asked.external_hosts }
+    };
+    full.at(address).filter(is_told).chain(full.elsewhere_at(address))
 }
 
 /// The hosts outside that clients of a namespace may call.

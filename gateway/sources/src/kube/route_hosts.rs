@@ -59,6 +59,8 @@ fn covering(host: &HostPattern) -> impl Iterator<Item = HostPattern> {
 
 #[cfg(test)]
 mod tests {
+    use isthmus_model::rules::http::ConnectionRule;
+
     use super::*;
 
     #[test]
@@ -80,10 +82,15 @@ mod tests {
             (name(text), Arc::new(HttpRoute { parents, hostnames, created, ..HttpRoute::default() }))
         };
         let mut routes: Routes = (0..).zip(by_age).map(route).collect();
+        let (_, of_shop) = route((9, ("shop/web", "shop.example.com", true)));
+        let passed = ConnectionRule { ports: Vec::new(), hosts: of_shop.hostnames.clone(), rules: Arc::default() };
+        let by_server_name =
+            HttpRoute { hostnames: Vec::new(), connections: vec![passed], ..HttpRoute::clone(&of_shop) };
+        routes.insert(name("other/tls"), Arc::new(by_server_name));
         let errors = settle(&mut routes, &TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
         for (text, _, is_attached) in by_age {
             assert_eq!(routes[&name(text)].parents.len(), usize::from(is_attached), "{text}");
         }
-        assert_eq!(errors.len(), 2);
+        assert_eq!((routes[&name("other/tls")].parents.len(), errors.len()), (0, 3));
     }
 }

@@ -158,5 +158,5 @@ data: {ca.crt: none}
 {apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: shop, labels: {reaches: as-operator}},
   spec: {hosts: [db.example.com], exportTo: [shop], ports: [{number: 80}], resolution: STATIC, endpoints: [{address: 192.0.2.7}]}}
 ---
-{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: server-name, labels: {reaches: as-operator}},
+{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: server-name},
   spec: {hosts: ['*'], gateways: [public], tls: [{match: [{sniHosts: [shop.example.com]}], route: [{destination: {host: reviews, port: {number: 80}}}]}]}}

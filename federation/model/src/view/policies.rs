@@ -1,0 +1,75 @@
+//! Which policies, token rules, `Telemetry` objects and plug-ins apply at a workload or at the ingress.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::{Service, View};
+use crate::authentication::JwtRule;
+use crate::authorization::{AccessRules, Selector};
+use crate::name::NamespacedName;
+use crate::plugin::Plugin;
+use crate::spiffe::WorkloadName;
+use crate::telemetry::Telemetry;
+
+/// Where policies are applied to a request.
+#[derive(Clone, Copy, Debug)]
+pub enum PolicyTarget<'a> {
+    /// At a workload, which is at this address.
+    Workload(Option<&'a WorkloadName>, IpAddr),
+    /// At the ingress, by a route that these Gateways take. Policies for all workloads do not apply there: they name callers by identities,
+    /// which clients from outside do not have.
+    Ingress(&'a [NamespacedName]),
+}
+
+impl View {
+    /// What is said about who may call there.
+    pub fn rules_about<'a>(
+        &'a self,
+        target: PolicyTarget<'a>,
+    ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<AccessRules>)> {
+        let about = self.authorizations.iter().filter(move |(_, policy)| self.selects(&policy.selects, target));
+        about.map(|(name, policy)| (name, &policy.says))
+    }
+
+    /// The rules for tokens there, by the policy that has them.
+    pub fn tokens_about<'a>(
+        &'a self,
+        target: PolicyTarget<'a>,
+    ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<[JwtRule]>)> {
+        let about = self.authentications.iter().filter(move |(_, policy)| self.selects(&policy.selects, target));
+        about.map(|(name, policy)| (name, &policy.rules))
+    }
+
+    /// The `Telemetry` objects that are about a workload.
+    pub fn telemetry_about<'a>(
+        &'a self,
+        target: PolicyTarget<'a>,
+    ) -> impl Iterator<Item = (&'a NamespacedName, &'a Telemetry)> {
+        self.telemetry.iter().filter(move |(_, object)| self.selects(&object.selects, target))
+    }
+
+    /// The plug-ins there, in the order in which requests pass them.
+    #[must_use]
+    pub fn plugins_about<'a>(&'a self, target: PolicyTarget<'a>) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
+        let about = self.plugins.iter().filter(|(_, object)| self.selects(&object.selects, target));
+        let mut plugins: Vec<_> = about.map(|(name, object)| (name, &object.plugin)).collect();
+        plugins.sort_by_key(|(name, plugin)| plugin.rank(name));
+        plugins
+    }
+
+    fn selects(&self, selectors: &[Selector], target: PolicyTarget<'_>) -> bool {
+        selectors.iter().any(|selector| match (selector, target) {
+            (Selector::All, PolicyTarget::Workload(..)) | (Selector::Ingress, PolicyTarget::Ingress(_)) => true,
+            (Selector::Namespace(namespace), PolicyTarget::Workload(workload, _)) => {
+                workload.is_some_and(|workload| workload.namespace == *namespace)
+            }
+            (Selector::Workload(name), PolicyTarget::Workload(workload, _)) => workload == Some(name),
+            (Selector::Service(name), PolicyTarget::Workload(workload, address)) => {
+                let owns = |service: &Arc<Service>| service.owns(address, workload.map(|own| &own.namespace));
+                self.has_instance(name, address) && self.services.get(name).is_none_or(owns)
+            }
+            (Selector::Gateway(name), PolicyTarget::Ingress(gateways)) => gateways.contains(name),
+            _ => false,
+        })
+    }
+}
