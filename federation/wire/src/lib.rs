@@ -58,7 +58,7 @@ pub mod otlp {
 pub mod plugin {
     tonic::include_proto!("isthmus.plugin.v1");
 
-    /// The most memory that the process can be given, in bytes. Compiling takes about 50 times a program's length.
+    /// The most memory that the process can be given, in bytes. Compiling takes 30 times a program's length, or more.
     pub const MEMORY_MAX: u64 = 2 << 30;
 }
 
