@@ -28,7 +28,7 @@ use problems::FetchProblems;
 use crate::config::FetchHost;
 use crate::plugins::Programs;
 
-/// What objects refer to, as far as gateways fetch it. Clones share it.
+/// The keys and programs that gateways fetch for objects. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Fetched {
     /// The programs of plug-ins.

@@ -39,7 +39,7 @@ const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
 /// All programs of one cluster. Its sidecars get them from memory.
 const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" };
-/// What a program counts at least, in MiB, also while its length is not known.
+/// The least size that a program is counted with, in MiB, also while its length is not known.
 const PROGRAM_MIB_LEAST: usize = 4;
 /// Each is a process of the gateway, with up to 32 MiB for the plug-in, and its compiled program.
 const PROCESSES: SharedLimit = SharedLimit { limit: 16, unit: "plug-ins for requests from outside" };

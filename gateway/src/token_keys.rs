@@ -118,7 +118,7 @@ impl Fetcher {
     }
 }
 
-/// Where keys are, of RequestAuthentications that are about something.
+/// The addresses of the keys of RequestAuthentications that apply to something.
 fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = (&NamespacedName, &String)> {
     let policies = catalog.authentications.iter().filter(|(_, policy)| catalog.has_any(&policy.selects));
     let rules = policies.flat_map(|(name, policy)| policy.rules.iter().map(move |rule| (name, rule)));

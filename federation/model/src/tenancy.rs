@@ -1,4 +1,6 @@
-//! What the objects of one namespace may say about others. Teams share a cluster, and each team writes the objects of its own namespaces.
+//! The limits between namespaces: whose objects may concern others, and fair shares.
+//!
+//! Teams share a cluster, and each team writes the objects of its own namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +28,7 @@ pub enum TrustedNamespaces {
 }
 
 impl TrustedNamespaces {
-    /// What stands for all of them in a list.
+    /// The entry of a list that means all namespaces.
     pub const ALL: &str = "*";
 
     /// Whether the objects of a namespace may concern clients of others.
@@ -60,7 +62,7 @@ impl From<TrustedNamespaces> for Vec<String> {
 pub struct SharedLimit {
     /// How much there is.
     pub limit: usize,
-    /// What is counted, in the plural: "ServiceEntries".
+    /// The things that are counted, in the plural: "ServiceEntries".
     pub unit: &'static str,
 }
 

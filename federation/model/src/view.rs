@@ -197,7 +197,7 @@ pub struct View {
     pub routes: Routes,
     /// Which hosts outside may be called. Gateways know it, and sidecars that restrict their workload to them.
     pub outside: ExternalHosts,
-    /// The same for clients in some namespaces. Only gateways know and need it.
+    /// External hosts for the clients of single namespaces. Only gateways know and need them.
     pub outside_by_namespace: Arc<external::ByNamespace>,
     /// Who may call what in the own cluster. A sidecar knows what is about its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,

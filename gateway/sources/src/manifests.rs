@@ -41,7 +41,7 @@ impl Manifests {
         }
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, Pods::new());
-        // Whoever writes the directory says where all instances are.
+        // One team writes the directory, so that all addresses in it are trusted.
         self.services.join(&mut next.services, (&pods, &TrustedNamespaces::All), |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
         });

@@ -140,7 +140,7 @@ pub struct Status {
     /// How gateways' certificates stand.
     #[serde(default)]
     pub issuance: Issuance,
-    /// Where plug-ins run on a kernel without Landlock.
+    /// Data planes that run plug-ins on a kernel without Landlock.
     #[serde(default)]
     pub without_landlock: WithoutLandlock,
 }

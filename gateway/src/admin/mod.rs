@@ -91,7 +91,7 @@ pub struct AdminState {
     pub others: Option<OtherGateways>,
     /// Who calls workloads in plaintext.
     pub plaintext: PlaintextCalls,
-    /// What objects refer to.
+    /// The keys and programs that objects refer to.
     pub(crate) fetched: Fetched,
     /// The plug-ins that this gateway runs.
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,

@@ -63,7 +63,7 @@ pub struct GatewayConfig {
     /// Where the cluster's services are read from.
     #[serde(flatten)]
     pub source: CatalogSource,
-    /// What objects of the catalog may use.
+    /// The settings for objects of the catalog.
     #[serde(flatten)]
     pub objects: ObjectSettings,
     /// What it listens on.

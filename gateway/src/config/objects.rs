@@ -1,4 +1,4 @@
-//! What the objects of the catalog may use: other namespaces, servers, files and memory.
+//! Settings that limit the objects of the catalog: their use of other namespaces, servers, files and memory.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,7 +31,7 @@ const FETCH_HOSTS_MAX: usize = 256;
 /// These settings, which stand at the top of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ObjectSettings {
-    /// Where WasmPlugins find programs that they name by `file`.
+    /// The directory of the programs that WasmPlugins name by `file`.
     pub plugins: PathBuf,
     /// The memory that the process of each of its plug-ins may have, also while it compiles.
     #[serde(with = "size::text")]
@@ -69,7 +69,7 @@ fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZe
     top.scalar("plugin_memory", amount).map_or(NonZeroU64::new(default).expect("not zero"), |bytes| bytes.value)
 }
 
-/// Whoever writes a directory of manifests writes the objects of all namespaces. In a Kubernetes cluster, teams write their own.
+/// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
 fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
     let namespace = |text: &str| match text {
         TrustedNamespaces::ALL => Ok(None),

@@ -28,14 +28,14 @@ use crate::upstream::private::PrivateUpstream;
 /// time to answer a ping.
 const UNREAD_HTTP2_MAX: Duration = Duration::from_secs(PING_EVERY.as_secs() + PONG_WITHIN.as_secs());
 
-/// What a connection's requests are for.
+/// The destinations that a connection's requests can have.
 #[derive(Clone)]
 pub(crate) enum Scope {
     /// Any service or permitted external host, by the authority of each request.
     Authority,
     /// One port of one service, whatever authority a request has.
     Port(ServiceName, u16, Extent),
-    /// What the rules for clients from outside say, for the TLS server name that the client asked for.
+    /// The routes for clients from outside, by the TLS server name that the client asked for.
     Routes(Option<String>),
     /// The service for which a data plane opened the session.
     Session(Arc<PeerSession>, LandingSite),
@@ -90,7 +90,7 @@ impl Connection {
         }
     }
 
-    /// What comes of `waiting`. `None` if the connection has to make room for newer ones before, or its listener drains.
+    /// The result of `waiting`. `None` if the connection has to make room for newer ones before, or its listener drains.
     pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         match &self.permit {
             Some(permit) => permit.pend().wait(waiting, &self.life.drain, self.plane.metrics()).await,
@@ -125,7 +125,7 @@ impl Connection {
         self.serve_negotiated(None, stream)
     }
 
-    /// The same for one that agreed on a version with TLS, and must speak it (RFC 7301 §3.2).
+    /// Serves a client that agreed on a version with TLS, and must speak it (RFC 7301 §3.2).
     pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
         Box::pin(async move {
             let mut detector = Detector::default();

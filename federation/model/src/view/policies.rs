@@ -11,7 +11,7 @@ use crate::plugin::Plugin;
 use crate::spiffe::WorkloadName;
 use crate::telemetry::Telemetry;
 
-/// Where policies are applied to a request.
+/// The place at which policies are applied to a request.
 #[derive(Clone, Copy, Debug)]
 pub enum PolicyTarget<'a> {
     /// At a workload, which is at this address.
@@ -22,7 +22,7 @@ pub enum PolicyTarget<'a> {
 }
 
 impl View {
-    /// What is said about who may call there.
+    /// The rules about who may call there.
     pub fn rules_about<'a>(
         &'a self,
         target: PolicyTarget<'a>,

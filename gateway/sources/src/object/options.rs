@@ -1,4 +1,4 @@
-//! What a site allows in its manifests, and how it reads them.
+//! The settings of a gateway that decide how objects are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,13 +11,13 @@ use isthmus_model::tenancy::TrustedNamespaces;
 
 use super::FieldError;
 
-/// What a site allows in its manifests, and how it reads them.
+/// The settings that decide how objects are read, and which ones are refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// Whether endpoints may be on loopback addresses, as in a cluster on one machine. In other clusters, a manifest could point callers at
     /// ports of their own machines.
     pub allow_loopback: bool,
-    /// Where the gateway itself listens. Endpoints there are refused, because the gateway would call itself.
+    /// The gateway's own addresses. Endpoints there are refused, because the gateway would call itself.
     pub own: OwnListeners,
     /// The own cluster's trust domain, which access policies may call `cluster.local`.
     pub trust_domain: Option<TrustDomain>,
@@ -27,7 +27,7 @@ pub struct ReadOptions {
     pub has_gateways: bool,
     /// Ports of services whose bytes are not looked at when the Service does not say what they are.
     pub opaque_ports: BTreeSet<u16>,
-    /// Where the own cluster is, if that is known.
+    /// The own cluster's locality, if it is known.
     pub locality: Option<Locality>,
     /// Services that can decide about requests, by the name that policies have for them.
     pub providers: BTreeMap<String, Arc<ExternalAuthorizer>>,
@@ -35,7 +35,7 @@ pub struct ReadOptions {
     pub trusted: TrustedNamespaces,
 }
 
-/// Where a gateway listens.
+/// The addresses on which a gateway listens.
 pub type OwnListeners = [Option<SocketAddr>; OWN_LISTENERS_MAX];
 /// A gateway's listeners are seven, and one more is where others are told to find it.
 pub const OWN_LISTENERS_MAX: usize = 8;

@@ -90,7 +90,7 @@ impl Target {
     }
 }
 
-/// What an entry of `targetRefs` stands for, if policies can be about that.
+/// The selector for an entry of `targetRefs`, if policies can be about its kind.
 fn selector_of(target: &TargetRef, namespace: &Label, options: &ReadOptions) -> Option<Selector> {
     let TargetRef { group, kind, name } = target;
     match (group.as_str(), kind.as_str()) {

@@ -39,7 +39,7 @@ impl Plan {
         self.0.push(Change::Write { path: path.into(), text, reader: None });
     }
 
-    /// The same for a file that only root and the user `reader` may read. Its text is not shown.
+    /// Writes a file that only root and the user `reader` may read. Its text is not shown.
     pub(super) fn write_secret(&mut self, path: impl Into<PathBuf>, text: String, reader: &'static str) {
         self.0.push(Change::Write { path: path.into(), text, reader: Some(reader) });
     }

@@ -9,7 +9,7 @@ use crate::cli::CliError;
 /// The users that gateways and sidecars run as. A sidecar must not read a gateway's keys.
 pub(super) const GATEWAY_USER: &str = "isthmus";
 pub(super) const SIDECAR_USER: &str = "isthmus-sidecar";
-/// The group of those who may write below /usr/local, and so be root (Debian Policy §9.1.2).
+/// The group whose members may write below /usr/local, and so become root (Debian Policy §9.1.2).
 const STAFF: u32 = 50;
 
 /// A package's program, and its units by name and text.
@@ -88,7 +88,7 @@ fn open_to_others(program: &Path) -> Option<PathBuf> {
         let by_group = metadata.mode() & 0o020 != 0 && ![0, STAFF].contains(&metadata.gid());
         metadata.uid() != 0 || by_group || metadata.mode() & 0o002 != 0
     };
-    // Where it is, and where links on the way lead.
+    // The path as given, and with its links followed.
     let paths = [std::path::absolute(program).ok(), program.canonicalize().ok()];
     let mut places = paths.iter().flatten().flat_map(|path| path.ancestors());
     places.find(|place| is_open(place)).map(Path::to_owned)

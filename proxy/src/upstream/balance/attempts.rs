@@ -35,7 +35,7 @@ pub const TRIES_PER_GATEWAY: usize = 3;
 #[derive(Debug, Default)]
 pub struct Tried {
     destinations: Vec<Destination>,
-    /// Where nothing answered, once for each attempt.
+    /// Addresses at which nothing answered, once for each attempt.
     silent: Vec<SocketAddr>,
 }
 
