@@ -257,6 +257,14 @@ impl Replay {
         Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: AtomicBool::new(false) }))
     }
 
+    /// Whether more of the body was read than a small one has.
+    #[must_use]
+    pub fn is_upload(&self) -> bool {
+        let Self::Streamed(source) = self else { return false };
+        let kept = &source.lock().kept;
+        !kept.is_whole || kept.cost as u64 > REPLAYED_MAX
+    }
+
     /// Whether the whole body can be sent once more.
     #[must_use]
     pub fn is_intact(&self) -> bool {
@@ -333,8 +341,9 @@ mod tests {
     async fn a_body_begins_again_until_more_was_read_than_is_kept() {
         let replay = Replay::prepare(body(40)).await.expect("a body");
         let mut first = replay.lend();
+        assert!(!replay.is_upload(), "a message of unknown length may be small");
         read(&mut first, 10).await;
-        assert!(replay.is_intact());
+        assert!(replay.is_intact() && replay.is_upload());
         let mut second = replay.lend();
         assert!(first.frame().await.expect("an end").is_err(), "it is no whole body");
         drop(first);

@@ -81,9 +81,12 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Latencies that differ by less than a quarter count as equal: few samples differ by chance, and a choice by them would be
+/// Whether two latencies differ by more than a quarter. Others count as equal: few samples differ by chance, and a choice by them would be
 /// one-sided.
-const SAME_LATENCY: (u64, u64) = (5, 4);
+fn differ(a: u64, b: u64) -> bool {
+    a.max(b).saturating_mul(4) > a.min(b).saturating_mul(5)
+}
+
 /// Initial share of a new upstream, in per mille.
 const FIRST_SHARE: u64 = 100;
 
@@ -236,8 +239,6 @@ impl Cost {
     /// square of the ratio of their usual latencies. A much larger cluster that is a third slower is still preferred: otherwise, many clients
     /// would overload a small cluster nearby.
     pub(super) fn is_below(&self, other: &Self) -> bool {
-        let (more, less) = SAME_LATENCY;
-        let differ = |a: u64, b: u64| a.max(b).saturating_mul(less) > a.min(b).saturating_mul(more);
         let (own_weight, other_weight) = (self.believed_weight(other), other.believed_weight(self));
         match (self.latency, other.latency) {
             (Some(ours), Some(theirs)) if differ(ours, theirs) => {
@@ -255,7 +256,7 @@ impl Cost {
         let weight = u128::from(self.weight);
         if weight == 1 || self.usual == 0 {
             1
-        } else if other.usual == 0 || self.usual <= other.usual {
+        } else if other.usual == 0 || self.usual <= other.usual || !differ(self.usual, other.usual) {
             weight
         } else {
             (weight * u128::from(other.usual).pow(2) / u128::from(self.usual).pow(2)).max(1)
@@ -301,6 +302,7 @@ mod tests {
         let below = |a: Cost, b: Cost| (a.is_below(&b), b.is_below(&a));
         assert_eq!(below(cost(1, 2, None), cost(1, 1, None)), (true, false));
         assert_eq!(below(cost(2, 3, None), cost(0, 1, None)), (false, false), "one of the three is idle");
+        assert_eq!(below(cost(2, 3, Some(110)), cost(0, 1, Some(100))), (false, false), "also if slower by chance");
         assert_eq!(below(cost(3, 3, None), cost(0, 1, None)), (false, true));
         assert_eq!(below(cost(0, 2, None), cost(0, 1, None)), (false, false), "both are idle");
         assert_eq!(below(cost(0, 1, Some(100)), cost(0, 1, Some(120))), (false, false), "the same, by chance");

@@ -86,8 +86,8 @@ pub struct Pick {
     load: Load,
     /// The gateway that leads there, if it leads to others too.
     gateway: Option<Arc<Target>>,
-    /// What its latency counts from.
-    asked_at: Instant,
+    /// The start of its latency, unless that is not measured.
+    asked_at: Option<Instant>,
 }
 
 impl Pick {
@@ -108,12 +108,19 @@ impl Pick {
     /// The destination is asked only now. What it took to open a session is no measure of how it answers: the next requests find the
     /// session open.
     pub fn ask(&mut self, now: Instant) {
-        self.asked_at = now;
+        self.asked_at = Some(now);
+    }
+
+    /// Takes no latency from this attempt. The time of an upload depends on its size and its client, and would keep requests away for seconds.
+    pub fn ignore_latency(&mut self) {
+        self.asked_at = None;
     }
 
     /// The destination answered.
     pub fn succeeded(&self, now: Instant) {
-        self.load.0.observe(now.saturating_duration_since(self.asked_at), now);
+        if let Some(asked_at) = self.asked_at {
+            self.load.0.observe(now.saturating_duration_since(asked_at), now);
+        }
         for target in self.gateway.iter().chain([&self.load.0]) {
             if target.is_marked() && target.change(super::outliers::Record::succeed) {
                 target.arrive(now);
@@ -337,11 +344,19 @@ impl Traffic {
         (service, port): (&Service, u16),
         proximity: Proximity,
         candidate: &Candidate,
-        asked_at: Instant,
+        now: Instant,
     ) -> Pick {
         let (traffic, policy) = (self.clone(), service.policy(port).clone());
         let (destination, gateway) = (candidate.upstream.clone(), candidate.gateway.clone());
-        Pick { destination, proximity, traffic, policy, load: Load::on(&candidate.target), gateway, asked_at }
+        Pick {
+            destination,
+            proximity,
+            traffic,
+            policy,
+            load: Load::on(&candidate.target),
+            gateway,
+            asked_at: Some(now),
+        }
     }
 
     fn candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {

@@ -187,6 +187,18 @@ fn what_it_takes_to_open_a_session_is_held_against_nobody() {
 }
 
 #[test]
+fn the_time_of_an_upload_is_held_against_nobody() {
+    let (fixture, start) = (Fixture::of(2), Instant::now());
+    let pick = |now| fixture.pick(&Tried::default(), now).expect("a destination");
+    (0..100).for_each(|_| pick(start).succeeded(start + Duration::from_millis(5)));
+    let (mut upload, end) = (pick(start), start + Duration::from_secs(1));
+    upload.ignore_latency();
+    upload.succeeded(end);
+    let taker = key_of(upload);
+    assert!((400..600).contains(&(0..1_000).filter(|_| *pick(end).key() == taker).count()));
+}
+
+#[test]
 fn a_newcomer_gets_little_at_first() {
     let mut fixture = Fixture::of(1);
     let start = Instant::now();
