@@ -248,9 +248,10 @@ async fn pods_with_and_without_a_sidecar_get_equal_shares() {
     let without = deployment("plain", "mixed", 3, "0.1", json!({ "isthmus.dev/inject": "disabled" }));
     clusters.east.apply_all(&[without]).await;
     clusters.east.roll_out("plain").await;
-    // Until the other cluster knows that gateways may answer for it.
-    sleep(Duration::from_secs(2)).await;
-    for calls in clusters.call("mixed", 20, 30, async {}).await {
+    // Until the other cluster knows the new pods, and their slow start is over.
+    clusters.call("mixed", 20, 13, async {}).await;
+    // Long, because callers follow the latencies, which differ by chance for some seconds.
+    for calls in clusters.call("mixed", 20, 60, async {}).await {
         calls.assert_served();
         calls.assert_equal_shares(4);
     }
