@@ -367,9 +367,6 @@ async fn deliver(
         let attempt = Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, silence };
         let ended = attempt.run_or_leave(&mut pick, &mut attempts).await;
         other.pair = attempt.pair.into_inner().unwrap_or_else(PoisonError::into_inner);
-        if outgoing.body.is_upload() {
-            pick.ignore_latency();
-        }
         let (delivery, status, fault, reason) = match ended {
             Ok(response) => {
                 let status = response.status();

@@ -77,6 +77,9 @@ impl Attempt<'_> {
             None => self.send(pick).await,
         };
         let mut response = sent?;
+        if self.outgoing.body.is_upload() {
+            pick.ignore_latency();
+        }
         if let Some(private) = self.outgoing.private {
             private.set_destination(pick.key().clone());
         }
