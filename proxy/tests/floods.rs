@@ -4,13 +4,14 @@
 
 #![allow(missing_docs, dead_code, unused_imports)] // the modules are those of `data_plane`, and not all of them is used
 
-#[path = "data_plane/federation/mod.rs"]
-mod federation;
-#[path = "data_plane/surfaces/mod.rs"]
-mod surfaces;
+mod data_plane {
+    pub(crate) mod federation;
+    pub(crate) mod surfaces;
+}
 
 use std::time::{Duration, Instant};
 
+use data_plane::{federation, surfaces};
 use federation::{HOST, TCP, get, status};
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::harness::{peak, resident};

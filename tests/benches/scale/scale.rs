@@ -5,7 +5,7 @@
 
 mod etcd;
 mod fleet;
-#[path = "../../../federation/tests/gateway/mod.rs"]
+#[path = "../../../federation/tests/federation/gateway.rs"]
 #[allow(dead_code, clippy::panic, reason = "shared with the tests of isthmus-federation, which use all of it")]
 mod gateway;
 mod model;

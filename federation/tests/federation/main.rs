@@ -3,11 +3,8 @@
 #![allow(clippy::panic)]
 
 mod gateway;
-#[path = "federation/signatures.rs"]
 mod signatures;
-#[path = "federation/snapshots.rs"]
 mod snapshots;
-#[path = "federation/versions.rs"]
 mod versions;
 
 use std::sync::atomic::Ordering;
