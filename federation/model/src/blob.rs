@@ -1,4 +1,4 @@
-//! Bytes that the core carries and does not look into: certificates, requests, sealed keys.
+//! Bytes that the model stores without parsing them: certificates, certificate requests, sealed keys.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What one cluster has: its services, their endpoints, and which of them it exports.
+//! The catalog of one cluster: its services, their endpoints, and its exports.
 
 mod ingress;
 mod settings;
@@ -39,7 +39,7 @@ pub const IDENTITIES_PER_EXPORT_MAX: usize = 64;
 /// Endpoints of one service in one cluster (ten full EndpointSlices).
 pub const ENDPOINTS_PER_SERVICE_MAX: usize = 10_000;
 
-/// How bytes on a port are to be read (`appProtocol`, KEP-3726, or the port name's prefix).
+/// The application protocol of a port (`appProtocol`, KEP-3726, or the port name's prefix).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AppProtocol {
@@ -50,12 +50,12 @@ pub enum AppProtocol {
     /// Opaque bytes.
     #[default]
     Tcp,
-    /// Nobody said: each connection's first bytes tell.
+    /// Undeclared: detected from each connection's first bytes.
     Detect,
 }
 
 impl AppProtocol {
-    /// Whether all that comes on the port is requests, which are routed one by one.
+    /// Whether the port carries only HTTP requests, which are routed individually.
     #[must_use]
     pub fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Http2)
@@ -69,7 +69,7 @@ pub struct ServicePort {
     pub name: Option<Label>,
     /// The number that callers use.
     pub port: u16,
-    /// How its bytes are read.
+    /// Its application protocol.
     pub protocol: AppProtocol,
 }
 
@@ -84,41 +84,41 @@ pub struct Endpoint {
     pub sidecar_port: Option<u16>,
     /// The identity that the workload runs as.
     pub workload: WorkloadName,
-    /// `conditions.ready`: whether it takes new work.
+    /// `conditions.ready`: whether it accepts new traffic.
     pub ready: bool,
-    /// Service ports on which nothing answers the gateway's probes. Only a hint: they are used if there is nothing else.
+    /// Service ports that fail the gateway's probes. Only a hint: they are still used if there is no other endpoint.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent: BTreeSet<u16>,
-    /// Whether it is a further address of a dual-stack pod, which takes its work at another one.
+    /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
-    /// Whether only an EndpointSlice of an untrusted namespace says that the address is that namespace's. It may be another team's pod, or a
-    /// database outside. Only gateways know and need it.
+    /// Whether only an EndpointSlice of an untrusted namespace claims the address for that namespace. It may be another
+    /// team's pod, or an external database. Set only on gateways.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unconfirmed: bool,
-    /// Its zone or node, whichever its service's [`Preference`] is about.
+    /// Its zone or node, depending on its service's [`Preference`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Box<str>>,
-    /// Labels by which other clusters choose it; `None` without any.
+    /// The labels by which other clusters select it; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Arc<Labels>>,
 }
 
 impl Endpoint {
-    /// Whether it takes new work, as its source says.
+    /// Whether the endpoint is ready and not a secondary address.
     #[must_use]
     pub fn takes_work(&self) -> bool {
         self.ready && !self.secondary
     }
 
-    /// Whether it takes new work for `port`, as far as probes can tell.
+    /// Whether the endpoint accepts new traffic on `port` and has not failed its probes there.
     #[must_use]
     pub fn answers(&self, port: u16) -> bool {
         self.takes_work() && self.ports.contains_key(&port) && !self.silent.contains(&port)
     }
 
-    /// Whether it takes new work for any of `ports`, as far as probes can tell. Only ports of HTTP are probed: the others cannot vouch for an
-    /// instance whose probed ones are silent.
+    /// Whether the endpoint accepts new traffic on any of `ports`, according to probes. Only HTTP ports are probed, so
+    /// other ports do not count if all probed ones fail.
     #[must_use]
     pub fn answers_any(&self, ports: &[ServicePort]) -> bool {
         let is_probed = |port: &&ServicePort| port.protocol.is_http() && self.ports.contains_key(&port.port);
@@ -129,7 +129,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether nothing answers on any port.
+    /// Whether all of its ports fail their probes.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         !self.ports.is_empty() && self.ports.keys().all(|port| self.silent.contains(port))
@@ -139,19 +139,19 @@ impl Endpoint {
 /// A service as its own cluster knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalService {
-    /// What it offers, sorted by port.
+    /// Its ports, sorted by number.
     pub ports: Vec<ServicePort>,
     /// Its instances, sorted by address.
     pub endpoints: Arc<[Endpoint]>,
     /// Whether a `ServiceExport` of the same name exists.
     pub exported: bool,
-    /// Further addresses of dual-stack pods, each with the pod's first one: such a pod is one instance.
+    /// The additional addresses of dual-stack pods, each mapped to the pod's first one. Such a pod is one instance.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dual_stack: BTreeMap<IpAddr, IpAddr>,
-    /// Its ClusterIPs, where a Kubernetes API tells them.
+    /// Its ClusterIPs, if the source is a Kubernetes API.
     #[serde(default, skip_serializing_if = "<[IpAddr]>::is_empty")]
     pub cluster_ips: Arc<[IpAddr]>,
-    /// What else it says; `None` for the default.
+    /// Its other settings; `None` for the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Arc<ServiceSettings>>,
     /// Host names of instances, where they have one.
@@ -160,33 +160,33 @@ pub struct LocalService {
     /// Whether calls to its ClusterIPs go to other clusters while none of its instances is ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_over: bool,
-    /// How its instances are checked, beside connections to their ports.
+    /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
 }
 
-/// How a gateway finds out whether an instance serves.
+/// The active health check that a gateway runs against a service's instances.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
     /// The path of the GET request. `None`: a TCP connection is enough.
     pub path: Option<String>,
     /// The port of the service to check. `None`: its first port, or with a path, its first port that is not plain TCP.
     pub port: Option<u16>,
-    /// The pause between two checks.
+    /// The interval between two checks.
     pub every: Duration,
-    /// Good answers in a row until an instance that failed gets requests again.
+    /// The number of consecutive successes after which a failed instance gets requests again.
     pub healthy: u32,
-    /// Bad answers in a row until an instance has failed.
+    /// The number of consecutive failures after which an instance is unhealthy.
     pub unhealthy: u32,
 }
 
 impl LocalService {
-    /// Instances that take new work.
+    /// The ready endpoints.
     pub fn ready(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().filter(|endpoint| endpoint.ready)
     }
 
-    /// What the federation is told about this service.
+    /// The export that describes this service to the federation.
     #[must_use]
     pub fn export(&self) -> Export {
         let identities = self.endpoints.iter().filter(|e| e.sidecar_port.is_some()).map(|e| e.workload.clone());
@@ -198,19 +198,19 @@ impl LocalService {
         }
     }
 
-    /// Whether its name stands for its instances.
+    /// Whether the service is headless: its name resolves to its instances.
     #[must_use]
     pub fn is_headless(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.headless)
     }
 
-    /// Those of `endpoints` that take work, by their names.
+    /// The named instances of those `endpoints` that are ready and do not fail all probes.
     #[must_use]
     pub fn instances(&self, endpoints: &[Endpoint]) -> Instances {
         let mut instances: Vec<NamedInstance> = Vec::new();
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.is_silent()) {
             let (address, ports) = (endpoint.address, &endpoint.ports);
-            // They are sorted by address. Several processes at one address are one instance.
+            // Endpoints are sorted by address. Several processes at one address are one instance.
             if let Some(last) = instances.last_mut().filter(|last| last.address == address) {
                 last.ports.extend(ports);
                 continue;
@@ -226,27 +226,28 @@ impl LocalService {
     }
 }
 
-/// Everything a cluster has, as its source (manifests or the API server) tells.
+/// A cluster's services and rules, as read from its source (manifests or the API server).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalCatalog {
     /// Services by name.
     pub services: OrdMap<ServiceName, LocalService>,
-    /// Where requests from outside go.
+    /// The routes for ingress and for services.
     pub routes: OrdMap<RouteName, Arc<HttpRoute>>,
-    /// Which external hosts may be called. A rule for this cluster's own clients, and therefore not in the registry.
+    /// The external hosts that may be called. They apply only to this cluster's clients, so they are not in the
+    /// registry.
     pub outside: OrdMap<NamespacedName, Arc<ExternalHost>>,
-    /// How requests to services are treated that clients of this cluster send, where not as usual. How a cluster calls is its
-    /// own affair, and not in the registry.
+    /// The traffic policies for requests from this cluster's clients, where they differ from the default. They are
+    /// local to the cluster, and not in the registry.
     pub traffic: OrdMap<ServiceName, Arc<TrafficPolicy>>,
-    /// Parts of services' instances that rules can name.
+    /// The subsets of services' instances that rules can name.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub subsets: OrdMap<ServiceName, Arc<Subsets>>,
-    /// Who may call what here. Rules of the cluster where calls land, and not in the registry either.
+    /// The authorization policies. The destination cluster enforces them, so they are not in the registry either.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
-    /// Which tokens its workloads take.
+    /// The rules for the JWTs that its workloads accept.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub authentications: OrdMap<NamespacedName, RequestAuthentication>,
-    /// What its data planes log.
+    /// The telemetry settings of its data planes.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub telemetry: OrdMap<NamespacedName, Telemetry>,
     /// Plug-ins of its workloads.
@@ -255,33 +256,33 @@ pub struct LocalCatalog {
     /// Gateways of the Gateway API, in a Kubernetes cluster.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub gateways: OrdMap<NamespacedName, Arc<IngressGateway>>,
-    /// What a Kubernetes cluster has for services of the federation. `None` for a cluster without it.
+    /// The namespaces and service imports of a Kubernetes cluster; `None` without Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imports: Option<Imports>,
 }
 
-/// Subsets of one service.
+/// Maximum number of subsets of one service.
 pub const SUBSETS_MAX: usize = 64;
 
 /// The subsets of a service by name.
 pub type Subsets = BTreeMap<Label, Subset>;
 
-/// A part of a service's instances.
+/// A subset of a service's instances.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subset {
-    /// The labels that they have.
+    /// The labels that select the instances.
     #[serde(default)]
     pub labels: Labels,
-    /// Where those of the own cluster are.
+    /// The addresses of the instances in the local cluster.
     pub addresses: BTreeSet<IpAddr>,
-    /// How requests to them are treated.
+    /// The traffic policy for requests to the subset.
     pub traffic: Arc<TrafficPolicy>,
 }
 
-/// How a Kubernetes cluster takes in services of the federation.
+/// The state that a Kubernetes cluster has for importing services of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imports {
-    /// Its namespaces. Services in others do not exist there: a namespace is the cluster's consent (KEP-1645).
+    /// Its namespaces. Services of other namespaces are not imported: a namespace is the cluster's consent (KEP-1645).
     pub namespaces: OrdMap<Label, ()>,
     /// Services that have an address in the cluster.
     pub services: OrdMap<ServiceName, Arc<Import>>,
@@ -292,27 +293,27 @@ pub struct Imports {
 pub struct Import {
     /// Its clusterset addresses, one for each family.
     pub addresses: Vec<IpAddr>,
-    /// Service port → port on which the gateways take what is sent there.
+    /// Service port → port on which the gateways accept the traffic for it.
     pub ports: BTreeMap<u16, u16>,
 }
 
-/// What a cluster offers to the federation under a service's name. Endpoints stay at home: callers reach
-/// the cluster's gateway, which knows them. Liveness does not go through the registry either.
+/// A cluster's export of a service. Endpoints are not included: callers connect to the cluster's gateway, which knows
+/// them. Health does not go through the registry either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Export {
-    /// The ports on offer.
+    /// The exported ports.
     pub ports: Vec<ServicePort>,
     /// The workloads that may answer for the service (secure naming).
     pub identities: BTreeSet<WorkloadName>,
     /// Whether the cluster's gateway may itself answer, for instances without a sidecar.
     pub terminated: bool,
-    /// What else the service says; `None` for the default. Since protocol 4.
+    /// The service's other settings; `None` for the defaults. Since protocol 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<Arc<ServiceSettings>>,
 }
 
 impl Export {
-    /// About as many bytes as it takes in the registry's file.
+    /// The approximate size of the export in the registry's file, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let port = |port: &ServicePort| 60 + port.name.as_ref().map_or(0, |name| name.as_str().len());
@@ -323,7 +324,7 @@ impl Export {
         120 + ports + identities + self.settings.as_ref().map_or(0, |settings| settings.size())
     }
 
-    /// Whether the service's name stands for its instances.
+    /// Whether the service is headless: its name resolves to its instances.
     #[must_use]
     pub fn is_headless(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.headless)
@@ -331,7 +332,8 @@ impl Export {
 }
 
 impl LocalCatalog {
-    /// Whether any of these selectors is about something that the cluster has. A namespace can have workloads that no Service names.
+    /// Whether any of the selectors can match something in the cluster. Selectors of namespaces and workloads always
+    /// can, because a namespace can have workloads that no Service names.
     #[must_use]
     pub fn has_any(&self, selectors: &[Selector]) -> bool {
         selectors.iter().any(|selector| match selector {
@@ -340,13 +342,13 @@ impl LocalCatalog {
             Selector::All | Selector::Namespace(_) | Selector::Workload(_) | Selector::Ingress => true,
         })
     }
-    /// The ports of a service as its callers use them. Requests can go to an application that speaks TLS itself if a policy says how, whatever
-    /// its port is called.
+    /// The ports of a service as its callers use them. If a policy originates TLS to a TCP port, its protocol is
+    /// detected instead, so that requests can reach an application that speaks TLS itself, whatever the port's name.
     #[must_use]
     pub fn ports_of(&self, name: &ServiceName, service: &LocalService) -> Vec<ServicePort> {
-        let treated = self.traffic.get(name);
+        let traffic = self.traffic.get(name);
         let speaks_tls =
-            |port: u16| treated.is_some_and(|policy| policy.ports.get(&port).unwrap_or(policy).tls.is_some());
+            |port: u16| traffic.is_some_and(|policy| policy.ports.get(&port).unwrap_or(policy).tls.is_some());
         let as_used = |port: &ServicePort| match port.protocol {
             AppProtocol::Tcp if speaks_tls(port.port) => ServicePort { protocol: AppProtocol::Detect, ..port.clone() },
             _ => port.clone(),
@@ -361,13 +363,13 @@ impl LocalCatalog {
         self.diff_of(self.services.keys().chain(agreed.keys()).collect(), agreed)
     }
 
-    /// As [`diff`](Self::diff), where `catalog` and `record` agreed before: what both share with the ones of now is not
-    /// looked at.
+    /// Like [`diff`](Self::diff), given an earlier `catalog` and `record` that matched. Only services that changed
+    /// since then are compared.
     #[must_use]
     pub fn diff_since(&self, catalog: &Self, record: &Offered, agreed: &Offered) -> Vec<Command> {
         let services = catalog.services.diff(&self.services).map(key);
-        let treated = catalog.traffic.diff(&self.traffic).map(key);
-        self.diff_of(services.chain(treated).chain(record.diff(agreed).map(key)).collect(), agreed)
+        let traffic = catalog.traffic.diff(&self.traffic).map(key);
+        self.diff_of(services.chain(traffic).chain(record.diff(agreed).map(key)).collect(), agreed)
     }
 
     fn diff_of(&self, names: BTreeSet<&ServiceName>, agreed: &Offered) -> Vec<Command> {
@@ -377,7 +379,7 @@ impl LocalCatalog {
         commands
     }
 
-    /// What brings the record of one service to what the catalog says.
+    /// The command that makes the record of one service match the catalog, if they differ.
     fn command(&self, name: &ServiceName, known: Option<&Arc<Exported>>) -> Option<Command> {
         let service = name.clone();
         let Some(local) = self.services.get(name).filter(|local| local.exported) else {
@@ -385,7 +387,7 @@ impl LocalCatalog {
         };
         let mut export = Export { ports: self.ports_of(name, local), ..local.export() };
         match known {
-            // With no instance left, what is known about who may answer stays true.
+            // Without endpoints, the recorded identities stay valid.
             Some(known) if local.endpoints.is_empty() => {
                 export.identities.clone_from(&known.export.identities);
                 export.terminated = known.export.terminated;

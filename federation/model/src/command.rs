@@ -1,7 +1,7 @@
-//! What can be proposed to the registry, and what comes of it.
+//! The commands that can be proposed to the registry, and their results.
 //!
-//! A command carries everything that its application needs, including the time, so that every replica
-//! applies it alike. Each is idempotent: proposing it again after an unclear answer is always safe.
+//! A command carries everything needed to apply it, including the time, so that every replica applies it identically.
+//! Each is idempotent: retrying after an ambiguous result is always safe.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,15 +18,15 @@ use crate::registry::token::{Digest, Grant, TokenId};
 use crate::registry::trust::{Envelopes, Phase, Root};
 use crate::time::UnixMillis;
 
-/// A command with its authenticated author and the time at which the leader took it.
+/// A command with its authenticated author and the time at which the leader accepted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The cluster whose gateway proposed it. Set by the leader from the proposer's certificate; a
     /// cluster's own records can be changed under no other origin.
     pub origin: ClusterName,
-    /// The leader's clock when it took the command.
+    /// The leader's clock when it accepted the command.
     pub at: UnixMillis,
-    /// What to do.
+    /// The command.
     pub command: Command,
     /// Proves that a gateway of the origin proposed it, once the registry requires signatures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,11 +46,11 @@ impl Entry {
 pub struct Signature {
     /// The gateway.
     pub node: NodeId,
-    /// Counts its signatures. The registry accepts each number once, so that nobody can repeat the command.
+    /// The gateway's sequence number. The registry accepts each number once, so the command cannot be replayed.
     pub number: u64,
-    /// The key that it shows to other gateways (SubjectPublicKeyInfo, DER).
+    /// The key with which the gateway authenticates to other gateways (SubjectPublicKeyInfo, DER).
     pub key: Blob,
-    /// ECDSA with this key.
+    /// The ECDSA signature, made with this key.
     pub bytes: Blob,
 }
 
@@ -61,13 +61,13 @@ pub struct Introduction {
     pub cluster: ClusterName,
     /// Its name within the cluster.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
     /// The address at which other gateways and sidecars reach its east-west port.
     pub east_west: SocketAddr,
-    /// Where secrets for it are sealed to.
+    /// The public key to which secrets for this gateway are sealed.
     pub sealing_key: SealingKey,
-    /// The keys that it asks to have certified.
+    /// Its certificate requests.
     pub requests: Requests,
 }
 
@@ -77,13 +77,13 @@ pub struct Introduction {
 pub enum Command {
     /// Starts the federation. Only the first entry of a registry can be this.
     Found {
-        /// Its name.
+        /// The federation's domain.
         federation: FederationDomain,
         /// The federated root.
         root: Root,
         /// The first gateway.
         founder: Introduction,
-        /// What the root signed for it.
+        /// The certificates that the root signed for the first gateway.
         certificates: Certificates,
     },
     /// Records a token. The registry learns only the hash of its secret.
@@ -92,159 +92,159 @@ pub enum Command {
         id: TokenId,
         /// SHA-256 of the secret part.
         secret_hash: Digest,
-        /// What the token is good for.
+        /// The permission that the token grants.
         grant: Grant,
-        /// When it stops working.
+        /// The time of expiry.
         expires_at: UnixMillis,
-        /// The gateway at which an operator asked for it.
+        /// The gateway at which an operator requested the token.
         gateway: Label,
-        /// The root that it pins, by its key.
+        /// The key digest of the root that the token pins.
         root: Digest,
     },
-    /// Makes a token useless from now on.
+    /// Revokes a token.
     RevokeToken {
-        /// Which one.
+        /// The token's id.
         id: TokenId,
     },
-    /// Uses a join token and admits the gateway that presented it. It is a member once it is certified.
+    /// Redeems a join token and admits the gateway that presented it. The gateway is a member once it is certified.
     RedeemToken {
-        /// Which token.
+        /// The token's id.
         id: TokenId,
         /// SHA-256 of the secret that was presented.
         secret_hash: Digest,
-        /// Who presented it.
+        /// The gateway that presented the token.
         newcomer: Introduction,
-        /// From where, as the gateway that was asked saw it.
+        /// The newcomer's source address, as seen by the gateway that it contacted.
         from: Option<IpAddr>,
     },
     /// Asks for new certificates for one of the origin's own gateways: a renewal.
     RequestCertificates {
-        /// Which gateway.
+        /// The gateway.
         node: NodeId,
-        /// For which keys.
+        /// The certificate requests for its new keys.
         requests: Requests,
     },
-    /// Answers a gateway's pending requests.
+    /// Records the certificates that answer a gateway's pending requests.
     Issue {
-        /// Which gateway's.
+        /// The gateway.
         node: NodeId,
-        /// The authority key that they were for, by which a late answer to other requests is told apart.
+        /// The authority key of the requests, which distinguishes a late answer to superseded requests.
         authority_key: Digest,
-        /// The answer.
+        /// The signed certificates.
         certificates: Certificates,
     },
-    /// Seals a root's key to other gateways than before: to those that vote now.
+    /// Seals a root's key to a new set of gateways: the current keepers, by default the voters.
     Reseal {
-        /// The root, by its key.
+        /// The digest of the root's key.
         root: Digest,
-        /// Its key for each of them.
+        /// The root's private key, sealed to each of these gateways.
         envelopes: Envelopes,
     },
-    /// Names the clusters that keep the roots' keys from now on.
+    /// Sets the clusters that keep the roots' keys.
     SetKeepers {
-        /// Which ones; none for those of all voters.
+        /// The clusters; empty for the default, the voters.
         clusters: BTreeSet<ClusterName>,
     },
-    /// Begins the change to a new root.
+    /// Starts a root rotation.
     StartRotation {
-        /// The new one.
+        /// The new root.
         root: Root,
     },
-    /// Tells that a gateway and its sidecars have done what a phase of the rotation asks.
+    /// Reports that a gateway and its sidecars have completed a phase of the rotation.
     Acknowledge {
-        /// Which gateway.
+        /// The gateway.
         node: NodeId,
-        /// The new root, by its key.
+        /// The digest of the new root's key.
         root: Digest,
         /// The phase.
         phase: Phase,
     },
-    /// Goes on with the rotation, when everyone has done their part of a phase.
+    /// Advances the rotation once all gateways have completed a phase.
     AdvanceRotation {
-        /// The new root, by its key.
+        /// The digest of the new root's key.
         root: Digest,
-        /// The phase that shall be over.
+        /// The phase to end.
         from: Phase,
     },
-    /// Gives a rotation up that has not signed anything yet.
+    /// Aborts a rotation whose new root has not signed anything yet.
     AbortRotation,
-    /// Tells new addresses or a new locality of one of the origin's own gateways.
+    /// Updates the addresses or the locality of one of the origin's own gateways.
     UpdateNode {
-        /// Which gateway.
+        /// The gateway.
         node: NodeId,
-        /// Its east-west address from now on.
+        /// Its new east-west address.
         east_west: SocketAddr,
-        /// Its control port from now on, if its cluster's sidecars can reach it.
+        /// The new address of its control port, if its cluster's sidecars can reach it.
         control: Option<SocketAddr>,
-        /// Where its cluster stands from now on.
+        /// The new locality of its cluster.
         locality: Locality,
     },
-    /// Moves traffic away from a cluster, or lets it come back.
+    /// Starts or ends moving traffic away from a cluster.
     Drain {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
-        /// Away, or back.
+        /// Whether to start or to end the drain.
         draining: bool,
     },
-    /// Ends a cluster's membership, in order.
+    /// Ends a cluster's membership gracefully.
     Leave {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
     },
-    /// Ends a cluster's membership at once, and trust in all of its keys.
+    /// Ends a cluster's membership immediately, and denies all of its keys.
     Fence {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
-        /// Why, in the operator's words.
+        /// The operator's reason.
         why: String,
     },
-    /// Takes a fence back, unless the cluster has joined anew since.
+    /// Lifts a fence, unless the cluster has rejoined since.
     Unfence {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
     },
-    /// Makes a cluster one whose operators may act on others, or takes that away.
+    /// Grants or removes the administrator role, which lets a cluster's operators act on other clusters.
     SetAdministrator {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
-        /// Given, or taken.
+        /// Whether to grant or to remove the role.
         administrator: bool,
     },
-    /// Offers a service of the origin to the federation, or changes the offer.
+    /// Exports a service of the origin to the federation, or changes the export.
     SetExport {
         /// The service.
         service: ServiceName,
-        /// The offer.
+        /// The export.
         export: Export,
     },
-    /// Says which clusters may export a namespace or a service.
+    /// Sets the clusters that may export a namespace or a service.
     SetExporters {
-        /// What it is about.
+        /// The namespace or service that the rule covers.
         scope: ExportScope,
-        /// Who may; none for no rule.
+        /// The clusters that may export; empty to remove the rule.
         clusters: BTreeSet<ClusterName>,
     },
-    /// Has the registry accept signed commands only, from now on.
+    /// Makes the registry accept only signed commands from this entry on.
     RequireSignatures,
-    /// Takes their numbers away from services that nobody has offered for long, so that others can have their addresses.
+    /// Releases the address numbers of services that have long been withdrawn, so that other services can use them.
     ReleaseAddresses {
-        /// Which ones. Those that are offered again keep theirs.
+        /// The services. Any that have been exported again keep their numbers.
         services: Vec<ServiceName>,
     },
-    /// Takes back an offer of the origin.
+    /// Withdraws an export of the origin.
     WithdrawExport {
         /// The service.
         service: ServiceName,
     },
 }
 
-/// What a command did.
+/// The effect of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Outcome {
     /// The registry changed.
     Changed,
-    /// The registry already was as the command wants it.
+    /// The registry was already in the requested state.
     Unchanged,
     /// The gateway is a member with this node id (also when it was admitted by an earlier attempt with
     /// the same key).
@@ -254,14 +254,14 @@ pub enum Outcome {
     },
 }
 
-/// Why the registry would not do it. A refused command changes nothing.
+/// The reason for which the registry refused a command. A refused command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Refusal {
     /// A second founding.
     #[error("the federation {federation} exists already: join it with a token instead of founding it")]
     AlreadyFounded {
-        /// The one that exists.
+        /// The existing federation.
         federation: FederationDomain,
     },
     /// Nothing can be done before the founding.
@@ -270,13 +270,13 @@ pub enum Refusal {
     /// The token's id is not in the registry.
     #[error("the token is unknown: it was never minted here, or its record is long expired; create a new one")]
     TokenUnknown,
-    /// The id is known, the secret is not its secret.
+    /// The id is known, but the secret does not match.
     #[error("the token's secret does not match: it was altered on the way; copy it again or create a new one")]
     TokenSecretMismatch,
-    /// Past its time.
+    /// The token has expired.
     #[error("the token expired: create a new one, with a longer --ttl if needed")]
     TokenExpired,
-    /// Redeemed by as many as it admits.
+    /// The token has admitted its maximum number of gateways.
     #[error("the token was used already: it admits no more gateways; create a new one")]
     TokenUsed,
     /// Revoked by an operator.
@@ -298,13 +298,13 @@ pub enum Refusal {
         /// The region that presented it.
         presented: Label,
     },
-    /// Presented from elsewhere.
+    /// Presented from a source address that the token does not allow.
     #[error("the token does not work from this address: it was created with --from; join from there")]
     TokenWrongSource,
     /// A workload token presented for a join, or the reverse.
     #[error("the token is of the wrong kind: joins take a --cluster token, sidecars a --workload token")]
     TokenWrongKind,
-    /// An id that exists with other content.
+    /// A token with this id exists with different content.
     #[error("a token with this id exists already with other content")]
     TokenConflict,
     /// Not an address at which other machines reach a gateway.
@@ -313,10 +313,10 @@ pub enum Refusal {
         /// The address.
         address: SocketAddr,
     },
-    /// The key was withdrawn from use.
+    /// The key is on the deny list.
     #[error("the key belongs to a cluster that was fenced or left: start with an empty data directory and a new token")]
     KeyDenied,
-    /// A key names one gateway; this one is another's.
+    /// The key belongs to another gateway.
     #[error(
         "the key is that of gateway {gateway} in cluster {cluster}: a data directory cannot be copied, start this gateway with an empty one"
     )]
@@ -329,60 +329,61 @@ pub enum Refusal {
     /// The federation has no such gateway, or has replaced it.
     #[error("gateway {node} is not a member: it was replaced, left or was fenced; join again with a new token")]
     NodeUnknown {
-        /// Which one.
+        /// The gateway's node id.
         node: NodeId,
     },
-    /// Only administrators act on others.
+    /// Only administrators may act on other clusters.
     #[error(
         "cluster {origin} may do this only to itself: ask in a cluster that administers the federation (`isthmus clusters` marks them)"
     )]
     NotAdministrator {
-        /// Who tried.
+        /// The cluster that proposed the command.
         origin: ClusterName,
     },
-    /// There would be nobody left to administer the federation.
+    /// The federation would be left without an administrator.
     #[error("cluster {cluster} is the last that administers the federation: make another one an administrator first")]
     LastAdministrator {
-        /// Which one.
+        /// The last administrator.
         cluster: ClusterName,
     },
-    /// Nobody would be left who can open the root's key.
+    /// No remaining gateway could decrypt the root's key.
     #[error(
         "cluster {cluster} is the last that keeps the root's key: let others keep it first (`isthmus ca status`, `isthmus ca keepers`)"
     )]
     LastKeeper {
-        /// Which one.
+        /// The last keeper.
         cluster: ClusterName,
     },
-    /// Others were named to export the service.
+    /// An export rule does not allow this cluster to export the service.
     #[error("cluster {origin} may not export {service}: see `isthmus exporters list`")]
     NotExporter {
-        /// Who tried.
+        /// The cluster that proposed the command.
         origin: ClusterName,
-        /// Which service.
+        /// The service.
         service: ServiceName,
     },
     /// A cluster does not fence itself.
     #[error("a cluster cannot fence itself: use `isthmus cluster leave`, or fence it from another cluster")]
     FencesItself,
-    /// There is no fence to take back.
+    /// There is no fence to lift.
     #[error("cluster {cluster} is not fenced, or has joined anew since")]
     NotFenced {
-        /// Which one.
+        /// The cluster.
         cluster: ClusterName,
     },
-    /// The root was replaced while the cluster was out: it does not trust the others any more, nor they it.
+    /// The root was replaced while the cluster was fenced, so it and the members do not trust each other's
+    /// certificates.
     #[error(
         "cluster {cluster} missed a rotation of the root while it was fenced: let it join anew, with a new token and an empty data directory"
     )]
     MissedRotation {
-        /// Which one.
+        /// The fenced cluster.
         cluster: ClusterName,
     },
     /// There is no such cluster.
     #[error("cluster {cluster} is not a member: see `isthmus clusters`")]
     ClusterUnknown {
-        /// Which one.
+        /// The cluster.
         cluster: ClusterName,
     },
     /// The root is not one of the federation's.
@@ -391,56 +392,56 @@ pub enum Refusal {
     /// The root's key is kept offline.
     #[error("the root's key is with the operator, not in the registry: use `isthmus ca sign` where it is")]
     RootOffline,
-    /// Only who can open the root's key, or signs offline for the federation, gives certificates.
+    /// Only a keeper of the root's key, or an administrator if the root is offline, may issue certificates.
     #[error("cluster {origin} does not keep the root's key")]
     NotKeeper {
-        /// Who tried.
+        /// The cluster that is not a keeper.
         origin: ClusterName,
     },
-    /// Signed by another root than the one whose turn it is.
+    /// The certificates are signed by a root other than the current issuer.
     #[error("the certificates are not signed by the root that signs at present: see `isthmus ca status`")]
     WrongIssuer,
-    /// The same root again.
+    /// The new root is the current root.
     #[error("this root is the federation's already")]
     SameRoot,
-    /// A root that was replaced not long ago.
+    /// The new root was retired too recently.
     #[error(
         "this root was replaced within the last 100 days, and what it signed then would be trusted again: make another one"
     )]
     RootRetired,
-    /// One rotation at a time.
+    /// Another rotation is in progress, or the rotation's state does not allow the command.
     #[error("a rotation of the root is under way: see `isthmus ca status`, go on with `isthmus ca rotate`")]
     RotationUnderWay,
-    /// Someone has not done their part.
+    /// Some gateways have not completed the current phase.
     #[error("{} gateways have not done their part yet: see `isthmus ca status`", nodes.len())]
     RotationWaits {
-        /// Who.
+        /// These gateways.
         nodes: Vec<NodeId>,
     },
     /// The origin may not change this record.
     #[error("cluster {origin} may change only its own records")]
     NotOwner {
-        /// Who tried.
+        /// The cluster that proposed the command.
         origin: ClusterName,
     },
-    /// The origin's gateways have not proposed it, or it was applied already.
+    /// The entry is not signed by a gateway of its origin, or was already applied.
     #[error("no gateway of cluster {origin} has signed the write")]
     NotSigned {
-        /// The cluster that it names.
+        /// The origin that the entry names.
         origin: ClusterName,
     },
-    /// The origin is no member.
+    /// The origin is not a member.
     #[error("cluster {origin} is not a member of the federation")]
     NotMember {
-        /// Who tried.
+        /// The cluster that proposed the command.
         origin: ClusterName,
     },
     /// A named bound was reached.
     #[error("the limit of {limit} {what} is reached")]
     LimitReached {
-        /// What there is too much of.
+        /// The resource that is limited.
         what: String,
-        /// How much is allowed.
+        /// The limit.
         limit: usize,
     },
 }

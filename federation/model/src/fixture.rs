@@ -1,4 +1,4 @@
-//! Members and their papers, made up, for tests of this crate and of those above it.
+//! Fake members, keys and certificates for tests of this crate and of those that depend on it.
 
 use std::cell::Cell;
 
@@ -14,7 +14,7 @@ thread_local! {
     static TOKENS_NEVER_WEAR_OUT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A known bug, for tests that have to notice it: on this thread, a token admits as many as come.
+/// Injects a bug that tests must detect: on this thread, a token admits any number of gateways.
 pub fn set_tokens_never_wear_out(broken: bool) {
     TOKENS_NEVER_WEAR_OUT.set(broken);
 }
@@ -26,7 +26,7 @@ pub(crate) fn tokens_never_wear_out() -> bool {
 /// The node id of the founder.
 pub const FOUNDER: NodeId = 1;
 
-/// Requests for two keys that `key` tells apart from all others.
+/// Requests for two keys that are unique to `key`.
 #[must_use]
 pub fn requests(key: u8) -> Requests {
     Requests {
@@ -53,7 +53,7 @@ pub fn introduction(cluster: &str, gateway: &str, locality: &str, key: u8) -> In
     }
 }
 
-/// What the root of the key `root` signed; valid until the end of time.
+/// Certificates signed by the root with the key `root`. They never expire.
 #[must_use]
 pub fn certificates(root: u8) -> Certificates {
     Certificates {
@@ -81,13 +81,13 @@ pub fn root(key: u8, keepers: impl IntoIterator<Item = NodeId>) -> Root {
 /// The key of the first root.
 pub const ROOT: u8 = 0xaa;
 
-/// The founding, by `founder`, which keeps the root.
+/// The command with which `founder` founds the federation and keeps the root's key.
 #[must_use]
 pub fn found(federation: FederationDomain, founder: Introduction) -> Command {
     Command::Found { federation, root: root(ROOT, [FOUNDER]), founder, certificates: certificates(ROOT) }
 }
 
-/// The root's answer to the requests of the gateway that `requests(key)` asks for.
+/// The command that issues certificates for `requests(key)`.
 #[must_use]
 pub fn issue(node: NodeId, key: u8, root: u8) -> Command {
     Command::Issue { node, authority_key: Digest([!key; 32]), certificates: certificates(root) }

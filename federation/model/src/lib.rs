@@ -1,13 +1,12 @@
-//! The pure core of Isthmus: what a federation *is*, without any I/O, clock or randomness.
+//! The pure core of Isthmus: the model of a federation, without any I/O, clock or randomness.
 //!
-//! Read it in this order: [`name`] and [`spiffe`] (what things are called), [`catalog`] (what a
-//! cluster has), [`command`] and [`registry`] (what the federation agrees on), [`health`] (what
-//! gateways tell each other outside Raft), [`view`] (what a data plane sees), and the
-//! decisions taken on it: [`locality::plan`] and [`rules`] for outgoing requests, [`membership`],
-//! [`authentication`] and [`authorization`] for incoming ones.
+//! Read it in this order: [`name`] and [`spiffe`] (names and identities), [`catalog`] (a cluster's services),
+//! [`command`] and [`registry`] (the replicated state), [`health`] (reports that gateways exchange outside Raft),
+//! [`view`] (the state that a data plane reads), and the decisions based on a view: [`locality::plan`] and [`rules`]
+//! for outgoing requests, [`membership`], [`authentication`] and [`authorization`] for incoming ones.
 //!
-//! Time and chance come in as arguments: a [`command::Entry`] carries its own time, a route takes its
-//! random number. So every decision here can be replayed.
+//! Time and randomness are arguments: a [`command::Entry`] carries its own timestamp, and a route is given its random
+//! number. Every decision can therefore be replayed.
 
 pub mod authentication;
 pub mod authorization;

@@ -1,7 +1,7 @@
-//! The way in: whether an authenticated peer may reach a service here, and where it lands.
+//! Decides whether an authenticated peer may reach a service in this cluster, and at which application address.
 //!
-//! The default is to deny. A peer of the own cluster may call any service that this place backs; a peer
-//! of another member cluster only what the own cluster exports.
+//! The default is to deny. A peer of the local cluster may call any service that the receiving workload backs; a peer
+//! of another member cluster may call only services that the local cluster exports.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,26 +10,26 @@ use crate::name::{ClusterName, ServiceName};
 use crate::spiffe::SpiffeId;
 use crate::view::{Service, View};
 
-/// Why a peer is turned away.
+/// The reason why a peer is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
     /// The peer's cluster left, or never was a member.
     #[error("cluster {0} is not a member of the federation")]
     NotMember(ClusterName),
-    /// The service is unknown here, or not offered to the peer's cluster. One reason for both: what is not
-    /// exported is not anyone else's to know.
+    /// The service is unknown here, or not exported. Both have the same reason, so that other clusters cannot discover
+    /// unexported services.
     #[error("{0} is not exported by this cluster")]
     NotExported(ServiceName),
     /// The service has no such port here.
     #[error("{0} has no port {1} here")]
     NoSuchPort(ServiceName, u16),
-    /// None of the service's instances is where the request arrived.
+    /// The service has no instance at the address where the request arrived.
     #[error("{0} does not run here")]
     NotHere(ServiceName),
 }
 
-/// Decides about a request of `peer` for `port` of `service` that arrived at a workload on `own_address`.
-/// The answer is where the application listens.
+/// Checks a request of `peer` for `port` of `service` that arrived at a workload on `own_address`, and returns the
+/// address on which the application listens.
 ///
 /// # Errors
 /// The [`Denial`].
@@ -64,8 +64,8 @@ pub fn may_call<'a>(view: &'a View, peer: &SpiffeId, service: &ServiceName) -> R
     found.map(|found| &**found).ok_or_else(|| Denial::NotExported(service.clone()))
 }
 
-/// What listens on `port` of a workload at `address`, as far as the own cluster's services tell: the services, one at least, and what
-/// it speaks. Where they do not agree on that, its connections have to tell.
+/// The local services (at least one) that target `port` of the workload at `address`, and their protocol. If they
+/// disagree on the protocol, it is detected per connection.
 #[must_use]
 pub fn services_at(view: &View, address: IpAddr, port: u16) -> Option<(Vec<ServiceName>, AppProtocol)> {
     let there = view.services.values().filter_map(|service| {

@@ -20,7 +20,7 @@ pub const LABEL_LEN_MAX: usize = 63;
 /// 253 characters of a host name.
 pub const DOMAIN_LEN_MAX: usize = 56;
 
-/// Why a string is not a name. The text says what to change.
+/// The reason why a string is not a valid name. The message says what to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Not an RFC 1123 label.
@@ -246,7 +246,7 @@ pub struct ServiceName {
     pub name: Label,
 }
 
-/// A service's namespace and name, to look it up without a [`ServiceName`] of its own. It is ordered as that is.
+/// A service's namespace and name, for lookups without building a [`ServiceName`]. Both have the same ordering.
 pub(crate) trait NameParts {
     fn parts(&self) -> (&str, &str);
 }
@@ -356,7 +356,7 @@ impl fmt::Display for ServiceName {
     }
 }
 
-/// What an object of a kind is known by, where its name need not be a label. Written `namespace/name`.
+/// The name of an object within its kind, where the name need not be a label. Written `namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NamespacedName {

@@ -38,77 +38,76 @@ use signatures::Accepted;
 use token::{Digest, Token, TokenId};
 use trust::{Phase, Root, Trust};
 
-/// Gateways in a federation. Far above the 200 that are planned for; a learner costs the leader a stream.
+/// Maximum number of gateways. Far above the 200 that are planned for; each learner costs the leader a stream.
 pub const NODES_MAX: usize = 1_000;
-/// Services that one cluster may export.
+/// Maximum number of services that one cluster may export.
 pub const EXPORTS_PER_CLUSTER_MAX: usize = 50_000;
-/// Tokens on record, so that a runaway script cannot fill the registry.
+/// Maximum number of token records, so that a runaway script cannot fill the registry.
 pub const TOKENS_MAX: usize = 10_000;
-/// Those that one cluster minted: no member keeps the others from minting.
+/// Maximum number of token records per minting cluster, so that one member cannot block the others from minting.
 pub const TOKENS_PER_CLUSTER_MAX: usize = 2_500;
-/// How long a token's record outlives its expiry, so that late redemptions still hear "expired".
+/// Retention of a token's record after its expiry, so that late redemptions are still refused as "expired".
 pub const TOKEN_RECORD_KEPT: Duration = Duration::from_secs(24 * 3600);
-/// How long a root that was replaced may not come back: until all that it signed has ended. With it, that would be
-/// trusted again.
+/// Time for which a retired root cannot be reinstated: until all certificates that it signed have expired. They would
+/// otherwise be trusted again.
 pub const RETIRED_ROOT_KEPT: Duration = Duration::from_secs(100 * 24 * 3600);
 
-/// The federation itself.
+/// The federation's name, roots of trust and administrators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Federation {
-    /// Its name.
+    /// The federation's domain.
     pub domain: FederationDomain,
-    /// Its roots of trust.
+    /// The roots of trust.
     pub trust: Trust,
-    /// The clusters whose operators may act on others: invite gateways to them, fence them, rotate the root.
+    /// The clusters whose operators may act on other clusters: invite their gateways, fence them, rotate the root.
     pub administrators: BTreeSet<ClusterName>,
-    /// When it was founded.
+    /// The time of the founding.
     pub founded_at: UnixMillis,
-    /// Which restored copy of the registry this is, told apart from what it was restored from; none since the
-    /// founding.
+    /// The id of the last restore, which distinguishes this registry from its source. `None` if never restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<Lineage>,
-    /// When it was last restored.
+    /// The time of the last restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<UnixMillis>,
 }
 
-/// How late a state of the registry is, as those see it who are told a part of it: a later one is never taken back for
-/// an earlier one. A restored registry is later than all that was lost with the one before.
+/// The version of the registry's state, for readers that receive parts of it: they never replace a newer state with an
+/// older one. A restored registry is newer than every state of the lost one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Epoch {
-    /// When the registry was last restored; the Unix epoch if it never was.
+    /// The time of the last restore; the Unix epoch if there was none.
     pub restored_at: UnixMillis,
     /// [`Registry::revision`].
     pub revision: u64,
 }
 
-/// Everything agreed. A copy shares all with what it was made from, until one of both changes.
+/// The replicated state. Clones are cheap: they share their structure until one of them changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
     federation: Option<Arc<Federation>>,
     nodes: OrdMap<NodeId, Node>,
     next_node: NodeId,
     tokens: OrdMap<TokenId, Token>,
-    /// Workload tokens whose word counts no more, by cluster, and since when.
+    /// Revoked workload tokens and their revocation times, by cluster.
     withdrawn: OrdMap<ClusterName, OrdMap<TokenId, UnixMillis>>,
-    /// Keys that are not trusted any more.
+    /// The deny list of keys.
     denied: OrdMap<Digest, Denied>,
-    /// Clusters that are gone.
+    /// Clusters that left or were fenced.
     departed: OrdMap<ClusterName, Departure>,
-    /// Clusters whose traffic is moved away, and since when.
+    /// Draining clusters, with the time at which each drain began.
     draining: OrdMap<ClusterName, UnixMillis>,
     audit: Vector<Record>,
     exports: Exports,
-    /// Who may export what.
+    /// The rules that restrict which clusters may export a namespace or a service.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     export_rules: ExportRules,
     vips: VipTable,
-    /// Which signatures were accepted, by gateway; `None` until they are required.
+    /// The accepted signature numbers, by gateway; `None` until signatures are required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signatures: Option<OrdMap<NodeId, Accepted>>,
-    /// Counts the entries that changed something.
+    /// The number of entries that changed the state.
     revision: u64,
-    /// The latest time that an entry carried.
+    /// The latest timestamp of any applied entry.
     now: UnixMillis,
 }
 
@@ -129,7 +128,7 @@ impl Registry {
         &self.nodes
     }
 
-    /// The gateways that were certified: those that exist for others.
+    /// The certified gateways. Only these are visible to other members.
     pub fn members(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.is_certified())
     }
@@ -153,14 +152,14 @@ impl Registry {
         roots.iter().map(|root| root.certificate.0.clone()).collect()
     }
 
-    /// Keys that are not trusted any more.
+    /// The deny list of keys.
     #[must_use]
     pub fn denied(&self) -> &OrdMap<Digest, Denied> {
         &self.denied
     }
 
-    /// The keys that a data plane of `cluster` does not trust. A cluster that is no member any more goes on among
-    /// itself: to its own, its own keys are not denied.
+    /// The deny list for data planes of `cluster`. A departed cluster keeps working internally, so its own keys are not
+    /// denied there.
     #[must_use]
     pub fn denied_in(&self, cluster: &ClusterName) -> BTreeSet<Digest> {
         let apart = self.departed.contains_key(cluster) && !self.is_member(cluster);
@@ -174,19 +173,19 @@ impl Registry {
         &self.departed
     }
 
-    /// Since when a cluster's traffic is moved away.
+    /// The time at which a cluster began to drain, if it is draining.
     #[must_use]
     pub fn draining_since(&self, cluster: &ClusterName) -> Option<UnixMillis> {
         self.draining.get(cluster).copied()
     }
 
-    /// What happened, the oldest first.
+    /// The audit log, oldest record first.
     #[must_use]
     pub fn audit(&self) -> &Vector<Record> {
         &self.audit
     }
 
-    /// Tokens on record.
+    /// The token records.
     #[must_use]
     pub fn tokens(&self) -> &OrdMap<TokenId, Token> {
         &self.tokens
@@ -198,25 +197,25 @@ impl Registry {
         &self.exports
     }
 
-    /// What `cluster` is on record as exporting.
+    /// The recorded exports of `cluster`.
     #[must_use]
     pub fn exports_of(&self, cluster: &ClusterName) -> Offered {
         self.exports.of(cluster).cloned().unwrap_or_default()
     }
 
-    /// The virtual addresses' numbers.
+    /// The numbers from which virtual addresses are derived.
     #[must_use]
     pub fn vips(&self) -> &VipTable {
         &self.vips
     }
 
-    /// How many entries changed the registry so far.
+    /// The number of entries that changed the registry.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// How late this state is.
+    /// The version of this state.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         let restored_at = self.federation.as_ref().and_then(|federation| federation.restored_at).unwrap_or_default();
@@ -242,7 +241,7 @@ impl Registry {
         let outcome = self.dispatch(entry, at)?;
         self.now = at;
         signature.into_iter().for_each(|signature| self.note_signature(signature));
-        // An admission that is only told again changed nothing.
+        // A repeated redemption also returns `Admitted`, but changes nothing.
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;
         }
@@ -253,7 +252,7 @@ impl Registry {
         let origin = &entry.origin;
         match &entry.command {
             Command::Found { .. } => {}
-            // It asks again, for the answer was lost, and is no member by now.
+            // A retry after a lost response: the cluster has already left, so the membership check would fail.
             Command::Leave { cluster } if cluster == origin && self.has_left(cluster) => {}
             _ => self.check_member(origin)?,
         }
@@ -325,7 +324,7 @@ impl Registry {
         self.nodes.values().any(|node| node.cluster == *cluster)
     }
 
-    /// Whether a cluster's operators may act on others.
+    /// Whether a cluster's operators may act on other clusters.
     #[must_use]
     pub fn is_administrator(&self, cluster: &ClusterName) -> bool {
         self.federation.as_ref().is_some_and(|federation| federation.administrators.contains(cluster))
@@ -335,14 +334,14 @@ impl Registry {
         if self.is_administrator(origin) { Ok(()) } else { Err(Refusal::NotAdministrator { origin: origin.clone() }) }
     }
 
-    /// Whether an administrator names members only.
+    /// Checks that `origin` is an administrator and that all `clusters` are members.
     fn check_named(&self, origin: &ClusterName, clusters: &BTreeSet<ClusterName>) -> Result<(), Refusal> {
         self.check_administrator(origin)?;
         let unknown = clusters.iter().find(|cluster| !self.is_member(cluster));
         unknown.map_or(Ok(()), |cluster| Err(Refusal::ClusterUnknown { cluster: cluster.clone() }))
     }
 
-    /// A gateway of the origin's own.
+    /// Returns the gateway `id` if it belongs to `origin`.
     fn own_node(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut Node, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         if node.cluster == *origin { Ok(node) } else { Err(Refusal::NotOwner { origin: origin.clone() }) }
@@ -412,8 +411,8 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// The gateways that have not done their part of the present phase of a rotation. A gateway's word is not enough
-    /// for the last step: its certificates have to be the new root's.
+    /// The gateways that have not completed the current phase of a rotation. In the last phase an acknowledgement is
+    /// not enough: the gateway's latest certificates must be signed by the new root.
     #[must_use]
     pub fn rotation_waits_for(&self) -> Vec<NodeId> {
         let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
@@ -427,7 +426,7 @@ impl Registry {
         self.members().filter(|(id, node)| !done(id, node)).map(|(id, _)| *id).collect()
     }
 
-    /// What concerns the roots.
+    /// Applies a command that reseals or rotates a root.
     fn change_trust(&mut self, origin: &ClusterName, command: &Command, at: UnixMillis) -> Result<Outcome, Refusal> {
         match command {
             Command::Reseal { root, envelopes } => self.check_reseal(origin, root, envelopes)?,
@@ -465,7 +464,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Whether the root that is to replace the present one has signed something in this rotation.
+    /// Whether the new root has signed any certificate during the current rotation.
     fn has_signed_since_its_rotation(&self) -> bool {
         let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
         else {
@@ -476,7 +475,7 @@ impl Registry {
     }
 }
 
-/// Takes out what is not to be kept.
+/// Removes the entries whose value fails `keep`.
 fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keep: impl Fn(&V) -> bool) {
     let gone: Vec<K> = map.iter().filter(|(_, value)| !keep(value)).map(|(key, _)| key.clone()).collect();
     for key in &gone {

@@ -1,4 +1,5 @@
-//! Maps that share what did not change: a copy costs nothing, a change a few nodes, and a comparison what differs.
+//! Persistent maps with structural sharing: a clone is cheap, an update copies a few nodes, and a diff visits only the
+//! differences.
 
 pub use imbl::OrdMap;
 pub use imbl::ordmap::DiffItem;

@@ -1,15 +1,15 @@
-//! Which of a cluster's gateways writes its exports: a pure choice.
+//! Selects the gateway that writes a cluster's exports, as a pure function.
 //!
-//! All gateways of a cluster are given the same manifests, but not at the same moment. If each wrote what it sees, they
-//! would take each other's changes back. So one speaks for the cluster: the oldest that is not known to be down, or to be
-//! without a quorum: it could not write what it sees.
+//! All gateways of a cluster get the same manifests, but not at the same moment. If each wrote its own state, they
+//! would revert each other's changes. So only one writes: the oldest that is not known to be down or without a quorum,
+//! in which case it could not write.
 
 use crate::health::{PeerTable, Reach};
 use crate::registry::Registry;
 use crate::registry::node::NodeId;
 
-/// Whether gateway `own` speaks for its cluster, as far as it knows of the others. One that has not been heard of since
-/// this gateway started may be about to be: it is waited for.
+/// Whether gateway `own` writes its cluster's exports, judging by its peers' health. An older gateway that has not
+/// reported since this one started is assumed to be up, because its first report may be about to arrive.
 #[must_use]
 pub fn speaks(own: NodeId, registry: &Registry, peers: &PeerTable) -> bool {
     let Some(cluster) = registry.nodes().get(&own).map(|node| &node.cluster) else { return false };

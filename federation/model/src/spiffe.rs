@@ -47,7 +47,7 @@ impl fmt::Display for WorkloadName {
     }
 }
 
-/// What holds an identity.
+/// The holder of an identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
     /// `/ns/<namespace>/sa/<service account>`.
@@ -62,7 +62,7 @@ pub enum Principal {
 pub struct SpiffeId {
     /// The trust domain that vouches for it.
     pub trust_domain: TrustDomain,
-    /// Who it is.
+    /// The workload or gateway.
     pub principal: Principal,
 }
 
@@ -95,7 +95,7 @@ impl SpiffeId {
     }
 }
 
-/// Reads `spiffe://<trust domain>` without a path: what a signing certificate carries.
+/// Parses `spiffe://<trust domain>` without a path, the URI in a signing certificate.
 ///
 /// # Errors
 /// [`NameError::Spiffe`] for anything else.

@@ -1,12 +1,12 @@
-//! The read view of a data plane: immutable, indexed, swapped whole.
+//! The read view of a data plane: immutable, indexed, and replaced as a whole.
 //!
-//! A gateway builds it from the registry, its own catalog and what it hears from its peers. A sidecar gets
-//! the part that it asked for, in the same type; [`Coverage`] tells the two apart, so that a name that a
-//! sidecar has not asked for is not taken for a name that does not exist.
+//! A gateway builds it from the registry, its own catalog and its peers' health reports. A sidecar gets the part that
+//! it subscribed to, in the same type. [`Coverage`] distinguishes the two, so that a name that a sidecar has not asked
+//! for is not mistaken for one that does not exist.
 //!
-//! Its maps share what did not change with those of the view before: the next view costs what changed, and a reader that
-//! remembers the last one finds the change without looking at the rest. They are ordered ones, because only those can
-//! be compared like that; a look-up among ten thousand names takes them 0.2 µs.
+//! Its persistent maps share their unchanged parts with the previous view: the next view costs only as much as the
+//! change, and a reader that keeps the last one finds the change without a full scan. The maps are ordered, because
+//! only ordered ones can be compared that way; a lookup among ten thousand names takes 0.2 µs.
 
 mod build;
 mod builder;
@@ -42,19 +42,19 @@ pub use builder::Builder;
 pub use policies::PolicyTarget;
 pub use service::{ClusterIps, Extent, InstancesByCluster, Members, RemoteVariant, Service};
 
-/// Where the reader of a view stands.
+/// The federation, cluster and locality of a view's reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
     /// The federation.
     pub federation: FederationDomain,
-    /// The own cluster.
+    /// The local cluster.
     pub cluster: ClusterName,
     /// Its locality.
     pub locality: Locality,
 }
 
 impl Site {
-    /// The own cluster's trust domain.
+    /// The local cluster's trust domain.
     #[must_use]
     pub fn trust_domain(&self) -> TrustDomain {
         self.federation.trust_domain(&self.cluster)
@@ -68,11 +68,11 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
-    /// Whether it answers this cluster's gateway.
+    /// Whether this cluster's gateway can reach it.
     pub reach: Reach,
-    /// Whether it sends the sessions of a group of clients to one instance.
+    /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
     pub keeps_clients: bool,
-    /// Whether it passes on a session to the sidecar that the session names.
+    /// Whether it forwards a session to the sidecar that the session names.
     pub knows_sidecars: bool,
 }
 
@@ -81,17 +81,17 @@ pub struct Gateway {
 pub struct RemoteCluster {
     /// Its name.
     pub name: ClusterName,
-    /// Where it stands.
+    /// Its locality.
     pub locality: Locality,
-    /// How near it is.
+    /// Its proximity to the local cluster.
     pub proximity: Proximity,
     /// Its gateways, by id.
     pub gateways: BTreeMap<NodeId, Gateway>,
 }
 
 impl RemoteCluster {
-    /// Whether a session through this address reaches the sidecar that it names. All gateways there have to know such names, because a load
-    /// balancer may choose any of them.
+    /// Whether a session through this address reaches the sidecar that it names. All gateways at the address must
+    /// support such names, unless they are down, because a load balancer may choose any of them.
     #[must_use]
     pub fn knows_sidecars_at(&self, east_west: SocketAddr) -> bool {
         let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
@@ -100,20 +100,20 @@ impl RemoteCluster {
     }
 }
 
-/// Another cluster's offer of a service, or of a variant of it.
+/// Another cluster's export of a service, or of one variant of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteBackend {
-    /// Whose offer.
+    /// The exporting cluster.
     pub cluster: Arc<RemoteCluster>,
-    /// The ports on offer there.
+    /// The ports that it exports.
     pub ports: Vec<u16>,
-    /// Who may answer there.
+    /// The workloads that may answer for the service there.
     pub identities: BTreeSet<WorkloadName>,
     /// Whether the cluster's gateways may answer themselves.
     pub terminated: bool,
-    /// How much it can take. Before its gateway was heard: one of one.
+    /// Its ready and total instances; one of one until its gateway has reported.
     pub capacity: Capacity,
-    /// The only variant that is meant; `None` for all instances.
+    /// The selected variant; `None` for all instances.
     pub variant: Option<VariantId>,
     /// The sidecars of all variants, as far as they are known.
     pub sidecars: Sidecars,
@@ -131,7 +131,7 @@ impl RemoteBackend {
             }
     }
 
-    /// The sidecars of the variant that is meant.
+    /// The sidecars of the selected variant.
     pub fn own_sidecars(&self) -> impl Iterator<Item = SidecarId> + '_ {
         let is_meant = |variant: Option<VariantId>| self.variant.is_none() || variant == self.variant;
         let groups = self.sidecars.iter().filter(move |group| is_meant(group.variant));
@@ -139,37 +139,37 @@ impl RemoteBackend {
     }
 }
 
-/// What a view knows.
+/// The set of services that a view covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Coverage {
-    /// Every service: what is not in it does not exist.
+    /// All services: one that is not in the view does not exist.
     Complete,
-    /// The services that were asked for; those in the sets are known not to exist.
+    /// Only the requested services. The names and addresses in the sets are known not to exist.
     Partial {
         /// Names without a service.
         absent: HashSet<ServiceName>,
-        /// Addresses that are no service's virtual address.
+        /// Addresses that are not the virtual address of any service.
         absent_addresses: HashSet<IpAddr>,
     },
 }
 
-/// The key of [`View::homes`]: with an address alone, a range begins.
+/// The key of [`View::homes`]. `(address, None)` is the lower bound of a range query for an address.
 pub type Home = (IpAddr, Option<ServiceName>);
 
-/// The view. A copy costs nothing.
+/// The view. Cloning it is cheap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// Grows with every published view of one process.
+    /// A counter that grows with every view that one process publishes.
     pub generation: u64,
-    /// Where the reader stands.
+    /// The reader's federation, cluster and locality.
     pub site: Arc<Site>,
     /// The federated roots, DER.
     pub roots: Arc<[Vec<u8>]>,
-    /// Keys (SPKI, SHA-256) that are not trusted any more, whatever the roots say.
+    /// The deny list: keys (SPKI, SHA-256) that are not trusted, even if they chain to a root.
     pub denied: Arc<BTreeSet<Digest>>,
-    /// How late the state is that roots and denied keys are of.
+    /// The version of the registry that `roots` and `denied` come from.
     pub epoch: Epoch,
-    /// Where the own cluster's sidecars reach the control ports of its gateways, sorted.
+    /// The addresses at which the local cluster's sidecars reach the control ports of its gateways, sorted.
     pub control_ports: Arc<[SocketAddr]>,
     /// The other members.
     pub clusters: OrdMap<ClusterName, Arc<RemoteCluster>>,
@@ -177,37 +177,37 @@ pub struct View {
     pub services: OrdMap<ServiceName, Arc<Service>>,
     /// Services by virtual address.
     pub vips: OrdMap<IpAddr, ServiceName>,
-    /// Which services have an instance at an address. Only gateways know and need it.
+    /// The services with a local instance, by the instance's address. Set only on gateways.
     pub homes: OrdMap<Home, ()>,
-    /// Which headless services have an instance of another cluster at an address. Only gateways know and need it.
+    /// The headless services with an instance in another cluster, by the instance's address. Set only on gateways.
     pub homes_elsewhere: OrdMap<Home, ()>,
-    /// What the own cluster can take, of what it exports. Only gateways know and need it.
+    /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,
-    /// The own instances of headless services that are exported. Only gateways know and need it.
+    /// The local instances of each exported headless service. Set only on gateways.
     pub offered_instances: OrdMap<ServiceName, Instances>,
-    /// The variants of what the own cluster exports. Only gateways know and need it.
+    /// The local variants of each exported service. Set only on gateways.
     pub offered_variants: OrdMap<ServiceName, Variants>,
-    /// The sidecars of what the own cluster exports. Only gateways know and need it.
+    /// The local sidecars of each exported service. Set only on gateways.
     pub offered_sidecars: OrdMap<ServiceName, Sidecars>,
-    /// What the view knows.
+    /// The set of services that the view covers.
     pub coverage: Coverage,
-    /// How old what it knows is.
+    /// The registry's leader, and the staleness of the replicated state.
     pub agreement: Agreement,
-    /// Where requests from outside go. Only gateways know and need it.
+    /// The ingress routes. Set only on gateways.
     pub routes: Routes,
-    /// Which hosts outside may be called. Gateways know it, and sidecars that restrict their workload to them.
+    /// The external hosts that may be called. Set on gateways, and on sidecars that restrict their workload to them.
     pub outside: ExternalHosts,
-    /// External hosts for the clients of single namespaces. Only gateways know and need them.
+    /// External hosts for the clients of single namespaces. Set only on gateways.
     pub outside_by_namespace: Arc<external::ByNamespace>,
-    /// Who may call what in the own cluster. A sidecar knows what is about its workload.
+    /// The local cluster's authorization policies. A sidecar has those that select its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
-    /// Which tokens the own cluster's workloads take. A sidecar knows what is about its workload.
+    /// The rules for the JWTs that local workloads accept. A sidecar has those that select its workload.
     pub authentications: OrdMap<NamespacedName, RequestAuthentication>,
-    /// What the own cluster's data planes log. Only gateways know it, and tell each data plane what holds for it.
+    /// The local cluster's telemetry settings. Set only on gateways, which send each data plane its effective settings.
     pub telemetry: OrdMap<NamespacedName, Telemetry>,
-    /// Plug-ins of the own cluster's workloads. A sidecar knows those of its workload.
+    /// The plug-ins of the local cluster's workloads. A sidecar has those of its workload.
     pub plugins: OrdMap<NamespacedName, WasmPlugin>,
-    /// Since when the own cluster's traffic is moved away. Only gateways know and need it.
+    /// The time at which the local cluster began to drain. Set only on gateways.
     pub draining: Option<UnixMillis>,
 }
 
@@ -218,7 +218,7 @@ impl View {
         self.services.get(&(namespace, name) as &dyn NameParts)
     }
 
-    /// The view of a reader that has heard nothing yet.
+    /// The view of a reader that has received nothing yet.
     #[must_use]
     pub fn empty(site: Site, coverage: Coverage) -> Self {
         Self {
@@ -263,20 +263,20 @@ impl View {
         *cluster == self.site.cluster || self.clusters.contains_key(cluster)
     }
 
-    /// Whether nothing more should be sent to `cluster` through its gateway at `east_west`: that one is down, as it is for
-    /// those whom it told that it stops, or has left. Of a cluster that is not known nothing is said.
+    /// Whether to stop sending to `cluster` through its gateway at `east_west`, because that gateway is down or has
+    /// left. A gateway that announced its shutdown counts as down. `false` for an unknown cluster.
     #[must_use]
     pub fn is_deserted(&self, cluster: &ClusterName, east_west: SocketAddr) -> bool {
         let serves = |gateway: &Gateway| gateway.east_west == east_west && gateway.reach != Reach::Down;
         self.clusters.get(cluster).is_some_and(|cluster| !cluster.gateways.values().any(serves))
     }
 
-    /// Whether an instance of another cluster with this sidecar takes no work for `service` any more.
+    /// Whether the instance with this sidecar in another cluster has stopped serving `service`.
     #[must_use]
     pub fn has_lost(&self, sidecar: SidecarId, cluster: &ClusterName, service: &ServiceName) -> bool {
         let remotes = self.services.get(service).into_iter().flat_map(|service| &service.remotes);
         let mut there = remotes.filter(|remote| remote.cluster.name == *cluster);
-        // A gateway that has just started knows none.
+        // A gateway that has just started reports no sidecars, so an empty list proves nothing.
         let lacks = |remote: &RemoteBackend| {
             let mut groups = remote.sidecars.iter();
             groups.len() > 0 && groups.all(|group| group.ids.binary_search(&sidecar).is_err())
@@ -284,13 +284,13 @@ impl View {
         there.all(lacks)
     }
 
-    /// The services that have an instance of the own cluster at `address`, by name.
+    /// The services that have a local instance at `address`, sorted by name.
     pub fn at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         names_at(&self.homes, address).filter_map(|name| self.services.get(name))
     }
 
-    /// The headless services to whose instance in another cluster connections to `address` lead. None if a Service of the own cluster has one
-    /// there too: nobody could tell the two apart.
+    /// The headless services whose instance in another cluster is reached at `address`. Empty if a local Service has an
+    /// instance there too, because the two could not be distinguished.
     pub fn elsewhere_at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         let is_own = names_at(&self.homes, address).next().is_some();
         let names = names_at(&self.homes_elsewhere, address).filter(move |_| !is_own);
@@ -298,7 +298,7 @@ impl View {
         services.filter(move |service| service.elsewhere(address, &self.site.cluster).is_some())
     }
 
-    /// The instances of a headless service, without those of other clusters whose addresses the own cluster uses too.
+    /// The instances of a headless service, except remote ones whose addresses the local cluster uses too.
     pub fn distinct_instances<'a>(
         &'a self,
         service: &'a Service,
@@ -309,8 +309,8 @@ impl View {
             .filter(move |(cluster, instance)| **cluster == self.site.cluster || !is_taken(instance.address))
     }
 
-    /// The service and port that an instance serves at `address`: one with a sidecar, or one of another cluster. Looks through all instances:
-    /// sidecars ask it once for a connection, and know few services.
+    /// The service and port served at `address` by an instance that has a sidecar or is in another cluster. Scans all
+    /// instances: sidecars call this once per connection, and know few services.
     #[must_use]
     pub fn instance(&self, address: SocketAddr) -> Option<(&Arc<Service>, &ServicePort)> {
         let own = self.services.values().find_map(|service| {
@@ -327,7 +327,7 @@ impl View {
         })
     }
 
-    /// Whether a service has an instance of the own cluster at `address`.
+    /// Whether a service has a local instance at `address`.
     #[must_use]
     pub fn has_instance(&self, service: &ServiceName, address: IpAddr) -> bool {
         self.homes.contains_key(&(address, Some(service.clone())))
@@ -344,7 +344,7 @@ impl View {
         Some(locality.region.as_str())
     }
 
-    /// Takes a service in, in place of the one of its name, with all that leads to it.
+    /// Inserts or replaces a service, and updates all indexes.
     pub fn insert(&mut self, service: Arc<Service>) {
         let name = &service.name;
         self.forget_address(name);
@@ -358,16 +358,16 @@ impl View {
                 self.homes.insert((endpoint.address, Some(name.clone())), ());
             }
         }
-        self.find_elsewhere(known.as_deref(), Some(&service));
-        self.offer(&service);
+        self.index_remote_instances(known.as_deref(), Some(&service));
+        self.index_exported(&service);
     }
 
-    /// Takes a service out, with all that leads to it.
+    /// Removes a service and its index entries.
     fn remove(&mut self, name: &ServiceName) {
         self.forget_address(name);
         if let Some(known) = self.services.remove(name) {
             self.forget_homes(&known);
-            self.find_elsewhere(Some(&known), None);
+            self.index_remote_instances(Some(&known), None);
             self.offered.remove(name);
             self.offered_instances.remove(name);
             self.offered_variants.remove(name);
@@ -375,8 +375,8 @@ impl View {
         }
     }
 
-    /// Notes what the own cluster can take of a service.
-    fn offer(&mut self, service: &Service) {
+    /// Updates the local capacity, variants, sidecars and instances that are reported for a service.
+    fn index_exported(&mut self, service: &Service) {
         if service.exported_here {
             self.offered.insert(service.name.clone(), service.own_capacity(|_| true));
         } else {
@@ -401,8 +401,8 @@ impl View {
         }
     }
 
-    /// Replaces the addresses of a service's instances in other clusters.
-    fn find_elsewhere(&mut self, before: Option<&Service>, now: Option<&Service>) {
+    /// Updates the index of the addresses of a service's instances in other clusters.
+    fn index_remote_instances(&mut self, before: Option<&Service>, now: Option<&Service>) {
         let headless = [before, now].map(|service| service.and_then(|service| service.headless.as_ref()));
         if headless[0] == headless[1] {
             return;

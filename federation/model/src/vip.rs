@@ -1,10 +1,10 @@
-//! Stable virtual addresses: one number per service for the whole federation, which each cluster turns
-//! into an address of its own range.
+//! Stable virtual addresses: one number per service for the whole federation, which each cluster turns into an address
+//! of its own range.
 //!
-//! The number is assigned when the service is first exported and survives a withdrawal, so that a client
-//! that remembers an address never reaches another service by it soon after. Numbers are free again when they are
-//! released, or when all are taken, the longest withdrawn first. The lowest free one is given first, because small ranges have no addresses
-//! for high ones.
+//! The number is assigned when the service is first exported and survives a withdrawal, so that a client with a cached
+//! address does not soon reach another service. A number is reused after it is released or, when all are taken,
+//! starting with the longest withdrawn service. The lowest free number is assigned first, because small ranges have no
+//! addresses for high ones.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::name::{ClusterName, ServiceName};
 use crate::shared::key;
 
-/// How many services can have a virtual address: a /16 without its first and last address.
+/// Maximum number of services with a virtual address: a /16 without its first and last address.
 pub const VIP_COUNT_MAX: u32 = 65_534;
 
 /// A service's number, from 1 to [`VIP_COUNT_MAX`].
@@ -41,32 +41,32 @@ impl VipNumber {
     }
 }
 
-/// Which service has which number.
+/// The assignment of numbers to services.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub struct VipTable {
     assigned: OrdMap<ServiceName, VipNumber>,
     retired: Retired,
-    /// Numbers that were released or passed over. With those that are assigned, they are dense.
+    /// Numbers that were released or skipped. Together with the assigned ones, they form a range without gaps.
     free: OrdSet<VipNumber>,
-    /// The numbers that each cluster's exports have taken, since there are quotas.
+    /// The numbers that each cluster's exports have taken since quotas were enabled.
     held: OrdMap<ClusterName, Held>,
 }
 
-/// Sizes of ranges, from a /24 on, in which a cluster has a quota of three quarters: the others have addresses too, however many services it
-/// exports.
+/// The sizes of address ranges, from a /24 up. A cluster may take three quarters of each, so that addresses remain for
+/// other clusters however many services it exports.
 const RANGES: [u32; 8] = [1 << 8, 1 << 9, 1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15];
 
 /// The numbers that one cluster's exports have taken.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Held {
     numbers: OrdSet<VipNumber>,
-    /// How many of them are in each of the [`RANGES`].
+    /// The count of these numbers in each of the [`RANGES`].
     counts: [u32; RANGES.len()],
 }
 
 impl Held {
-    /// The lowest number that it may take.
+    /// The lowest number that the cluster's quotas allow.
     fn least(&self) -> u32 {
         let full = RANGES.iter().zip(&self.counts).filter(|(range, count)| **count >= **range / 4 * 3);
         full.map(|(range, _)| *range).max().unwrap_or(1)
@@ -95,12 +95,12 @@ impl FromIterator<VipNumber> for Held {
     }
 }
 
-/// Withdrawn services, in turn: the longest withdrawn first.
+/// A queue of withdrawn services, the longest withdrawn first.
 #[derive(Clone, Debug, Default)]
 struct Retired {
     in_turn: OrdMap<u64, ServiceName>,
     turns: OrdMap<ServiceName, u64>,
-    /// The turn of the next one.
+    /// The queue position of the next withdrawn service.
     next: u64,
 }
 
@@ -126,7 +126,7 @@ impl Retired {
     }
 }
 
-/// The form in which a table is written.
+/// The serialized form of a table.
 #[derive(Serialize, Deserialize)]
 struct Written {
     assigned: OrdMap<ServiceName, VipNumber>,
@@ -135,7 +135,7 @@ struct Written {
     /// Since protocol 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     free: Vec<VipNumber>,
-    /// The same.
+    /// Since protocol 4.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     held: BTreeMap<ClusterName, Vec<VipNumber>>,
 }
@@ -162,7 +162,7 @@ impl From<VipTable> for Written {
     }
 }
 
-/// Two tables are the same if they go on alike: by the order of what is withdrawn, not by how it is counted.
+/// Two tables are equal if they behave alike: the order of withdrawn services matters, but not their queue positions.
 impl PartialEq for VipTable {
     fn eq(&self, other: &Self) -> bool {
         let (own, others) = (&self.retired.in_turn, &other.retired.in_turn);
@@ -183,18 +183,18 @@ impl VipTable {
         self.assigned.get(service).copied()
     }
 
-    /// The services whose numbers are not the same in `later`. What both share is not looked at.
+    /// The services whose numbers differ in `later`. Shared subtrees are skipped.
     pub fn changed<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = &'a ServiceName> {
         self.assigned.diff(&later.assigned).map(key)
     }
 
-    /// Gives `service` a number, or its old one back. Without effect when every number belongs to a
-    /// service that is on offer.
+    /// Assigns `service` a number, or reactivates its old one. Does nothing if every number belongs to an exported
+    /// service.
     pub fn assign(&mut self, service: &ServiceName) {
         self.assign_from(1, service);
     }
 
-    /// The same within the quota of a cluster.
+    /// Like [`assign`](Self::assign), within the quota of `cluster`.
     pub fn assign_to(&mut self, cluster: &ClusterName, service: &ServiceName) {
         let least = self.held.get(cluster).map_or(1, Held::least);
         if let Some(number) = self.assign_from(least, service) {
@@ -202,7 +202,7 @@ impl VipTable {
         }
     }
 
-    /// Gives a service a number of at least `least`, if there is one. Returns it if the service had none.
+    /// Assigns a service a number, at least `least` if one is available. Returns the number if it is newly assigned.
     fn assign_from(&mut self, least: u32, service: &ServiceName) -> Option<VipNumber> {
         if self.assigned.contains_key(service) {
             self.retired.remove(service);
@@ -214,21 +214,21 @@ impl VipTable {
             self.free.remove(&number)
         } else if known < VIP_COUNT_MAX {
             let next = least.max(known + 1);
-            // Those that are passed over are for others.
+            // The skipped numbers stay free for other clusters.
             self.free.extend((known + 1..next).map(VipNumber));
             Some(VipNumber(next))
         } else if let Some(lowest) = self.free.get_min().copied() {
             self.free.remove(&lowest)
         } else {
             let number = self.retired.pop().and_then(|oldest| self.assigned.remove(&oldest));
-            number.inspect(|number| self.give_up(*number))
+            number.inspect(|number| self.remove_from_quota(*number))
         };
         self.assigned.insert(service.clone(), number?);
         number
     }
 
-    /// Counts a number for nobody any more.
-    fn give_up(&mut self, number: VipNumber) {
+    /// Removes a number from the quota of the cluster that holds it.
+    fn remove_from_quota(&mut self, number: VipNumber) {
         let holder = self.held.iter().find(|(_, held)| held.numbers.contains(&number));
         if let Some(cluster) = holder.map(|(cluster, _)| cluster.clone())
             && let Some(held) = self.held.get_mut(&cluster)
@@ -240,13 +240,13 @@ impl VipTable {
         }
     }
 
-    /// How many services have a number.
+    /// The number of services that have a number.
     #[must_use]
     pub fn len(&self) -> usize {
         self.assigned.len()
     }
 
-    /// Whether none has.
+    /// Whether no service has a number.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.assigned.is_empty()
@@ -257,13 +257,13 @@ impl VipTable {
         self.retired.in_turn.values()
     }
 
-    /// Whether it contains something that came with protocol 4.
+    /// Whether the table uses fields that were added in protocol 4.
     #[must_use]
     pub fn is_later_form(&self) -> bool {
         !self.free.is_empty() || !self.held.is_empty()
     }
 
-    /// Takes the number of a withdrawn service away from it. `false` if it is on offer, or has none.
+    /// Frees the number of a withdrawn service. Returns `false` if the service is exported or has no number.
     pub(crate) fn release(&mut self, service: &ServiceName) -> bool {
         if !self.retired.turns.contains_key(service) {
             return false;
@@ -271,12 +271,12 @@ impl VipTable {
         self.retired.remove(service);
         let number = self.assigned.remove(service);
         number.is_some_and(|number| {
-            self.give_up(number);
+            self.remove_from_quota(number);
             self.free.insert(number).is_none()
         })
     }
 
-    /// Marks a service as no longer on offer anywhere.
+    /// Marks a service as withdrawn by all clusters.
     pub fn retire(&mut self, service: &ServiceName) {
         if self.assigned.contains_key(service) {
             self.retired.push(service);
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(in_range(&table, 500..2_500, 256) - 60, 192);
         let written = serde_json::to_value(&table).expect("serializable");
         assert_eq!(serde_json::from_value::<VipTable>(written).expect("its own form"), table);
-        // Every number is given in the end.
+        // All numbers can still be assigned.
         (3_000..3_000 + VIP_COUNT_MAX).for_each(|number| table.assign_to(&greedy, &service(number)));
         assert_eq!(table.len(), VIP_COUNT_MAX as usize);
     }

@@ -1,11 +1,10 @@
-//! Which gateways vote: a pure plan over the members.
+//! Selects the gateways that vote in Raft, as a pure function of the members.
 //!
-//! At most one voter per cluster, an odd number of them, spread over regions, then zones, the nearer ones first. Sitting
-//! voters keep their seat as long as they are members and answer, so that a plan never moves without a reason; and it
-//! moves one seat at a time.
+//! There is an odd number of voters, at most one per cluster, spread over regions, then zones, with nearer gateways
+//! preferred. Current voters stay as long as they are members and respond, and only one voter is replaced at a time.
 //!
-//! Each change of voters seals the root's key anew, so that no seat moves without need. A voter that stays silent is replaced, so that the
-//! registry survives the next loss too.
+//! Each change of voters reseals the root's key, so no voter is replaced without need. A voter that stays unresponsive
+//! is replaced, so that the registry survives the next loss too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +13,9 @@ use crate::locality::Locality;
 use crate::name::{ClusterName, Label};
 use crate::registry::node::{Node, NodeId};
 
-/// Voters at most, if the operator does not say. Five survive two losses; more only make every commit wait for more of
-/// the WAN.
+/// The default maximum number of voters. Five survive two losses; more only make every commit wait for more of the WAN.
 pub const VOTERS_DEFAULT: usize = 5;
-/// The most that an operator can ask for.
+/// The largest number of voters that an operator can configure.
 pub const VOTERS_MAX: usize = 7;
 
 /// A member as the leader sees it.
@@ -25,19 +23,19 @@ pub const VOTERS_MAX: usize = 7;
 pub struct Candidate {
     /// Its cluster.
     pub cluster: ClusterName,
-    /// Where it stands.
+    /// Its locality.
     pub locality: Locality,
-    /// Whether it votes now.
+    /// Whether it is currently a voter.
     pub sitting: bool,
-    /// Whether it could: its log is near the end, and it answers. One that sits and does not is kept until there is
-    /// another one for its seat.
+    /// Whether it is eligible: its log is nearly up to date, and it responds. An ineligible voter is kept until there
+    /// is a replacement.
     pub fit: bool,
-    /// How far away it is, in round-trip time; the longest where that is not known.
+    /// Its round-trip time; the maximum if that is unknown.
     pub distance: Duration,
 }
 
 impl Candidate {
-    /// A member that is near and follows.
+    /// An eligible candidate at distance zero.
     #[must_use]
     pub fn of(node: &Node, sitting: bool) -> Self {
         let (cluster, locality) = (node.cluster.clone(), node.locality.clone());
@@ -45,9 +43,9 @@ impl Candidate {
     }
 }
 
-/// The voters that the registry should have next: a step towards the best council of `seats_max` at most.
+/// The voters that the registry should have next: one step towards the best set of at most `seats_max` voters.
 ///
-/// The result is empty only when `candidates` is.
+/// The result is empty only when no candidate is eligible or already a voter.
 #[must_use]
 pub fn plan(candidates: &BTreeMap<NodeId, Candidate>, seats_max: usize) -> BTreeSet<NodeId> {
     let wanted = council(candidates, seats_max);
@@ -55,12 +53,12 @@ pub fn plan(candidates: &BTreeMap<NodeId, Candidate>, seats_max: usize) -> BTree
     if wanted.len() != sitting.len() || sitting.is_empty() {
         return resized(&wanted, &sitting, candidates);
     }
-    // One seat moves: from one who is not wanted, who answers no more if there is such, to the first who is.
+    // Replace one unwanted voter, preferably an unresponsive one, with the first wanted candidate.
     let mut leaving: Vec<&NodeId> = sitting.difference(&wanted).collect();
     leaving.sort_by_key(|id| candidates.get(id).is_some_and(|one| one.fit));
     let moved = |comes: &NodeId, leaves: &NodeId| {
         let next: BTreeSet<NodeId> = sitting.iter().filter(|id| *id != leaves).chain([comes]).copied().collect();
-        // Two of one cluster never sit together, not even on the way.
+        // A cluster never has two voters, not even in an intermediate step.
         (clusters(&next, candidates).len() == next.len()).then_some(next)
     };
     let coming = wanted.difference(&sitting);
@@ -68,7 +66,7 @@ pub fn plan(candidates: &BTreeMap<NodeId, Candidate>, seats_max: usize) -> BTree
     next.into_iter().find_map(|(comes, leaves)| moved(comes, leaves)).unwrap_or(sitting)
 }
 
-/// A council of the wanted size that keeps of the sitting one as much as it can: its seats move afterwards.
+/// A voter set of the wanted size. When it grows, the current voters are kept if possible, and replaced in later steps.
 fn resized(
     wanted: &BTreeSet<NodeId>,
     sitting: &BTreeSet<NodeId>,
@@ -93,16 +91,16 @@ fn clusters<'a>(ids: &BTreeSet<NodeId>, candidates: &'a BTreeMap<NodeId, Candida
     ids.iter().filter_map(|id| candidates.get(id)).map(|one| &one.cluster).collect()
 }
 
-/// The best council.
+/// The best set of voters.
 fn council(candidates: &BTreeMap<NodeId, Candidate>, seats_max: usize) -> BTreeSet<NodeId> {
-    // Who neither votes nor could is none; who votes and does not answer holds its seat for want of another.
+    // Ineligible learners are excluded. An unresponsive voter stays a candidate in case there is no replacement.
     let mut waiting: Vec<(&NodeId, &Candidate)> = candidates.iter().filter(|(_, one)| one.fit || one.sitting).collect();
     let clusters: BTreeSet<&ClusterName> = waiting.iter().map(|(_, one)| &one.cluster).collect();
     let seats = largest_odd(clusters.len().min(seats_max));
     let mut council = Council::default();
     while council.members.len() < seats {
-        // Sitting voters that answer first; then the region, and the zone in it, with the fewest voters; then the
-        // nearest, and the oldest member. Who does not answer comes last.
+        // Prefer responsive current voters; then the region, and the zone in it, with the fewest voters; then the
+        // nearest, and the oldest member. Unresponsive voters come last.
         let best =
             waiting.iter().enumerate().filter(|(_, (_, one))| !council.clusters.contains(&one.cluster)).min_by_key(
                 |(_, (id, one))| {
@@ -266,7 +264,7 @@ mod tests {
                 steps += 1;
                 prop_assert!(steps <= 16, "it does not come to rest");
             }
-            // At rest, nobody who does not answer sits where another could.
+            // Once the plan has converged, no unresponsive voter remains that could be replaced.
             let voters = sitting(&current);
             let clusters = clusters(&voters, &current);
             let spare = current.values().any(|one| one.fit && !one.sitting && !clusters.contains(&one.cluster));

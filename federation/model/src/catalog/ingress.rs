@@ -1,4 +1,4 @@
-//! Gateways of the Gateway API, as far as they say who comes in from outside.
+//! Gateway API `Gateway` objects: the listeners that accept clients from outside.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,10 +12,10 @@ use crate::rules::http::{HostPattern, Scheme};
 /// A gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressGateway {
-    /// When it was created, in seconds since the Unix epoch.
+    /// The creation time, in seconds since the Unix epoch.
     #[serde(default)]
     pub since: i64,
-    /// Its listeners, by the order in the object.
+    /// Its listeners, in the object's order.
     pub listeners: Vec<IngressListener>,
 }
 
@@ -26,31 +26,31 @@ pub struct IngressListener {
     pub name: String,
     /// Its port.
     pub port: u16,
-    /// How its clients speak HTTP, or why it is not served.
+    /// The scheme that its clients use, or the reason why the listener is not served.
     pub scheme: Result<Scheme, Refusal>,
-    /// What it refers to that cannot be used.
+    /// The reason why one of its references cannot be resolved.
     pub unresolved: Option<Refusal>,
-    /// The hosts that it is for; `None` for all.
+    /// The hosts that it serves; `None` for all.
     pub host: Option<HostPattern>,
-    /// The kinds of routes that it takes.
+    /// The kinds of routes that it accepts.
     pub kinds: Vec<RouteKind>,
-    /// The namespaces whose routes it takes; `None` for all.
+    /// The namespaces whose routes it accepts; `None` for all.
     pub namespaces: Option<BTreeSet<Label>>,
     /// Secrets with certificates and keys.
     pub secrets: Vec<NamespacedName>,
-    /// Whether it sends its clients to HTTPS, whatever they ask for.
+    /// Whether it redirects every request to HTTPS.
     #[serde(default)]
     pub redirects: bool,
-    /// Routes that it takes.
+    /// The number of attached routes.
     pub routes: u32,
 }
 
-/// Why something is not used, as the status of an object has it.
+/// The reason why something is not used, as reported in an object's status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// One word, for programs.
+    /// The machine-readable reason, one word.
     pub reason: String,
-    /// The same for people.
+    /// The human-readable message.
     pub message: String,
 }
 

@@ -1,4 +1,4 @@
-//! What a Service says besides its TCP ports. Its ServiceImports in other clusters say it too (KEP-1645).
+//! The settings of a Service other than its TCP ports. Its ServiceImports in other clusters carry them too (KEP-1645).
 
 use std::collections::BTreeMap;
 use std::ops::Not;
@@ -8,28 +8,28 @@ use serde::{Deserialize, Serialize};
 use super::PORTS_PER_SERVICE_MAX;
 use crate::name::{LABEL_LEN_MAX, Label};
 
-/// Exported labels and annotations of one service, together.
+/// Maximum number of exported labels and annotations of one service, together.
 pub const EXPORTED_LABELS_MAX: usize = 64;
-/// Bytes of these. Every gateway stores them.
+/// Maximum total size of these labels and annotations, in bytes. Every gateway stores them.
 pub const EXPORTED_LABELS_LEN_MAX: usize = 16 << 10;
 
-/// Settings of a Service. The default is that of most.
+/// The settings of a Service. Most Services have the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSettings {
-    /// `clusterIP: None`: the service's name stands for its instances, and not for an address.
+    /// `clusterIP: None`: the service's name resolves to its instances, not to a virtual address.
     #[serde(skip_serializing_if = "Not::not")]
     pub headless: bool,
-    /// `sessionAffinity: ClientIP`: for how many seconds after its last call a client stays with an instance.
+    /// `sessionAffinity: ClientIP`: the seconds for which a client stays with an instance after its last call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity_secs: Option<u32>,
     /// `internalTrafficPolicy: Local`.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_node_local: bool,
-    /// `trafficDistribution`. Kubernetes adds values to it.
+    /// `trafficDistribution`. A string, because Kubernetes adds new values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traffic_distribution: Option<String>,
-    /// Ports that are not carried.
+    /// The UDP and SCTP ports, which are not proxied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_ports: Vec<OtherPort>,
     /// The ServiceExport's `exportedLabels`.
@@ -40,21 +40,21 @@ pub struct ServiceSettings {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Which instances of the own cluster a client calls first.
+/// The instances of the local cluster that a client prefers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Preference {
-    /// Any.
+    /// No preference.
     #[default]
     None,
-    /// Those of its zone.
+    /// Instances in the client's zone.
     Zone,
-    /// Those of its node.
+    /// Instances on the client's node.
     Node,
-    /// Those of its node, and never others.
+    /// Instances on the client's node, and never others.
     OnlyNode,
 }
 
-/// Where a workload runs, as far as it is known.
+/// The zone and node of a workload, as far as they are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// Its zone.
@@ -64,7 +64,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// The part that `preference` is about.
+    /// The zone or the node, depending on `preference`.
     #[must_use]
     pub fn by(&self, preference: Preference) -> Option<&str> {
         match preference {
@@ -75,7 +75,7 @@ impl Place {
     }
 }
 
-/// A port of another protocol than TCP.
+/// A port with a protocol other than TCP.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OtherPort {
     /// Its name.
@@ -86,7 +86,7 @@ pub struct OtherPort {
     pub transport: Transport,
 }
 
-/// What a port that is not TCP speaks.
+/// A transport protocol other than TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Transport {
@@ -97,13 +97,13 @@ pub enum Transport {
 }
 
 impl ServiceSettings {
-    /// About as many bytes as they take when they are written.
+    /// The approximate serialized size, in bytes.
     pub(super) fn size(&self) -> usize {
         let texts = self.labels.iter().chain(&self.annotations).map(|(key, value)| key.len() + value.len() + 6);
         100 + 80 * self.other_ports.len() + texts.sum::<usize>()
     }
 
-    /// Which instances clients call first. Values of `trafficDistribution` that came later than this release mean nothing.
+    /// The instances that clients prefer. Values of `trafficDistribution` that this release does not know are ignored.
     #[must_use]
     pub fn preference(&self) -> Preference {
         match self.traffic_distribution.as_deref() {
@@ -114,8 +114,10 @@ impl ServiceSettings {
         }
     }
 
+    /// Checks the settings against their limits.
+    ///
     /// # Errors
-    /// The limit that they exceed, and its value.
+    /// The name and the value of the exceeded limit.
     pub fn check_limits(&self) -> Result<(), (&'static str, usize)> {
         let exported = || self.labels.iter().chain(&self.annotations);
         let distribution = self.traffic_distribution.as_ref().map_or(0, String::len);

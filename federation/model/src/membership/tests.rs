@@ -1,4 +1,4 @@
-//! Each way in, and each denial.
+//! Tests of each kind of allowed call, and of each denial.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,7 +77,7 @@ fn what_is_not_exported_is_for_the_own_cluster_only() {
     assert_eq!(ask(OWN, "shop/internal", 9080, HERE), Ok(SocketAddr::new(HERE, 8080)));
     let denied = ask(MEMBER, "shop/internal", 9080, HERE).expect_err("not exported");
     assert_eq!(denied, Denial::NotExported(name("shop/internal")));
-    // A stranger to the name hears the very same about one that does not exist.
+    // A service that does not exist gets the same denial.
     assert_eq!(ask(MEMBER, "shop/absent", 9080, HERE), Err(Denial::NotExported(name("shop/absent"))));
     assert_eq!(ask(OWN, "shop/absent", 9080, HERE), Err(Denial::NotExported(name("shop/absent"))));
 }

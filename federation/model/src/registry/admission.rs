@@ -1,4 +1,4 @@
-//! The way in: tokens, redemption, and the certificates that make a gateway a member.
+//! Admission of gateways: tokens, their redemption, and the certificates that make a gateway a member.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,15 +14,16 @@ use super::token::{Admitted, Digest, Grant, Invitation, Redemption, TOKEN_USES_M
 use super::trust::Custody;
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit, retain};
 
-/// How long keys are denied whose certificates, if there are any, are not on record: longer than any lasts.
+/// Time for which the keys of a pending request are denied. Their certificates, if any were issued, are not on record,
+/// so this exceeds the lifetime of any certificate.
 pub(super) const PENDING_DENIED: Duration = Duration::from_secs(100 * 24 * 3600);
-/// The largest request or certificate on record, in bytes: four times what a federation's are.
+/// Maximum size of a certificate or certificate request in bytes: four times the size of a federation's own.
 pub const DER_LEN_MAX: usize = 4_096;
 
 impl Registry {
-    /// Whether `minter` may give out what `grant` gives. A workload's identity is its own cluster's to give, and so are
-    /// further gateways of it. Other clusters are invited by administrators alone: whoever comes in may come to vote,
-    /// and whoever votes can open the root's key.
+    /// Checks that `minter` may issue `grant`. A cluster grants the identities of its own workloads and invites its own
+    /// additional gateways. Only administrators invite other clusters, because any member may become a voter, and a
+    /// voter can decrypt the root's key.
     fn check_grantor(
         &self,
         minter: &ClusterName,
@@ -40,19 +41,19 @@ impl Registry {
     }
 
     pub(super) fn mint(&mut self, id: &TokenId, token: Token, at: UnixMillis) -> Result<Outcome, Refusal> {
-        // Whoever waits for an offline root comes again with its token until it is certified.
+        // A gateway that waits for an offline root presents its token again until it is certified.
         let nodes = &self.nodes;
         let waits = |used: &Redemption| nodes.get(&used.node).is_some_and(|node| !node.is_certified());
-        let kept = |token: &Token| {
+        let retained = |token: &Token| {
             token.expires_at.saturating_add(TOKEN_RECORD_KEPT) > at || token.redemptions.iter().any(waits)
         };
-        if let Some(known) = self.tokens.get(id).filter(|known| kept(known)) {
+        if let Some(known) = self.tokens.get(id).filter(|known| retained(known)) {
             return if known.same_content(&token) { Ok(Outcome::Unchanged) } else { Err(Refusal::TokenConflict) };
         }
-        if self.tokens.values().filter(|known| kept(known)).count() >= TOKENS_MAX {
+        if self.tokens.values().filter(|known| retained(known)).count() >= TOKENS_MAX {
             return Err(limit("tokens", TOKENS_MAX));
         }
-        let own = |known: &&Token| known.minted_by == token.minted_by && kept(known);
+        let own = |known: &&Token| known.minted_by == token.minted_by && retained(known);
         if self.tokens.values().filter(own).count() >= TOKENS_PER_CLUSTER_MAX {
             return Err(limit("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
         }
@@ -60,15 +61,15 @@ impl Registry {
             return Err(limit("uses of one token", TOKEN_USES_MAX as usize));
         }
         self.check_grantor(&token.minted_by, &token.grant, None)?;
-        retain(&mut self.tokens, kept);
+        retain(&mut self.tokens, retained);
         let event = Event::TokenMinted { token: id.clone(), gateway: token.minted_at_gateway.clone() };
         self.record(at, &token.minted_by.clone(), event);
         self.tokens.insert(id.clone(), token);
         Ok(Outcome::Changed)
     }
 
-    /// Makes a token useless from now on, and takes back what it vouched for in its cluster. Whatever else has its id,
-    /// or when its record is gone already, a cluster takes back what it vouched for in itself.
+    /// Revokes a token, and the workload certificates that it vouched for in its cluster. A cluster can always revoke a
+    /// token id for its own workloads, even if the record is gone or another token has that id.
     pub(super) fn revoke(&mut self, origin: &ClusterName, id: &TokenId, at: UnixMillis) -> Result<Outcome, Refusal> {
         let administrator = self.is_administrator(origin);
         let revocable = self.tokens.get_mut(id).filter(|token| token.minted_by == *origin || administrator);
@@ -108,9 +109,9 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         let token = self.token(id)?;
         if let Admitted::Again(Redemption { node, .. }) = token.admits(secret_hash, newcomer, from, at)? {
-            // Replaced since: its place is another's.
-            let stands = self.nodes.contains_key(&node);
-            return if stands { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
+            // The gateway may have been replaced since its first redemption.
+            let is_current = self.nodes.contains_key(&node);
+            return if is_current { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
         }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
@@ -132,22 +133,23 @@ impl Registry {
         Ok(Outcome::Admitted { node })
     }
 
-    /// Whether an address can be another machine's: every gateway of the federation will dial it.
+    /// Checks that other machines can reach `address`: every gateway of the federation will dial it.
     pub(super) fn check_address(&self, address: &SocketAddr) -> Result<(), Refusal> {
         let ip = address.ip().to_canonical();
         let local = match ip {
             IpAddr::V4(four) => four.is_link_local() || four.is_broadcast(),
             IpAddr::V6(six) => six.is_unicast_link_local(),
         };
-        // A federation on one machine has all of its gateways there.
-        let at_home = ip.is_loopback() && !self.nodes.values().any(|node| node.east_west.ip().is_loopback());
-        if local || at_home || ip.is_unspecified() || ip.is_multicast() || address.port() == 0 {
+        // Loopback is allowed only if a gateway already uses it, as in a federation on one machine.
+        let bad_loopback = ip.is_loopback() && !self.nodes.values().any(|node| node.east_west.ip().is_loopback());
+        if local || bad_loopback || ip.is_unspecified() || ip.is_multicast() || address.port() == 0 {
             return Err(Refusal::BadAddress { address: *address });
         }
         Ok(())
     }
 
-    /// A key names one gateway for good.
+    /// Checks that the requested keys are neither denied nor used by another gateway: a key identifies one gateway
+    /// permanently.
     fn check_keys(&self, requests: &Requests, own: impl Fn(&Node) -> bool) -> Result<(), Refusal> {
         let asked = [requests.gateway_key, requests.authority_key];
         if asked.iter().any(|key| self.denied.contains_key(key)) {
@@ -160,21 +162,21 @@ impl Registry {
         }
     }
 
-    /// Gives a gateway its node id. A gateway of the same name in the same cluster is replaced: it came
-    /// back without its data, and its old replica must not: what it showed itself with is denied from now on. What
-    /// it signed for workloads stays good.
+    /// Assigns a gateway its node id. A gateway of the same name in the same cluster is replaced: it has rejoined
+    /// without its data, and its old replica must not return, so its old gateway keys are denied. The workload
+    /// certificates that it signed stay valid.
     pub(super) fn admit(&mut self, newcomer: &Introduction, at: UnixMillis) -> NodeId {
         let replaced: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| node.is_gateway(newcomer)).map(|(id, _)| *id).collect();
         let mut admitted = Node::admitted(newcomer, at);
         for id in replaced {
             let Some(node) = self.remove_node(id) else { continue };
-            // It may come back with the keys that it had.
+            // The gateway may rejoin with its previous keys.
             let again = |key: &Digest| [newcomer.requests.gateway_key, newcomer.requests.authority_key].contains(key);
             for issued in node.issued.iter().filter(|issued| !again(&issued.gateway_key)) {
                 self.deny_key(issued.gateway_key, &node.cluster, issued.certificates.not_after, at);
             }
-            admitted.inherited = node.legacy(at);
+            admitted.inherited = node.inheritance(at);
         }
         self.next_node += 1;
         self.nodes.insert(self.next_node, admitted);
@@ -194,7 +196,7 @@ impl Registry {
         if waits || node.issued_for(requests).is_some() {
             return Ok(Outcome::Unchanged);
         }
-        // Each renewal has keys of its own: those that are asked for in vain are denied.
+        // Each renewal needs new keys, because the keys of a superseded request are denied.
         if node.keys().any(|key| [requests.gateway_key, requests.authority_key].contains(&key)) {
             let (cluster, gateway) = (node.cluster.clone(), node.gateway.clone());
             return Err(Refusal::KeyInUse { cluster, gateway });
@@ -210,7 +212,7 @@ impl Registry {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         let superseded = node.pending.replace(Pending { requests: requests.clone(), since: at });
         if let Some(Pending { requests: Requests { gateway_key, authority_key, .. }, .. }) = superseded {
-            // They may have been signed in the meantime, in an answer that comes too late to be on record.
+            // These keys may have been signed meanwhile, in a response that arrives too late to be recorded.
             for key in [gateway_key, authority_key] {
                 self.deny_key(key, origin, at.saturating_add(PENDING_DENIED), at);
             }
@@ -239,7 +241,7 @@ impl Registry {
         let root = issuer.key;
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         let answers = node.pending.take_if(|pending| pending.requests.authority_key == *authority_key);
-        // Answered already, or asked anew: nothing is waiting for this.
+        // The request was already answered or superseded.
         let Some(pending) = answers else { return Ok(Outcome::Unchanged) };
         let flaw = if certificates.root != root {
             Some(Refusal::WrongIssuer)

@@ -1,4 +1,4 @@
-//! What happened to the federation's membership and trust, for those who ask afterwards.
+//! The audit log of changes to the federation's membership and trust.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,120 +13,120 @@ use super::trust::Phase;
 use crate::name::{ClusterName, Label};
 use crate::time::UnixMillis;
 
-/// Records kept. Some kilobytes; what is older belongs into the gateways' logs, which tell the same.
+/// Maximum number of records (some kilobytes). Older events are found in the gateways' logs, which report the same.
 pub const RECORDS_MAX: usize = 1_000;
 
-/// Something that an operator may want to know of later.
+/// An event that an operator may want to review later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// The federation began.
+    /// The federation was founded.
     Founded,
     /// The registry was restored from a backup.
     Restored {
         /// The gateway that it was restored on.
         node: NodeId,
-        /// When the backup was made.
+        /// The time of the backup.
         taken_at: UnixMillis,
     },
-    /// A token was made.
+    /// A token was minted.
     TokenMinted {
-        /// Which one.
+        /// The token's id.
         token: TokenId,
-        /// At which gateway.
+        /// The gateway that minted it.
         gateway: Label,
     },
-    /// A token was made useless.
+    /// A token was revoked.
     TokenRevoked {
-        /// Which one.
+        /// The token's id.
         token: TokenId,
     },
-    /// A gateway came in.
+    /// A gateway was admitted with a token.
     TokenRedeemed {
-        /// With which token.
+        /// The token's id.
         token: TokenId,
-        /// Its cluster.
+        /// The gateway's cluster.
         cluster: ClusterName,
-        /// Its name.
+        /// The gateway's name.
         gateway: Label,
-        /// The node id that it got.
+        /// The node id assigned to the gateway.
         node: NodeId,
-        /// From where it came.
+        /// The gateway's source address.
         from: Option<IpAddr>,
     },
-    /// The root signed for a gateway.
+    /// A root signed a gateway's certificates.
     Certified {
-        /// For which one.
+        /// The gateway.
         node: NodeId,
-        /// Its cluster.
+        /// The gateway's cluster.
         cluster: ClusterName,
-        /// Its authority's key.
+        /// The digest of the key of the gateway's intermediate CA.
         authority_key: Digest,
-        /// Which root.
+        /// The digest of the signing root's key.
         root: Digest,
     },
-    /// A root's key was sealed to other gateways.
+    /// A root's key was sealed to a new set of gateways.
     Resealed {
-        /// Which root.
+        /// The digest of the root's key.
         root: Digest,
-        /// To whom.
+        /// The gateways that can decrypt the key.
         keepers: Vec<NodeId>,
     },
-    /// Clusters were named to keep the roots' keys.
+    /// The clusters that keep the roots' keys were set.
     KeepersSet {
-        /// Which ones.
+        /// The clusters; empty for the default, the voters.
         clusters: BTreeSet<ClusterName>,
     },
-    /// A rule about who may export something was set, or removed.
+    /// An export rule was set or removed.
     ExportersSet {
-        /// What it is about.
+        /// The namespace or service that the rule covers.
         scope: ExportScope,
-        /// Who may; none if it was removed.
+        /// The clusters that may export; empty if the rule was removed.
         clusters: BTreeSet<ClusterName>,
     },
-    /// From here on, commands are signed by the gateways that propose them.
+    /// From this point on, commands must be signed by the gateways that propose them.
     SignaturesRequired,
-    /// A change of root was begun.
+    /// A root rotation was started.
     RotationStarted {
-        /// The new one.
+        /// The digest of the new root's key.
         root: Digest,
     },
-    /// A phase of a rotation was over.
+    /// A phase of a rotation was completed.
     RotationAdvanced {
-        /// Which phase.
+        /// The completed phase.
         from: Phase,
     },
-    /// A rotation was given up.
+    /// A rotation was aborted.
     RotationAborted,
-    /// A cluster's traffic was moved away, or let back.
+    /// A cluster began or stopped draining.
     Drained {
-        /// Which cluster.
+        /// The cluster.
         cluster: ClusterName,
-        /// Away, or back.
+        /// Whether the drain began or ended.
         draining: bool,
     },
     /// A cluster left.
     Left {
-        /// Which one.
+        /// The cluster.
         cluster: ClusterName,
     },
     /// A cluster was fenced.
     Fenced {
-        /// Which one.
+        /// The cluster.
         cluster: ClusterName,
-        /// Why.
+        /// The operator's reason.
         why: String,
     },
-    /// A fence was taken back.
+    /// A fence was lifted.
     Unfenced {
-        /// Of which cluster.
+        /// The cluster.
         cluster: ClusterName,
     },
-    /// A cluster became an administrator, or ceased to be.
+    /// A cluster gained or lost the administrator role.
     AdministratorSet {
-        /// Which one.
+        /// The cluster.
         cluster: ClusterName,
-        /// Became, or ceased.
+        /// Whether the role was granted or removed.
         administrator: bool,
     },
 }
@@ -134,17 +134,17 @@ pub enum Event {
 /// An event with its author.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// When.
+    /// The time of the event.
     pub at: UnixMillis,
-    /// The cluster whose gateway brought it about.
+    /// The cluster whose gateway proposed the command.
     pub origin: ClusterName,
-    /// What.
+    /// The event.
     #[serde(flatten)]
     pub event: Event,
 }
 
 impl Record {
-    /// The cluster that made it come about: who comes in or asks for certificates does so at others.
+    /// The cluster that caused the record. Other clusters propose redemptions and certificates on its behalf.
     fn caused_by(&self) -> &ClusterName {
         match &self.event {
             Event::TokenRedeemed { cluster, .. } | Event::Certified { cluster, .. } => cluster,
@@ -153,8 +153,8 @@ impl Record {
     }
 }
 
-/// Makes room for one more record, at the cost of the cluster that caused the most: by doing much, a cluster covers up
-/// what it did itself, and of another one at most what that has beyond its half.
+/// Evicts the oldest record of the cluster that caused the most, if the log is full. A cluster that floods the log
+/// therefore evicts its own records, and at most those of another cluster that exceed half of the log.
 pub(super) fn make_room(records: &mut Vector<Record>) {
     if records.len() < RECORDS_MAX {
         return;

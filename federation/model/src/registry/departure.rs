@@ -1,5 +1,5 @@
-//! The way out: draining, leaving, being fenced. Keys of clusters that are gone stay denied until their last
-//! certificate ends, so that nothing of them comes back with old data.
+//! Draining, leaving and fencing. The keys of a departed cluster stay denied until their last certificate expires, so
+//! that none of its gateways can return with old data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,50 +17,50 @@ use super::token::{Digest, Grant, Token, TokenId};
 use super::trust::{Custody, Root, Trust};
 use super::{Registry, limit, retain};
 
-/// Keys denied at once. Every gateway of the largest federation, with all that is kept of it.
+/// Maximum size of the deny list: enough for the recorded keys of every gateway of the largest federation.
 pub const DENIED_MAX: usize = 10_000;
-/// Keys denied of one cluster by what it does itself: asking for certificates anew before it has those that it asked
-/// for, and coming back without its data. With more of these it could push its own or others' keys out.
+/// Maximum number of denied keys that a cluster may cause itself, by superseding pending certificate requests or by
+/// rejoining without its data. Without this bound it could evict its own or other clusters' keys from the list.
 pub const DENIED_BY_ITSELF_MAX: usize = 1_000;
-/// How long a key is denied after its last certificate ended: clocks differ.
+/// Time for which a key stays denied after its last certificate expires, to allow for clock skew.
 pub const DENIED_MARGIN: Duration = Duration::from_secs(3_600);
-/// Clusters that left or were fenced, on record.
+/// Maximum number of records of clusters that left or were fenced.
 pub const DEPARTED_MAX: usize = 1_000;
-/// The longest reason for a fence, in bytes.
+/// Maximum length of the reason for a fence, in bytes.
 pub const WHY_LEN_MAX: usize = 256;
 
-/// A key that is not trusted any more.
+/// An entry of the deny list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Denied {
-    /// Whose it was.
+    /// The cluster that owned the key.
     pub cluster: ClusterName,
-    /// When its last certificate ends; it need not be denied after that.
+    /// The expiry of the key's last certificate plus [`DENIED_MARGIN`]. The entry may be dropped after it.
     pub until: UnixMillis,
 }
 
-/// How a cluster went.
+/// The kind of a cluster's departure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Manner {
-    /// In order.
+    /// The cluster left gracefully.
     Left,
-    /// An operator cut it off.
+    /// An operator fenced the cluster.
     Fenced {
-        /// Why.
+        /// The operator's reason.
         why: String,
     },
 }
 
-/// A cluster that is gone.
+/// The record of a cluster that left or was fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
-    /// How.
+    /// The kind of departure.
     pub manner: Manner,
-    /// The cluster whose operator brought it about.
+    /// The cluster whose operator requested the departure.
     pub by: ClusterName,
-    /// When.
+    /// The time of the departure.
     pub at: UnixMillis,
-    /// Its gateways, should the fence be taken back.
+    /// The cluster's gateways, kept in case the fence is lifted.
     pub nodes: BTreeMap<NodeId, Node>,
 }
 
@@ -100,7 +100,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Whether a cluster left in order, and did not come back.
+    /// Whether a cluster left gracefully and has not rejoined.
     pub(super) fn has_left(&self, cluster: &ClusterName) -> bool {
         !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == Manner::Left)
     }
@@ -165,7 +165,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Makes those join tokens useless that are not used up.
+    /// Revokes the join tokens that match `which` and are not used up.
     pub(super) fn revoke_joins(&mut self, at: UnixMillis, which: impl Fn(&Token) -> bool) {
         let open = |token: &Token| {
             matches!(token.grant, Grant::Join(_)) && token.revoked_at.is_none() && !token.is_used_up() && which(token)
@@ -179,14 +179,14 @@ impl Registry {
         }
     }
 
-    /// Whether the root that signs now is not the one that signed for them: back among the members, they would
-    /// count for the registry's quorum, and nobody could reach them.
+    /// Whether the current issuer differs from the root that certified the departed gateways. If they were reinstated,
+    /// they would count towards the registry's quorum although no gateway could connect to them.
     fn missed_rotation(&self, gone: &Departure) -> bool {
         let signs = self.trust().map(|trust| trust.issuer().key);
         gone.nodes.values().filter_map(Node::latest).any(|issued| Some(issued.certificates.root) != signs)
     }
 
-    /// Takes a cluster out, with everything that hangs on it.
+    /// Removes a cluster with its gateways, exports, roles and join tokens, and denies its keys.
     fn depart(
         &mut self,
         by: &ClusterName,
@@ -223,13 +223,13 @@ impl Registry {
             federation.administrators.remove(cluster);
             federation.trust.forget_cluster(cluster);
         }
-        // Its workloads' tokens are its own to give, also while it is apart.
+        // Workload tokens stay valid: the cluster manages them itself, even after its departure.
         self.revoke_joins(at, |token| token.is_of(cluster));
         if self.departed.len() >= DEPARTED_MAX {
             let oldest = self.departed.iter().min_by_key(|(_, gone)| gone.at).map(|(name, _)| name.clone());
             oldest.map(|name| self.departed.remove(&name));
         }
-        // One that left has nothing to come back to.
+        // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
         let nodes = if manner == Manner::Left { BTreeMap::new() } else { nodes };
         self.departed.insert(cluster.clone(), Departure { manner, by: by.clone(), at, nodes });
         Ok(())
@@ -242,7 +242,7 @@ impl Registry {
         self.nodes.remove(&id)
     }
 
-    /// Denies every key that was certified for a gateway, for as long as a certificate of it lasts.
+    /// Denies every key of a gateway until its certificates expire.
     fn deny(&mut self, node: &Node, at: UnixMillis) {
         for issued in &node.issued {
             for key in [issued.gateway_key, issued.authority_key] {
@@ -259,7 +259,7 @@ impl Registry {
         }
     }
 
-    /// Whether a cluster may do once more what denies keys of its own.
+    /// Checks that a cluster is below [`DENIED_BY_ITSELF_MAX`] before an operation that denies more of its keys.
     pub(super) fn check_denied_by_itself(&self, cluster: &ClusterName) -> Result<(), Refusal> {
         let denied = self.denied.values().filter(|denied| denied.cluster == *cluster).count();
         if denied < DENIED_BY_ITSELF_MAX {
@@ -268,8 +268,8 @@ impl Registry {
         Err(limit("keys of one cluster that are not trusted any more", DENIED_BY_ITSELF_MAX))
     }
 
-    /// Denies a key. The list is as long as it may be only if clusters do what they can to fill it: then the one with
-    /// the most goes short.
+    /// Denies a key. The list is full only if clusters fill it deliberately; the cluster with the most entries then
+    /// loses the one that expires first.
     pub(super) fn deny_key(&mut self, key: Digest, cluster: &ClusterName, not_after: UnixMillis, at: UnixMillis) {
         retain(&mut self.denied, |denied| denied.until > at);
         if self.denied.len() >= DENIED_MAX {

@@ -1,4 +1,5 @@
-//! Which clusters may export a namespace or a service. Without a rule, every member may, and gets a part of the service's calls.
+//! Rules that restrict which clusters may export a namespace or a service. Without a rule, every member may export a
+//! service and so receive a share of its traffic.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,10 +14,10 @@ use crate::command::{Outcome, Refusal};
 use crate::name::{ClusterName, Label, NameError, ServiceName};
 use crate::time::UnixMillis;
 
-/// Rules of a federation.
+/// Maximum number of rules in a federation.
 const RULES_MAX: usize = 10_000;
 
-/// What a rule is about: `shop`, or `shop/reviews`.
+/// The namespace or service that a rule covers: `shop`, or `shop/reviews`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum ExportScope {
@@ -57,7 +58,7 @@ impl From<ExportScope> for String {
     }
 }
 
-/// The clusters that may export, by what the rule is about.
+/// The clusters that may export, by scope.
 pub type ExportRules = OrdMap<ExportScope, BTreeSet<ClusterName>>;
 
 impl Registry {
@@ -67,10 +68,10 @@ impl Registry {
         &self.export_rules
     }
 
-    /// The clusters that may export a service; `None`: every one.
+    /// The clusters that may export a service; `None` if all may.
     #[must_use]
     pub fn exporters_of(&self, service: &ServiceName) -> Option<&BTreeSet<ClusterName>> {
-        // Most federations have none, and every export asks.
+        // Fast path: this runs for every export, and most federations have no rules.
         if self.export_rules.is_empty() {
             return None;
         }
@@ -91,7 +92,7 @@ impl Registry {
         Err(Refusal::NotExporter { origin: origin.clone(), service: service.clone() })
     }
 
-    /// Sets a rule, or removes it if there are no clusters. What is on offer against it is withdrawn.
+    /// Sets a rule, or removes it if `clusters` is empty. Exports that violate the resulting rules are withdrawn.
     pub(super) fn set_exporters(
         &mut self,
         origin: &ClusterName,

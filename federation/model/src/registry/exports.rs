@@ -1,8 +1,8 @@
-//! What clusters offer: each changes only its own.
+//! The services that clusters export. Each cluster changes only its own exports.
 //!
-//! Every offer is kept twice, by service and by cluster, so that neither the merge of a service nor what one cluster
-//! has on record costs more than it is about. Both are maps that share what did not change: a copy of the registry
-//! costs nothing, and two states of it are compared by what lies between them.
+//! Every export is indexed by service and by cluster, so that neither merging a service nor listing a cluster's exports
+//! needs a full scan. Both indexes are persistent maps: cloning the registry is cheap, and comparing two states costs
+//! only as much as their difference.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -22,52 +22,53 @@ use super::{EXPORTS_PER_CLUSTER_MAX, Registry, limit};
 /// An export with the time it began; the oldest export of a service decides conflicts (KEP-1645).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exported {
-    /// The offer.
+    /// The export.
     pub export: Export,
-    /// When the cluster first offered it.
+    /// The time at which the cluster first exported the service.
     pub since: UnixMillis,
 }
 
-/// What one cluster has on record as exporting.
+/// The recorded exports of one cluster.
 pub type Offered = OrdMap<ServiceName, Arc<Exported>>;
 
-/// Every cluster's offer of one service, by cluster. Never empty in a registry.
+/// All exports of one service, by cluster. Never empty in a registry.
 ///
-/// A sorted list, not a map: most services have one offer or a few, and each would cost the room of a whole node.
+/// A sorted list, not a map: most services have one export or a few, and a map would allocate a whole node for each
+/// service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offers(Arc<[(ClusterName, Arc<Exported>)]>);
 
 impl Offers {
-    /// The offer of `cluster`.
+    /// The export of `cluster`.
     #[must_use]
     pub fn get(&self, cluster: &ClusterName) -> Option<&Arc<Exported>> {
         let at = self.0.binary_search_by(|(known, _)| known.cmp(cluster)).ok()?;
         self.0.get(at).map(|(_, offer)| offer)
     }
 
-    /// Every offer, by cluster.
+    /// All exports with their clusters, sorted by cluster.
     pub fn iter(&self) -> impl Iterator<Item = (&ClusterName, &Arc<Exported>)> {
         self.0.iter().map(|(cluster, offer)| (cluster, offer))
     }
 
-    /// Every offer.
+    /// All exports.
     pub fn values(&self) -> impl Iterator<Item = &Arc<Exported>> {
         self.0.iter().map(|(_, offer)| offer)
     }
 
-    /// How many clusters offer it.
+    /// The number of clusters that export the service.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody does.
+    /// Whether no cluster exports the service.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The same, the oldest first: it decides where clusters disagree (KEP-1645).
+    /// All exports, oldest first. The oldest wins where clusters disagree (KEP-1645).
     #[must_use]
     pub fn oldest_first(&self) -> Vec<(&ClusterName, &Arc<Exported>)> {
         let mut offers: Vec<_> = self.iter().collect();
@@ -75,7 +76,7 @@ impl Offers {
         offers
     }
 
-    /// The oldest offer.
+    /// The oldest export.
     #[must_use]
     pub fn oldest(&self) -> Option<&Arc<Exported>> {
         self.iter().min_by_key(|(cluster, offer)| (offer.since, *cluster)).map(|(_, offer)| offer)
@@ -98,71 +99,71 @@ impl Serialize for Offers {
     }
 }
 
-/// Every export. Written as service → cluster → offer.
+/// All exports. Serialized as service → cluster → export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exports {
     by_service: OrdMap<ServiceName, Offers>,
     by_cluster: OrdMap<ClusterName, Offered>,
-    /// [`Export::size`] of all that a cluster offers.
+    /// The sum of [`Export::size`] over each cluster's exports.
     sizes: OrdMap<ClusterName, usize>,
 }
 
 impl Exports {
-    /// The offers of a service; none if nobody offers it.
+    /// The exports of a service; `None` if no cluster exports it.
     #[must_use]
     pub fn get(&self, service: &ServiceName) -> Option<&Offers> {
         self.by_service.get(service)
     }
 
-    /// Whether any cluster offers a service.
+    /// Whether any cluster exports a service.
     #[must_use]
     pub fn contains_key(&self, service: &ServiceName) -> bool {
         self.by_service.contains_key(service)
     }
 
-    /// Every service with its offers, by name.
+    /// Every service with its exports, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &Offers)> {
         self.by_service.iter()
     }
 
-    /// How many services are on offer.
+    /// The number of exported services.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_service.len()
     }
 
-    /// Whether none is.
+    /// Whether no service is exported.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_service.is_empty()
     }
 
-    /// What `cluster` offers.
+    /// The exports of `cluster`.
     #[must_use]
     pub fn of(&self, cluster: &ClusterName) -> Option<&Offered> {
         self.by_cluster.get(cluster)
     }
 
-    /// About as many bytes as the exports of `cluster` take in the registry's file.
+    /// The approximate size of the exports of `cluster` in the registry's file, in bytes.
     #[must_use]
     pub fn size_of(&self, cluster: &ClusterName) -> usize {
         self.sizes.get(cluster).copied().unwrap_or(0)
     }
 
-    /// The same of all clusters.
+    /// The approximate size of all exports in the registry's file, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.sizes.values().sum()
     }
 
-    /// The services whose offers are not the same in `later`. What both share is not looked at.
+    /// The services whose exports differ in `later`. Shared subtrees are skipped.
     pub fn changed<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = &'a ServiceName> {
         self.by_service.diff(&later.by_service).map(key)
     }
 
     fn insert(&mut self, cluster: &ClusterName, service: &ServiceName, offer: Exported) {
         let offer = Arc::new(offer);
-        // One name for all of its entries, however often it was parsed.
+        // Reuse the stored names, so that all entries share one allocation however often a name was parsed.
         let cluster = self.by_cluster.get_key_value(cluster).map_or(cluster, |(known, _)| known).clone();
         let service = self.by_service.get_key_value(service).map_or(service, |(known, _)| known).clone();
         let offers = self.by_service.get(&service).cloned().unwrap_or_default().with(&cluster, offer.clone());
@@ -173,7 +174,7 @@ impl Exports {
         *sum = *sum + size - before.map_or(0, |before| before.export.size());
     }
 
-    /// Takes an offer out. `None` if there was none, else how many others are left.
+    /// Removes an export. Returns the number of the service's remaining exports, or `None` if there was no such export.
     fn remove(&mut self, cluster: &ClusterName, service: &ServiceName) -> Option<usize> {
         let offers = self.by_service.get(service).filter(|offers| offers.get(cluster).is_some())?.without(cluster);
         let left = offers.len();
@@ -250,7 +251,7 @@ impl Registry {
             None => at,
         };
         self.exports.insert(origin, service, Exported { export: export.clone(), since });
-        // Earlier versions do not know the quotas, and understand no registry with signatures.
+        // Earlier versions do not implement the quotas, but they cannot read a registry with signatures either.
         if self.requires_signatures() {
             self.vips.assign_to(origin, service);
         } else {
@@ -273,7 +274,7 @@ impl Registry {
         if released == 0 { Outcome::Unchanged } else { Outcome::Changed }
     }
 
-    /// Takes back everything that a cluster offers.
+    /// Withdraws all exports of a cluster.
     pub(super) fn withdraw_all(&mut self, cluster: &ClusterName) {
         for service in self.exports_of(cluster).keys() {
             self.withdraw(cluster, service);

@@ -1,4 +1,4 @@
-//! Who keeps the roots' keys: the voters, or the gateways of the clusters that administrators named.
+//! The keepers of the roots' keys: the voters, or the gateways of the clusters that administrators named.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use crate::name::ClusterName;
 use crate::time::UnixMillis;
 
 impl Registry {
-    /// The gateways that a root's key is to be sealed to: those that vote, or all of the clusters that were named for it, voters first. A cluster has
-    /// one voter at most, and with it the key would be lost.
+    /// The gateways to seal a root's key to: the voters, or all gateways of the named clusters, voters first.
+    /// Non-voters are included because a cluster has at most one voter, and losing that one would lose the key.
     #[must_use]
     pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let Some(trust) = self.trust() else { return BTreeSet::new() };
@@ -23,7 +23,7 @@ impl Registry {
         voting.into_iter().chain(others).take(ENVELOPES_MAX).collect()
     }
 
-    /// Names the clusters; none for those of all voters.
+    /// Sets the clusters that keep the keys. An empty set restores the default, the voters.
     pub(super) fn set_keepers(
         &mut self,
         origin: &ClusterName,
@@ -41,7 +41,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Only who can open the key seals it to others.
+    /// Checks a reseal: only a cluster that can decrypt the key may seal it to others.
     pub(super) fn check_reseal(
         &self,
         origin: &ClusterName,

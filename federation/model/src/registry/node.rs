@@ -1,4 +1,4 @@
-//! Members: the gateways of the federation, their keys, and what was certified for them.
+//! Members: the gateways of the federation, their keys and their certificates.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ use crate::time::UnixMillis;
 /// A gateway's number among the registry's replicas. Never reused.
 pub type NodeId = u64;
 
-/// Certificates kept of one gateway: renewals of a quarter of a year each, and those of a rotation or two.
+/// Maximum number of certificate pairs kept per gateway: enough for quarterly renewals and a rotation or two.
 pub const ISSUED_MAX: usize = 8;
 
 /// An X25519 public key (RFC 7748), to which a secret can be sealed for one gateway.
@@ -22,16 +22,16 @@ pub const ISSUED_MAX: usize = 8;
 #[serde(transparent)]
 pub struct SealingKey(pub Digest);
 
-/// What a gateway asks to have certified: PKCS#10 requests (RFC 2986), DER, and their keys' digests.
+/// A gateway's certificate requests (PKCS#10, RFC 2986, DER) and the digests of their keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
-    /// SHA-256 of the key (SPKI) that the gateway shows to other gateways.
+    /// SHA-256 of the key (SPKI) with which the gateway authenticates to other gateways.
     pub gateway_key: Digest,
     /// SHA-256 of the key (SPKI) that signs its cluster's workloads.
     pub authority_key: Digest,
-    /// The request for the first.
+    /// The request for the gateway key.
     pub gateway: Blob,
-    /// The request for the second.
+    /// The request for the authority key.
     pub authority: Blob,
 }
 
@@ -43,16 +43,16 @@ impl Requests {
     }
 }
 
-/// Requests that wait for the root.
+/// Certificate requests that the root has not signed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
-    /// What is asked for.
+    /// The requests.
     pub requests: Requests,
-    /// Since when.
+    /// The time of the requests.
     pub since: UnixMillis,
 }
 
-/// What the root signed for a gateway.
+/// The certificates that a root signed for a gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificates {
     /// The gateway's own certificate, DER.
@@ -61,7 +61,7 @@ pub struct Certificates {
     pub intermediate: Blob,
     /// SHA-256 of the signing root's key (SPKI).
     pub root: Digest,
-    /// When the first of both ends.
+    /// The earlier of the two certificates' expiry times.
     pub not_after: UnixMillis,
 }
 
@@ -74,16 +74,16 @@ pub struct Issued {
     pub authority_key: Digest,
     /// The certificates.
     pub certificates: Certificates,
-    /// When they were agreed.
+    /// The time at which the registry recorded them.
     pub at: UnixMillis,
 }
 
-/// A key of a gateway that was replaced, which signed workloads that are trusted still.
+/// The authority key of a replaced gateway. The workload certificates that it signed are still trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inherited {
     /// As in [`Requests::authority_key`].
     pub authority_key: Digest,
-    /// When its certificate ends.
+    /// The expiry of the key's certificate.
     pub not_after: UnixMillis,
 }
 
@@ -94,21 +94,21 @@ pub struct Node {
     pub cluster: ClusterName,
     /// Its name within the cluster, as in its SPIFFE ID.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
-    /// Where others reach its east-west port.
+    /// The address at which others reach its east-west port.
     pub east_west: SocketAddr,
-    /// Where its cluster's sidecars reach its control port, once it has told.
+    /// The address at which its cluster's sidecars reach its control port, once it has reported one.
     pub control: Option<SocketAddr>,
-    /// Where secrets for it are sealed to.
+    /// The public key to which secrets for this gateway are sealed.
     pub sealing_key: SealingKey,
-    /// When it was admitted.
+    /// The time of its admission.
     pub joined_at: UnixMillis,
-    /// What it waits for.
+    /// The certificate requests that are not signed yet.
     pub pending: Option<Pending>,
-    /// What it was given, the latest last.
+    /// The certificates issued to it, oldest first.
     pub issued: Vec<Issued>,
-    /// What its predecessors of the same name had signed with.
+    /// The authority keys of its predecessors of the same name.
     pub inherited: Vec<Inherited>,
 }
 
@@ -134,7 +134,7 @@ impl Node {
         self.cluster == newcomer.cluster && self.gateway == newcomer.gateway
     }
 
-    /// Whether it was ever certified: before that it can do nothing, and nobody counts on it.
+    /// Whether the gateway was ever certified. Until then it cannot act, and no member relies on it.
     #[must_use]
     pub fn is_certified(&self) -> bool {
         !self.issued.is_empty()
@@ -155,7 +155,7 @@ impl Node {
         self.issued.iter().rev().find(same)
     }
 
-    /// The digests of all its keys: waiting, in use, and replaced ones.
+    /// The digests of all its keys: pending, issued and inherited.
     pub fn keys(&self) -> impl Iterator<Item = Digest> + '_ {
         let inherited = self.inherited.iter().map(|inherited| inherited.authority_key);
         let waiting =
@@ -170,20 +170,21 @@ impl Node {
         issued.chain(self.inherited.iter().map(|inherited| inherited.authority_key))
     }
 
-    /// What this gateway leaves to the one that replaces it: a lost disk does not end trust in its workloads.
-    pub(super) fn legacy(&self, at: UnixMillis) -> Vec<Inherited> {
+    /// The authority keys that a replacement of this gateway inherits, so that a lost disk does not invalidate its
+    /// workloads' certificates.
+    pub(super) fn inheritance(&self, at: UnixMillis) -> Vec<Inherited> {
         let own = self
             .issued
             .iter()
             .rev()
             .map(|issued| Inherited { authority_key: issued.authority_key, not_after: issued.certificates.not_after });
-        let mut legacy: Vec<Inherited> = own.chain(self.inherited.iter().cloned()).collect();
-        legacy.retain(|inherited| inherited.not_after > at);
-        legacy.truncate(ISSUED_MAX);
-        legacy
+        let mut inheritance: Vec<Inherited> = own.chain(self.inherited.iter().cloned()).collect();
+        inheritance.retain(|inherited| inherited.not_after > at);
+        inheritance.truncate(ISSUED_MAX);
+        inheritance
     }
 
-    /// Takes the answer to the pending requests.
+    /// Records the certificates that answer the pending requests.
     pub(crate) fn certify(&mut self, pending: Pending, certificates: Certificates, at: UnixMillis) {
         self.issued.retain(|issued| issued.certificates.not_after > at);
         if self.issued.len() >= ISSUED_MAX {

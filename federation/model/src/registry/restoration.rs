@@ -1,8 +1,8 @@
-//! Starting again from a copy of the registry, on one gateway, after the replicas were lost.
+//! Restoring the registry from a backup, on one gateway, after the replicas were lost.
 //!
-//! What was agreed after the copy was made is gone, and nobody knows what it was. So ids that may have been given
-//! since are not given again, tokens that may have been used since admit nobody any more, and the restored registry
-//! has a mark, its lineage, by which replicas of the lost one are told apart.
+//! Entries committed after the backup are lost and unknown. Node ids that may have been assigned since are therefore
+//! skipped, and join tokens that may have been used since are revoked. The restored registry gets a random id, its
+//! lineage, which distinguishes its replicas from those of the lost registry.
 
 use std::collections::BTreeMap;
 
@@ -15,38 +15,38 @@ use crate::command::{Introduction, Refusal};
 use crate::name::{ClusterName, Label};
 use crate::time::UnixMillis;
 
-/// Random bytes that one restored registry has and no other.
+/// Random bytes that uniquely identify a restored registry.
 pub type Lineage = Digest;
 
 /// The gateway that a registry is restored on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Survivor {
-    /// It has the keys that the copy knows, and keeps its place.
+    /// The gateway has the keys recorded in the backup, and keeps its node id.
     Known(NodeId),
-    /// It has new keys, for which the root signed: it is admitted in place of the gateway of its name.
+    /// The gateway has new keys, certified by the root. It replaces the gateway of the same name.
     Anew {
         /// Its keys and addresses.
         introduction: Box<Introduction>,
-        /// What the root signed for it.
+        /// The certificates that the root signed for it.
         certificates: Certificates,
     },
 }
 
-/// How a registry is restored.
+/// The parameters of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restoration {
-    /// Its mark from now on.
+    /// The lineage of the restored registry.
     pub lineage: Lineage,
-    /// On which gateway.
+    /// The gateway that the registry is restored on.
     pub survivor: Survivor,
-    /// When the copy was made.
+    /// The time of the backup.
     pub taken_at: UnixMillis,
-    /// Now.
+    /// The current time.
     pub at: UnixMillis,
 }
 
 impl Registry {
-    /// The mark of a restored registry; none before the founding, and in one that was never restored.
+    /// The lineage of a restored registry; `None` before the founding, or if it was never restored.
     #[must_use]
     pub fn lineage(&self) -> Option<&Lineage> {
         self.federation()?.lineage.as_ref()
@@ -59,19 +59,19 @@ impl Registry {
         self.members().find(named).map(|(id, node)| (*id, node))
     }
 
-    /// This copy as the registry that the federation goes on with, and the survivor's id in it. `seal` seals a root's
-    /// key to the survivor, who is the only one that keeps it until others vote; its cluster administers the
-    /// federation, since those that did may not come back.
+    /// Turns this backup into the live registry, and returns it with the survivor's node id. `seal` seals a root's key
+    /// to the survivor, which is the only keeper until other gateways vote. The survivor's cluster becomes an
+    /// administrator, because the previous administrators may not return.
     ///
     /// # Errors
-    /// When there is no federation in the copy, the survivor is not in it, or sealing fails.
+    /// When the backup contains no federation, the survivor is not in it, or sealing fails.
     pub fn restored<E: From<Refusal>>(
         mut self,
         restoration: &Restoration,
         seal: impl Fn(NodeId, &Root) -> Result<Envelope, E>,
     ) -> Result<(Self, NodeId), E> {
         let at = restoration.at.max(self.now);
-        // As many as a federation has gateways may have come since the copy was made.
+        // Skip ids: up to `NODES_MAX` gateways may have joined since the backup.
         self.next_node += NODES_MAX as NodeId;
         let id = match &restoration.survivor {
             Survivor::Known(id) => *id,
@@ -100,7 +100,7 @@ impl Registry {
             }
         }
         self.record(at, &cluster, Event::Restored { node: id, taken_at: restoration.taken_at });
-        // Gateways that were certified after the copy was made have keys that it does not contain. They renew their certificates first.
+        // Gateways certified after the backup have keys that it does not contain. They renew their certificates first.
         self.signatures = None;
         self.now = at;
         self.revision += 1;
@@ -174,13 +174,13 @@ mod tests {
         assert!(after.is_administrator(&"us-east".parse().expect("valid")));
         let trust = after.trust().expect("founded");
         assert!(trust.is_keeper(&Digest([ROOT; 32]), 2) && !trust.is_keeper(&Digest([ROOT; 32]), FOUNDER));
-        // A token that may have been used since admits nobody; sidecars go on.
+        // A join token may have been used since the backup, so it is revoked. Workload tokens stay valid.
         assert_eq!(after.token(&open).expect("on record").revoked_at, Some(NOW));
         assert_eq!(after.token(&sidecars).expect("on record").revoked_at, None);
         assert_eq!(after.revision(), before.revision() + 1);
-        // Also where much was agreed after the backup.
+        // The epoch is newer however many entries were committed after the backup.
         assert!(after.epoch() > Epoch { revision: u64::MAX, ..before.epoch() });
-        // Ids that may have been given since are not given again.
+        // Ids that may have been assigned since the backup are skipped.
         let mut later = after;
         let id = mint(&mut later, 4, fixture::join("eu-central"));
         let newcomer = fixture::introduction("eu-central", "gw-1", "r3", 3);

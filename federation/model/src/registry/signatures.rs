@@ -12,16 +12,16 @@ use crate::command::{Entry, Outcome, Refusal};
 use crate::name::ClusterName;
 use crate::time::UnixMillis;
 
-/// Which signatures of a gateway were accepted, by their numbers. Simultaneous writes may arrive in any order.
+/// The accepted signature numbers of one gateway, as a replay window: concurrent writes may arrive in any order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Accepted {
     highest: u64,
-    /// Those of the 64 numbers below it, the next lower one in the lowest bit. Older numbers are refused.
+    /// A bitmap of the 64 numbers below `highest`; bit 0 is `highest - 1`. Older numbers are refused.
     earlier: u64,
 }
 
 impl Accepted {
-    /// With one more number. `None` if it was accepted before, or is too old.
+    /// Returns the window with `number` added, or `None` if that number was already accepted or is too old.
     fn with(self, number: u64) -> Option<Self> {
         let Self { highest, earlier } = self;
         let shift = |bits: u64, by: u64| u32::try_from(by).ok().and_then(|by| bits.checked_shl(by)).unwrap_or(0);
@@ -55,7 +55,7 @@ impl Registry {
         Outcome::Changed
     }
 
-    /// Whether an entry's signature is that of a gateway of its origin, and was not accepted before.
+    /// Checks that an entry's signature names a gateway of its origin and was not accepted before.
     ///
     /// # Errors
     /// [`Refusal::NotSigned`].
@@ -63,10 +63,10 @@ impl Registry {
         self.check_signature(entry).map(drop)
     }
 
-    /// What to note of an entry's signature when it is applied.
+    /// Checks an entry's signature number, and returns the replay window to store once the entry is applied.
     pub(super) fn check_signature(&self, entry: &Entry) -> Result<Option<(NodeId, Accepted)>, Refusal> {
         let Some(accepted) = &self.signatures else { return Ok(None) };
-        // The entry is refused, or repeats the end of its membership.
+        // A non-member's entry is refused later, unless it repeats the cluster's `Leave`.
         if !self.is_member(&entry.origin) {
             return Ok(None);
         }
@@ -81,7 +81,7 @@ impl Registry {
 
     pub(super) fn note_signature(&mut self, (node, accepted): (NodeId, Accepted)) {
         let Some(all) = &mut self.signatures else { return };
-        // A cluster whose fence is taken back finds its numbers as they were.
+        // Prune only when full, so that an unfenced cluster still has its replay windows.
         if all.len() >= NODES_MAX && !all.contains_key(&node) {
             let members = all.iter().filter(|(node, _)| self.nodes.contains_key(*node));
             *all = members.map(|(node, accepted)| (*node, *accepted)).collect();

@@ -1,5 +1,5 @@
-//! The registry by example: every refusal, and that it changes nothing; redemption; ownership; limits.
-//! What holds for *any* sequence of entries is in [`properties`].
+//! Example-based tests of the registry: every refusal, and that it changes nothing; redemption; ownership; limits. The
+//! invariants for *any* sequence of entries are in [`properties`].
 
 mod departures;
 mod flood;
@@ -58,7 +58,7 @@ fn mint(number: u8, grant: Grant) -> Command {
     }
 }
 
-/// A join token's grant, changed.
+/// A join token's grant, modified by `change`.
 fn invite(name: &str, change: impl FnOnce(&mut token::Invitation)) -> Grant {
     match join(name) {
         Grant::Join(mut invitation) => {
@@ -90,7 +90,7 @@ fn set(name: &str, export: Export) -> Command {
     Command::SetExport { service: service(name), export }
 }
 
-/// What `us-east` offers.
+/// The export of a service by `us-east`.
 fn offer(fed: &Federated, name: &str) -> Arc<Exported> {
     fed.registry.exports()[&service(name)].get(&cluster("us-east")).expect("on offer").clone()
 }
@@ -106,21 +106,21 @@ struct Federated {
 }
 
 impl Federated {
-    /// `us-east` founded it (node 1).
+    /// A federation founded by `us-east` (node 1).
     fn new() -> Self {
         let mut new = Self { registry: Registry::default(), now: 1 };
         assert_eq!(new.apply("us-east", found_by(introduction("us-east", 1))), Ok(Outcome::Admitted { node: 1 }));
         new
     }
 
-    /// `us-east` founded it (node 1) and `us-west` joined (node 2).
+    /// A federation founded by `us-east` (node 1) and joined by `us-west` (node 2).
     fn of_two() -> Self {
         let mut two = Self::new();
         assert_eq!(two.joins(1, "us-west", 2), 2);
         two
     }
 
-    /// A cluster joins with a token of the founder's.
+    /// Joins a cluster with a token that the founder mints.
     #[track_caller]
     fn joins(&mut self, token: u8, name: &str, key: u8) -> NodeId {
         self.changes("us-east", mint(token, join(name)));
@@ -221,7 +221,7 @@ fn a_key_names_one_gateway_and_a_repeated_redemption_tells_that_ones_id() {
     for _ in 0..2 {
         assert_eq!(fed.apply("us-west", redeem(2, second(3))), Ok(Outcome::Admitted { node: 3 }));
     }
-    // A gateway that comes back without its registry but with its key stays the one that it is.
+    // A gateway that lost its registry but not its key rejoins under the same name.
     fed.changes("us-west", mint(4, join("us-west")));
     for _ in 0..2 {
         assert_eq!(fed.apply("us-west", redeem(4, second(3))), Ok(Outcome::Admitted { node: 4 }));
@@ -237,11 +237,11 @@ fn other_clusters_are_invited_by_administrators_alone() {
         fed.refuses("us-west", mint(4, join(invited)), refusal());
     }
     fed.refuses("us-west", mint(4, invite("us-west", |to| to.cluster = None)), refusal());
-    // Its own further gateways are a cluster's own business.
+    // A cluster may invite its own additional gateways.
     fed.changes("us-west", mint(4, join("us-west")));
     let second = Introduction { gateway: gateway("gw-2"), ..introduction("us-west", 5) };
     assert_eq!(fed.apply("us-west", redeem(4, second)), Ok(Outcome::Admitted { node: 3 }));
-    // Minted while it was an administrator, presented when it is none any more.
+    // The token is minted while us-west is an administrator, and redeemed after it lost that role.
     let administrator = |administrator| Command::SetAdministrator { cluster: cluster("us-west"), administrator };
     fed.changes("us-east", administrator(true));
     fed.changes("us-west", mint(5, join("eu-central")));
@@ -275,7 +275,7 @@ fn a_gateway_is_where_other_machines_reach_it() {
         let control = Command::UpdateNode { node, east_west, control: Some(address), locality };
         fed.refuses("us-west", control, Refusal::BadAddress { address });
     }
-    // All on one machine, so far.
+    // Loopback is allowed while the federation runs on one machine.
     fed.changes("us-west", moved("127.0.99.1:1"));
     for id in [1, 2] {
         let node = fed.registry.nodes.get_mut(&id).expect("a member");
@@ -290,7 +290,7 @@ fn a_cluster_changes_only_its_own_exports() {
     let mut fed = Federated::of_two();
     fed.changes("us-east", set("shop/reviews", export([9080])));
     let east = fed.registry.exports_of(&cluster("us-east"));
-    // The origin decides whose record it is: us-west withdraws and sets its own, which leaves us-east's.
+    // The origin selects the record: us-west withdraws and sets its own export, and that of us-east is unchanged.
     fed.leaves_as_is("us-west", Command::WithdrawExport { service: service("shop/reviews") });
     fed.changes("us-west", set("shop/reviews", export([1])));
     fed.changes("us-west", Command::WithdrawExport { service: service("shop/reviews") });
@@ -373,7 +373,7 @@ fn a_cluster_at_its_limit_of_exports_still_changes_and_withdraws_them() {
     fed.changes("us-east", set("shop/more", export([80])));
 }
 
-/// An offline root answers when its operator does.
+/// A gateway that replaces one of the same name does not count against the limit.
 #[test]
 fn a_full_federation_still_takes_a_gateway_back() {
     let mut fed = Federated::new();
@@ -395,7 +395,7 @@ fn a_gateway_is_a_member_once_it_is_certified() {
     fed.changes("us-east", mint(1, join("us-west")));
     assert_eq!(fed.apply("us-east", redeem(1, introduction("us-west", 2))), Ok(Outcome::Admitted { node: 2 }));
     assert_eq!(fed.registry.clusters(), BTreeSet::from([&cluster("us-east")]));
-    // Certificates of a root that does not sign, for a key that was not asked for, by one that keeps no root.
+    // Invalid issues: by a root that is not the issuer, for a key that was not requested, from a non-keeper.
     fed.refuses("us-east", issue(2, 2, 9), Refusal::WrongIssuer);
     fed.leaves_as_is("us-east", issue(2, 3, ROOT));
     fed.changes("us-east", issue(2, 2, ROOT));
@@ -419,12 +419,12 @@ fn a_renewal_asks_for_new_keys_and_the_old_ones_stay_known() {
     let node = &fed.registry.nodes()[&2];
     assert!(node.issued_for(&requests(2)).is_some() && node.issued_for(&requests(9)).is_some());
     assert_eq!(node.latest().map(|issued| issued.gateway_key), Some(Digest([9; 32])));
-    // Keys that were asked for before these may be signed already: they are denied.
+    // The keys of a superseded request may already be signed, so they are denied.
     fed.changes("us-west", renew(2, 10));
     fed.changes("us-west", renew(2, 11));
     assert!(fed.registry.denied().contains_key(&Digest([10; 32])));
     fed.changes("us-east", issue(2, 11, ROOT));
-    // None that is valid is forgotten: then a fence could not deny it.
+    // Valid certificates are never dropped from the record, or a fence could not deny their keys.
     for key in 12..9 + u8::try_from(ISSUED_MAX).expect("few") {
         fed.changes("us-west", renew(2, key));
         fed.changes("us-east", issue(2, key, ROOT));
@@ -444,7 +444,7 @@ fn a_replaced_gateways_keys_are_denied_unless_it_came_back_with_them() {
     assert!(fed.registry.denied().contains_key(&Digest([2; 32])));
     fed.changes("us-east", mint(4, join("us-west")));
     fed.refuses("us-east", redeem(4, introduction("us-west", 2)), Refusal::KeyDenied);
-    // What it signed for workloads is trusted still, until the whole cluster is fenced.
+    // The workload certificates that it signed stay trusted until the whole cluster is fenced.
     let authority = requests(2).authority_key;
     assert!(!fed.registry.denied().contains_key(&authority));
     fed.changes("us-east", issue(4, 4, ROOT));
@@ -455,12 +455,12 @@ fn a_replaced_gateways_keys_are_denied_unless_it_came_back_with_them() {
 #[test]
 fn the_audit_trail_tells_who_did_what_and_is_bounded() {
     let mut fed = Federated::of_two();
-    let told: Vec<_> =
+    let events: Vec<_> =
         fed.registry.audit().iter().map(|record| (record.origin.as_str(), record.event.clone())).collect();
     let (token, cluster, gateway) = (token_id(1), cluster("us-west"), gateway("gw-1"));
-    assert_eq!(told[1], ("us-east", Event::TokenMinted { token: token.clone(), gateway: gateway.clone() }));
-    assert_eq!(told[2].1, Event::TokenRedeemed { token, cluster, gateway, node: 2, from: None });
-    assert!(matches!(told[3].1, Event::Certified { node: 2, .. }));
+    assert_eq!(events[1], ("us-east", Event::TokenMinted { token: token.clone(), gateway: gateway.clone() }));
+    assert_eq!(events[2].1, Event::TokenRedeemed { token, cluster, gateway, node: 2, from: None });
+    assert!(matches!(events[3].1, Event::Certified { node: 2, .. }));
     for number in 0..audit::RECORDS_MAX {
         fed.changes(
             "us-east",

@@ -1,4 +1,4 @@
-//! Tokens as the registry sees them: a public id, the hash of a secret, and what they are good for.
+//! Tokens as the registry stores them: a public id, the hash of a secret, and a grant.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::time::UnixMillis;
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
-    /// Whether both are the same, in time that does not depend on where they differ.
+    /// Compares two digests in constant time.
     #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let differing = self.0.iter().zip(&other.0).fold(0_u8, |acc, (a, b)| acc | (a ^ b));
@@ -43,7 +43,7 @@ impl From<Digest> for String {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // As text, so that `{:.16}` tells just its beginning.
+        // `pad` honours the precision, so `{:.16}` prints a prefix.
         f.pad(&hex(&self.0))
     }
 }
@@ -97,19 +97,19 @@ impl fmt::Display for TokenId {
     }
 }
 
-/// Gateways that one token may admit at most: a cluster's replicas, or a fleet that is rolled out.
+/// Maximum number of gateways that one token admits: enough for a cluster's replicas, or the rollout of a fleet.
 pub const TOKEN_USES_MAX: u32 = 1_000;
 
-/// Whom a join token admits.
+/// The restrictions of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Only this cluster, if named.
+    /// The only cluster that may join, if set.
     pub cluster: Option<ClusterName>,
-    /// Only clusters in this region, if named.
+    /// The only region whose clusters may join, if set.
     pub region: Option<Label>,
-    /// Only from these addresses, if named.
+    /// The only source network that may join, if set.
     pub from: Option<IpNet>,
-    /// How many gateways.
+    /// The number of gateways that may join.
     pub uses: u32,
 }
 
@@ -128,7 +128,7 @@ impl Invitation {
     }
 }
 
-/// What a token is good for.
+/// The permission that a token grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Grant {
@@ -146,13 +146,13 @@ pub enum Grant {
 /// One use of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redemption {
-    /// The key that the gateway came with, as in [`Requests::gateway_key`](super::node::Requests::gateway_key).
+    /// The key that the gateway presented, as in [`Requests::gateway_key`](super::node::Requests::gateway_key).
     pub key: Digest,
-    /// The node id that it got.
+    /// The node id assigned to the gateway.
     pub node: NodeId,
-    /// From where it came.
+    /// The gateway's source address.
     pub from: Option<IpAddr>,
-    /// When.
+    /// The time of the redemption.
     pub at: UnixMillis,
 }
 
@@ -161,39 +161,39 @@ pub struct Redemption {
 pub struct Token {
     /// SHA-256 of the secret.
     pub secret_hash: Digest,
-    /// What it is good for.
+    /// The permission that the token grants.
     pub grant: Grant,
     /// The cluster that minted it.
     pub minted_by: ClusterName,
-    /// The gateway there at which an operator asked for it.
+    /// The gateway of that cluster at which an operator requested the token.
     pub minted_at_gateway: Label,
-    /// The root that it pins, by its key: whoever comes with it trusts no gateway that shows another.
+    /// The key digest of the pinned root. The token's holder trusts no gateway that presents another root.
     pub root: Digest,
-    /// When it was minted.
+    /// The time of minting.
     pub minted_at: UnixMillis,
-    /// When it stops working.
+    /// The time of expiry.
     pub expires_at: UnixMillis,
-    /// When an operator revoked it.
+    /// The time of revocation, if the token was revoked.
     pub revoked_at: Option<UnixMillis>,
-    /// Who joined with it.
+    /// The gateways that joined with the token.
     pub redemptions: Vec<Redemption>,
 }
 
-/// What a good token does for a gateway that presents it.
+/// The result of presenting a valid join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admitted {
-    /// It may come in.
+    /// The gateway may join.
     New,
-    /// It is in already, by this use of the token: the answer was lost.
+    /// The gateway already joined with this redemption, and retries because the response was lost.
     Again(Redemption),
 }
 
 impl Token {
-    /// Whether `newcomer` may join with this token at `now`. The same key may come again, even after expiry: its
-    /// redemption is already agreed, only the answer was lost.
+    /// Whether `newcomer` may join with this token at `now`. The same key may retry, even after expiry: its redemption
+    /// is already committed, and only the response was lost.
     ///
     /// # Errors
-    /// The reason why not; the secret is checked before anything else is told.
+    /// The reason for the refusal. The secret is checked first, so nothing is revealed without it.
     pub fn admits(
         &self,
         secret_hash: &Digest,
@@ -217,7 +217,7 @@ impl Token {
     /// The workload that this token vouches for in `cluster` at `now`.
     ///
     /// # Errors
-    /// The reason why it vouches for none; the secret is checked before anything else is told.
+    /// The reason for the refusal. The secret is checked first, so nothing is revealed without it.
     pub fn vouches(
         &self,
         secret_hash: &Digest,
@@ -233,7 +233,7 @@ impl Token {
         Ok(workload)
     }
 
-    /// Whether it admitted as many gateways as it may.
+    /// Whether the token has admitted its maximum number of gateways.
     #[must_use]
     pub fn is_used_up(&self) -> bool {
         #[cfg(feature = "fixture")]
@@ -246,14 +246,14 @@ impl Token {
         }
     }
 
-    /// Whether a cluster made it, or could come in with it by name.
+    /// Whether `cluster` minted the token, or is invited by name.
     #[must_use]
     pub fn is_of(&self, cluster: &ClusterName) -> bool {
         let invited = matches!(&self.grant, Grant::Join(invitation) if invitation.cluster.as_ref() == Some(cluster));
         self.minted_by == *cluster || invited
     }
 
-    /// Whether both were minted alike, whatever became of them and whoever minted first.
+    /// Whether both tokens have the same secret, root, expiry and grant, regardless of their minter and later use.
     #[must_use]
     pub fn same_content(&self, other: &Self) -> bool {
         let content = |token: &Self| (token.secret_hash, token.root, token.expires_at);

@@ -1,7 +1,7 @@
-//! What the federation trusts: its roots, who keeps their keys, and the way from one root to the next.
+//! The federation's roots of trust, the custody of their keys, and root rotation.
 //!
-//! A root's key is kept in one of two ways: sealed to each voter, so that any voter can sign and no learner can
-//! read it, or offline with the operator. What is here are envelopes; they are made and opened elsewhere.
+//! A root's key is either sealed to each voter, so that any voter can sign and no learner can read it, or kept offline
+//! by the operator. This module only stores the envelopes; they are sealed and opened elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::command::Refusal;
 use crate::name::ClusterName;
 use crate::time::UnixMillis;
 
-/// Envelopes of one root's key: as many as there may be voters, and those that are leaving.
+/// Maximum number of envelopes of one root's key: enough for all voters, including outgoing ones.
 pub const ENVELOPES_MAX: usize = 16;
 
 /// A secret, sealed to one gateway with HPKE (RFC 9180).
@@ -23,11 +23,11 @@ pub const ENVELOPES_MAX: usize = 16;
 pub struct Envelope {
     /// The encapsulated key.
     pub encapsulated: Blob,
-    /// The secret under it.
+    /// The encrypted secret.
     pub ciphertext: Blob,
 }
 
-/// A secret, sealed to several gateways. Written as a list of pairs.
+/// A secret, sealed to several gateways. Serialized as a list of pairs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(NodeId, Envelope)>", into = "Vec<(NodeId, Envelope)>")]
 pub struct Envelopes(pub BTreeMap<NodeId, Envelope>);
@@ -44,13 +44,13 @@ impl From<Envelopes> for Vec<(NodeId, Envelope)> {
     }
 }
 
-/// Where a root's private key is.
+/// The location of a root's private key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Custody {
-    /// Here, sealed to each of these gateways.
+    /// In the registry, sealed to several gateways.
     Sealed {
-        /// By gateway.
+        /// The envelopes, by gateway.
         envelopes: Envelopes,
     },
     /// With the operator.
@@ -64,40 +64,40 @@ pub struct Root {
     pub certificate: Blob,
     /// SHA-256 of its key (SPKI).
     pub key: Digest,
-    /// Where its private key is.
+    /// The location of its private key.
     pub custody: Custody,
 }
 
-/// How far the change to a new root is.
+/// The phase of a root rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// The new root is made known; the old one signs.
+    /// The new root is distributed; the old one still signs.
     Distribute,
     /// The new root signs; everything signed by the old one is replaced.
     Reissue,
 }
 
-/// A change of root that is under way.
+/// A root rotation in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
-    /// When it was begun.
+    /// The time at which the rotation started.
     pub started_at: UnixMillis,
-    /// The gateways that have done what the phase asks of them and of their sidecars.
+    /// The gateways that have completed the phase, together with their sidecars.
     pub done: BTreeSet<NodeId>,
 }
 
-/// Everything about roots.
+/// The roots of trust and the state of their rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     /// One root, or two while the second replaces the first.
     roots: Vec<Root>,
     rotation: Option<Rotation>,
-    /// Roots that were replaced, by their keys, and when.
+    /// The key digests of replaced roots, with the time of their retirement.
     retired: BTreeMap<Digest, UnixMillis>,
-    /// The clusters that may keep the roots' keys; `None`: every one that votes.
+    /// The clusters that may keep the roots' keys; `None` for every voting cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
 }
@@ -115,7 +115,7 @@ impl Trust {
         &self.roots
     }
 
-    /// The change of root that is under way.
+    /// The rotation in progress.
     #[must_use]
     pub fn rotation(&self) -> Option<&Rotation> {
         self.rotation.as_ref()
@@ -145,14 +145,14 @@ impl Trust {
         self.keepers.as_ref().is_none_or(|keepers| keepers.contains(cluster))
     }
 
-    /// One that comes back under its name is not trusted with the key again.
+    /// Removes a cluster from the keepers, so that it is not trusted with the key if it rejoins under the same name.
     pub(super) fn forget_cluster(&mut self, cluster: &ClusterName) {
         if let Some(keepers) = &mut self.keepers {
             keepers.remove(cluster);
         }
     }
 
-    /// After a restore, nobody else is left who could keep the key.
+    /// Adds a cluster to the keepers, if any are named. After a restore, no other cluster is left to keep the key.
     pub(super) fn entrust(&mut self, cluster: &ClusterName) {
         if let Some(keepers) = &mut self.keepers {
             keepers.insert(cluster.clone());
@@ -172,7 +172,7 @@ impl Trust {
         )
     }
 
-    /// Seals a root's key to other gateways. `false` when that changes nothing.
+    /// Replaces the envelopes of a root's key. Returns `false` if they are unchanged.
     pub(super) fn reseal(&mut self, key: &Digest, envelopes: &Envelopes) -> Result<bool, Refusal> {
         let root = self.root_mut(key)?;
         match &mut root.custody {
@@ -185,7 +185,7 @@ impl Trust {
         }
     }
 
-    /// Adds the root that shall replace the present one.
+    /// Starts a rotation by adding the new root.
     pub(super) fn start(&mut self, root: &Root, at: UnixMillis) -> Result<bool, Refusal> {
         match (&self.rotation, self.roots.last()) {
             (Some(_), Some(last)) if last.key == root.key => return Ok(false),
@@ -202,7 +202,7 @@ impl Trust {
         Ok(true)
     }
 
-    /// Notes that a gateway has done its part of `phase`.
+    /// Records that a gateway has completed `phase`.
     pub(super) fn acknowledge(&mut self, node: NodeId, root: &Digest, phase: Phase) -> bool {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);
         match &mut self.rotation {
@@ -211,8 +211,8 @@ impl Trust {
         }
     }
 
-    /// Goes on to what follows `from` in the change to `root`. `missing` are the gateways that have not done
-    /// their part of the present phase.
+    /// Advances the rotation to `root` past the phase `from`. `missing` lists the gateways that have not completed the
+    /// current phase.
     pub(super) fn advance(
         &mut self,
         root: &Digest,
@@ -222,7 +222,7 @@ impl Trust {
     ) -> Result<bool, Refusal> {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);
         let Some(rotation) = self.rotation.as_mut().filter(|_| newest) else {
-            // Retired already, if the new root is the one that is left.
+            // If `root` is the only root left, the rotation has already finished.
             return if newest { Ok(false) } else { Err(Refusal::RootUnknown) };
         };
         if rotation.phase > from {
@@ -245,8 +245,8 @@ impl Trust {
         Ok(true)
     }
 
-    /// Gives the change up, unless the new root has signed something. An offline one may never come to it: its key
-    /// may turn out to be lost.
+    /// Aborts the rotation, unless the new root has signed a certificate. An offline root may never sign: its key may
+    /// turn out to be lost.
     pub(super) fn abort(&mut self, has_signed: bool) -> Result<bool, Refusal> {
         match &self.rotation {
             None => Ok(false),
@@ -259,7 +259,7 @@ impl Trust {
         }
     }
 
-    /// Forgets a gateway that is gone: what was sealed to it, and what was waited for.
+    /// Drops the envelopes and the rotation acknowledgement of a removed gateway.
     pub(super) fn forget(&mut self, node: NodeId) {
         for root in &mut self.roots {
             if let Custody::Sealed { envelopes } = &mut root.custody {

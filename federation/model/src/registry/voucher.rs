@@ -1,8 +1,8 @@
-//! Workload tokens whose word counts no more.
+//! Revoked workload tokens.
 //!
-//! Certificates name the token that vouched for them, and are renewed on its word long after the token itself has
-//! expired and its record is gone. So what is taken back is kept apart from the records, by cluster: a token's id is
-//! known to every member, and none of them shall end what another one's token vouches for.
+//! A certificate names the token that vouched for it, and is renewed on that basis long after the token has expired and
+//! its record is gone. Revocations are therefore stored apart from the records, and by cluster: every member knows a
+//! token's id, and none may revoke another cluster's workloads with it.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use super::{Registry, retain};
 use crate::name::ClusterName;
 use crate::time::UnixMillis;
 
-/// Those of one cluster. With more, the earliest are forgotten.
+/// Maximum number of revocations per cluster. Beyond it, the earliest are dropped.
 pub const WITHDRAWN_PER_CLUSTER_MAX: usize = 2_500;
-/// How long they are kept: longer than a gateway that hears nothing of the registry can go on (its certificates end
-/// after 90 days) and with it the sidecars that it renews.
+/// Retention of a revocation. It exceeds the time for which a gateway without contact to the registry can keep running
+/// and renewing its sidecars: its certificates expire after 90 days.
 pub const WITHDRAWN_KEPT: Duration = Duration::from_secs(100 * 24 * 3600);
 
 impl Registry {
-    /// Whether what this token vouched for in `cluster` is not renewed any more.
+    /// Whether the token is revoked in `cluster`, so that the certificates it vouched for are not renewed.
     #[must_use]
     pub fn is_withdrawn(&self, cluster: &ClusterName, token: &TokenId) -> bool {
         self.withdrawn.get(cluster).is_some_and(|withdrawn| withdrawn.contains_key(token))
@@ -40,7 +40,7 @@ impl Registry {
         withdrawn.values().min().copied()
     }
 
-    /// Takes a token's word back. `false` when it was.
+    /// Records the revocation of a token in `cluster`. Returns `false` if it was already recorded.
     pub(super) fn withdraw_voucher(&mut self, cluster: &ClusterName, token: &TokenId, at: UnixMillis) -> bool {
         let clusters: Vec<ClusterName> = self.withdrawn.keys().cloned().collect();
         for cluster in &clusters {

@@ -1,4 +1,4 @@
-//! The whole view, built from everything that a gateway knows.
+//! Builds a complete view from all of a gateway's sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,37 +21,37 @@ use crate::rules::http::{ByService, Routes};
 use crate::selection::{Variant, VariantId, Variants};
 use crate::traffic::TrafficPolicy;
 
-/// What a gateway builds its view from. A copy costs nothing.
+/// The inputs from which a gateway builds its view. Cloning them is cheap.
 #[derive(Clone, Debug)]
 pub struct Sources {
-    /// Where the gateway stands.
+    /// The gateway's federation, cluster and locality.
     pub site: Arc<Site>,
-    /// What is agreed.
+    /// The replicated state.
     pub registry: Arc<Registry>,
-    /// What the own cluster has.
+    /// The local cluster's catalog.
     pub catalog: Arc<LocalCatalog>,
-    /// What the peers tell.
+    /// The peers' health reports.
     pub peers: Arc<PeerTable>,
-    /// Own endpoints that do not answer probes.
+    /// The local endpoints that fail their probes.
     pub failed: Arc<FailedEndpoints>,
-    /// The own cluster's range of virtual addresses.
+    /// The local cluster's range of virtual addresses.
     pub vip_range: Option<IpNet>,
-    /// The name by which routes know the gateways that take requests from outside, if they do.
+    /// The name by which routes refer to the gateways' ingress, if they accept requests from outside.
     pub ingress: Option<Arc<str>>,
-    /// Where other clusters' pods are.
+    /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
-    /// How old the agreed state is.
+    /// The registry's leader, and the staleness of the replicated state.
     pub agreement: Agreement,
 }
 
 impl Sources {
-    /// Builds the whole view. A [`Builder`](super::Builder) makes the same one out of the view before.
+    /// Builds the whole view. A [`Builder`](super::Builder) derives the same view from the previous one.
     #[must_use]
     pub fn build(&self, generation: u64) -> View {
         self.build_with(generation, &ByService::of(&self.catalog.routes))
     }
 
-    /// The same, with the catalog's routes by service.
+    /// Like [`build`](Self::build), with the catalog's routes already indexed by service.
     pub(super) fn build_with(&self, generation: u64, routes: &ByService) -> View {
         let registry = &self.registry;
         let clusters = self.clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
@@ -117,7 +117,7 @@ impl Sources {
         clusters
     }
 
-    /// The service of a name, if there is one.
+    /// Builds the service of this name, if it exists in the local cluster's view.
     pub(super) fn service(
         &self,
         name: &ServiceName,
@@ -200,19 +200,20 @@ impl Sources {
         Members { addresses: subset.addresses.clone(), elsewhere: elsewhere.collect(), traffic: subset.traffic.clone() }
     }
 
-    /// What the gateways of another cluster tell. If none answers at present, what they told last.
-    fn heard(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
+    /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable.
+    fn reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
         let is_up = cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
         let known = cluster.gateways.keys().filter_map(|id| self.peers.get(id));
         known.filter(move |peer| peer.heard_at.is_some() && (peer.reach == Reach::Up || !is_up))
     }
 
-    /// The variants that another cluster tells of. Its gateways tell the same, or one of them does not know all yet.
+    /// The variants that another cluster reports. Its gateways agree unless one lags behind, so the report with the
+    /// most ready instances wins.
     fn variants_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Variants {
-        let told = self.heard(cluster).filter_map(|peer| peer.variants.get(service));
+        let reported = self.reports(cluster).filter_map(|peer| peer.variants.get(service));
         let ready =
             |variants: &&Variants| variants.iter().map(|variant| u64::from(variant.capacity.ready)).sum::<u64>();
-        told.max_by_key(ready).cloned().unwrap_or_default()
+        reported.max_by_key(ready).cloned().unwrap_or_default()
     }
 
     /// The instances of a headless service, of the clusters that export it.
@@ -237,32 +238,33 @@ impl Sources {
         Some(own.into_iter().chain(others).collect())
     }
 
-    /// The instances that another cluster tells of. Its gateways tell the same, or one of them does not know all yet.
+    /// The instances that another cluster reports. Its gateways agree unless one lags behind, so the longest list wins.
     fn instances_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Instances {
-        let told = self.heard(cluster).filter_map(|peer| peer.instances.get(service));
-        let told = told.max_by_key(|instances| instances.len()).cloned().unwrap_or_default();
+        let reported = self.reports(cluster).filter_map(|peer| peer.instances.get(service));
+        let reported = reported.max_by_key(|instances| instances.len()).cloned().unwrap_or_default();
         let is_there = |instance: &NamedInstance| {
-            let mut networks = self.pod_networks.iter().filter(|(_, whose)| *whose == cluster.name);
+            let mut networks = self.pod_networks.iter().filter(|(_, owner)| *owner == cluster.name);
             networks.any(|(network, _)| network.contains(&instance.address))
         };
-        // The same that the own cluster's endpoints may not have.
+        // Reject the same addresses as for local endpoints.
         let is_possible = |instance: &&NamedInstance| {
             let address = instance.address;
             !address.is_unspecified() && !address.is_multicast() && !is_metadata_service(address)
         };
-        if told.iter().all(|instance| is_possible(&instance) && instance.addressable == is_there(instance)) {
-            return told;
+        if reported.iter().all(|instance| is_possible(&instance) && instance.addressable == is_there(instance)) {
+            return reported;
         }
-        told.iter()
+        reported
+            .iter()
             .filter(is_possible)
             .map(|instance| NamedInstance { addressable: is_there(instance), ..instance.clone() })
             .collect()
     }
 
     fn remote(&self, name: &ServiceName, cluster: &Arc<RemoteCluster>, offer: &Exported) -> RemoteBackend {
-        // Several gateways of one cluster tell of the same instances: the most hopeful one is right.
+        // All gateways of a cluster report on the same instances, so the highest ready count wins.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
-        let peer = self.heard(cluster).max_by_key(|peer| capacity_at(peer).ready);
+        let peer = self.reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
         RemoteBackend {
             cluster: cluster.clone(),
@@ -275,7 +277,8 @@ impl Sources {
         }
     }
 
-    /// Endpoints with the ports that do not answer probes. Of a dual-stack pod's addresses one takes work, if possible one that answers.
+    /// The endpoints, with the ports that fail probes marked. Only one address of a dual-stack pod gets traffic, if
+    /// possible one that passes its probes.
     fn probed(&self, local: &LocalService) -> Arc<[Endpoint]> {
         let has_failed = |endpoint: &Endpoint, port: &u16| {
             !self.failed.is_empty() && self.failed.contains(&SocketAddr::new(endpoint.address, *port))
@@ -307,9 +310,9 @@ impl Sources {
     }
 }
 
-/// The union of all offers' ports by number, and of the own cluster's: local calls depend on no other cluster's exports. The oldest offer
-/// decides a port's name and protocol. But how the own instances are protected depends on the protocol, and so no other cluster decides
-/// about it.
+/// The union, by number, of the ports of all exports and of the local service, so that local calls do not depend on
+/// other clusters' exports. The oldest export decides a port's name and protocol. A local port keeps its own protocol,
+/// however, because the protection of local instances depends on it.
 fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
     let find_own = |port: &ServicePort| own.iter().find(|own| own.port == port.port);
     let mut ports: BTreeMap<u16, &ServicePort> = BTreeMap::new();

@@ -1,11 +1,10 @@
-//! The next view, out of the last one and what changed since: its cost follows the change, not the catalog.
+//! Builds the next view incrementally from the last one. The cost depends on the change, not on the catalog's size.
 //!
-//! What changed is read off the sources' structure. Maps that share their subtrees are compared by where they part, and
-//! everything else by its place in memory first. From that follow the services whose entry may read otherwise; only
-//! those are made anew, and those that come out as before keep their place in memory, so that whoever remembers
-//! something by it (the balancer, the sidecars' streams) still does.
+//! Changes are found from the structure of the sources: persistent maps are diffed, skipping shared subtrees, and
+//! everything else is compared by pointer first. Only the services that a change may affect are rebuilt. A service that
+//! comes out unchanged keeps its allocation, because the balancer and the sidecars' streams identify it by pointer.
 //!
-//! What it costs most is a cluster whose gateways change or come and go: each of its services refers to it.
+//! The most expensive change is one to a cluster's gateways, because each of the cluster's services refers to it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +31,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Builds the first view, whole.
+    /// Builds the first view from scratch.
     #[must_use]
     pub fn new(sources: Sources) -> Self {
         let routes = ByService::of(&sources.catalog.routes);
@@ -46,7 +45,7 @@ impl Builder {
         &self.view
     }
 
-    /// The view of `sources`; `None` when it says what the last one said.
+    /// Returns the view of `sources`, or `None` if it equals the last one.
     pub fn next(&mut self, sources: Sources) -> Option<Arc<View>> {
         self.routes.follow(&self.sources.catalog.routes, &sources.catalog.routes);
         let next = Change { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
@@ -56,13 +55,13 @@ impl Builder {
     }
 }
 
-/// From one state of the sources to the next.
+/// The change from one state of the sources to the next.
 struct Change<'a> {
     before: &'a Sources,
     now: &'a Sources,
-    /// The routes of now.
+    /// The current routes.
     routes: &'a ByService,
-    /// The view of the state before.
+    /// The previous view.
     view: &'a View,
 }
 
@@ -73,7 +72,7 @@ impl<'a> Change<'a> {
     fn next(&self) -> Option<View> {
         let (registry, site) = (&self.now.registry, &self.now.site);
         let mut next = View {
-            roots: kept(&self.view.roots, registry.root_certificates().into()),
+            roots: reuse_if_equal(&self.view.roots, registry.root_certificates().into()),
             epoch: registry.epoch(),
             clusters: self.clusters(),
             agreement: self.now.agreement.clone(),
@@ -100,10 +99,10 @@ impl<'a> Change<'a> {
             next.plugins = self.now.catalog.plugins.clone();
         }
         if !self.same_nodes() {
-            next.control_ports = kept(&self.view.control_ports, self.now.control_ports());
+            next.control_ports = reuse_if_equal(&self.view.control_ports, self.now.control_ports());
         }
         if !self.same_denials() {
-            next.denied = kept(&self.view.denied, Arc::new(registry.denied_in(&site.cluster)));
+            next.denied = reuse_if_equal(&self.view.denied, Arc::new(registry.denied_in(&site.cluster)));
         }
         self.rebuild(&mut next);
         if next == *self.view {
@@ -122,7 +121,7 @@ impl<'a> Change<'a> {
         self.same_nodes() && before.denied().ptr_eq(now.denied()) && before.departed().ptr_eq(now.departed())
     }
 
-    /// The clusters, those in their places that are as before.
+    /// The current clusters. Unchanged ones keep their allocation.
     fn clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
         let mut clusters = self.view.clusters.clone();
         if self.same_nodes() && Arc::ptr_eq(&self.before.peers, &self.now.peers) {
@@ -140,20 +139,20 @@ impl<'a> Change<'a> {
         clusters
     }
 
-    /// Makes those services anew that the change touches.
+    /// Rebuilds the services that the change affects.
     fn rebuild(&self, next: &mut View) {
-        let mut anew: Vec<(&ServiceName, Option<Service>)> = Vec::new();
+        let mut rebuilt: Vec<(&ServiceName, Option<Service>)> = Vec::new();
         for name in self.touched(&next.clusters) {
             let service = self.now.service(name, &next.clusters, self.routes);
             if self.view.services.get(name).map(|known| &**known) != service.as_ref() {
-                anew.push((name, service));
+                rebuilt.push((name, service));
             }
         }
-        // All old ones go first: an address may pass from one to the other.
-        for (name, _) in &anew {
+        // Remove all old addresses first: an address may move from one service to another.
+        for (name, _) in &rebuilt {
             next.forget_address(name);
         }
-        for (name, service) in anew {
+        for (name, service) in rebuilt {
             match service {
                 Some(service) => next.insert(Arc::new(service)),
                 None => next.remove(name),
@@ -188,7 +187,7 @@ impl<'a> Change<'a> {
         touched
     }
 
-    /// The services that a Kubernetes cluster has an address for or not, or that appear and vanish with their namespace.
+    /// Adds the services whose import changed, or whose namespace appeared or vanished, in a Kubernetes cluster.
     fn touched_by_imports(&self, touched: &mut Touched<'a>) {
         let exports = self.now.registry.exports();
         match (&self.before.catalog.imports, &self.now.catalog.imports) {
@@ -205,7 +204,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// The services of which a peer tells something else.
+    /// Adds the services for which a peer's report changed.
     fn touched_by_peers(&self, touched: &mut Touched<'a>) {
         if Arc::ptr_eq(&self.before.peers, &self.now.peers) {
             return;
@@ -216,18 +215,18 @@ impl<'a> Change<'a> {
                 DiffItem::Remove(id, was) => (id, Some(was), None),
                 DiffItem::Update { old: (id, was), new: (_, is) } => (id, Some(was), Some(is)),
             };
-            // Where the gateway itself comes or goes, its cluster changes.
+            // A gateway that joins or leaves changes its cluster, which `touched` handles.
             let node = self.now.registry.nodes().get(id);
             let Some(offered) = node.and_then(|node| self.now.registry.exports().of(&node.cluster)) else { continue };
-            let told = |peer: Option<&'a PeerHealth>| peer.filter(|peer| peer.heard_at.is_some());
-            match (told(was), told(is)) {
+            let reported = |peer: Option<&'a PeerHealth>| peer.filter(|peer| peer.heard_at.is_some());
+            match (reported(was), reported(is)) {
                 (None, None) => {}
                 (Some(was), Some(is)) => {
-                    let told = was.services.diff(&is.services).map(key);
-                    let told = told.chain(was.instances.diff(&is.instances).map(key));
-                    let told = told.chain(was.variants.diff(&is.variants).map(key));
-                    let told = told.chain(was.sidecars.diff(&is.sidecars).map(key));
-                    touched.extend(told.filter(|name| offered.contains_key(*name)));
+                    let names = was.services.diff(&is.services).map(key);
+                    let names = names.chain(was.instances.diff(&is.instances).map(key));
+                    let names = names.chain(was.variants.diff(&is.variants).map(key));
+                    let names = names.chain(was.sidecars.diff(&is.sidecars).map(key));
+                    touched.extend(names.filter(|name| offered.contains_key(*name)));
                 }
                 (None, Some(_)) | (Some(_), None) => touched.extend(offered.keys()),
             }
@@ -235,7 +234,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// `now`, in the place of `before` if it is the same.
-fn kept<T: ?Sized + PartialEq>(before: &Arc<T>, now: Arc<T>) -> Arc<T> {
+/// Returns `before` if it equals `now`, so that the allocation is kept, and otherwise `now`.
+fn reuse_if_equal<T: ?Sized + PartialEq>(before: &Arc<T>, now: Arc<T>) -> Arc<T> {
     if **before == *now { before.clone() } else { now }
 }

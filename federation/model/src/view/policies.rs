@@ -1,4 +1,4 @@
-//! Which policies, token rules, `Telemetry` objects and plug-ins apply at a workload or at the ingress.
+//! Selects the policies, JWT rules, `Telemetry` objects and plug-ins that apply at a workload or at the ingress.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::telemetry::Telemetry;
 /// The place at which policies are applied to a request.
 #[derive(Clone, Copy, Debug)]
 pub enum PolicyTarget<'a> {
-    /// At a workload, which is at this address.
+    /// At a workload with this address.
     Workload(Option<&'a WorkloadName>, IpAddr),
-    /// At the ingress, by a route that these Gateways take. Policies for all workloads do not apply there: they name callers by identities,
-    /// which clients from outside do not have.
+    /// At the ingress, through a route attached to these Gateways. Policies for all workloads do not apply there: they
+    /// name callers by identity, which clients from outside do not have.
     Ingress(&'a [NamespacedName]),
 }
 
 impl View {
-    /// The rules about who may call there.
+    /// The access rules that apply at `target`, with the names of their policies.
     pub fn rules_about<'a>(
         &'a self,
         target: PolicyTarget<'a>,
@@ -31,7 +31,7 @@ impl View {
         about.map(|(name, policy)| (name, &policy.says))
     }
 
-    /// The rules for tokens there, by the policy that has them.
+    /// The JWT rules that apply at `target`, with the names of their policies.
     pub fn tokens_about<'a>(
         &'a self,
         target: PolicyTarget<'a>,
@@ -40,7 +40,7 @@ impl View {
         about.map(|(name, policy)| (name, &policy.rules))
     }
 
-    /// The `Telemetry` objects that are about a workload.
+    /// The `Telemetry` objects that apply at `target`.
     pub fn telemetry_about<'a>(
         &'a self,
         target: PolicyTarget<'a>,
@@ -48,7 +48,7 @@ impl View {
         self.telemetry.iter().filter(move |(_, object)| self.selects(&object.selects, target))
     }
 
-    /// The plug-ins there, in the order in which requests pass them.
+    /// The plug-ins that apply at `target`, in the order in which requests pass them.
     #[must_use]
     pub fn plugins_about<'a>(&'a self, target: PolicyTarget<'a>) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
         let about = self.plugins.iter().filter(|(_, object)| self.selects(&object.selects, target));

@@ -24,7 +24,7 @@ pub type InstancesByCluster = BTreeMap<ClusterName, Instances>;
 pub struct ClusterIps {
     /// The addresses.
     pub addresses: Arc<[IpAddr]>,
-    /// Made once, because a balancer recognises a service by its place in memory.
+    /// The service restricted to local instances. Built once, because a balancer identifies a service by pointer.
     own: OnceLock<Arc<Service>>,
 }
 
@@ -45,11 +45,11 @@ impl Eq for ClusterIps {}
 /// The instances of a subset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
-    /// Where those of the own cluster are.
+    /// The addresses of the instances in the local cluster.
     pub addresses: BTreeSet<IpAddr>,
-    /// Those of other clusters.
+    /// The instances in other clusters.
     pub elsewhere: Vec<RemoteVariant>,
-    /// How requests to them are treated.
+    /// The traffic policy for requests to the subset.
     pub traffic: Arc<TrafficPolicy>,
 }
 
@@ -58,66 +58,66 @@ pub struct Members {
 pub struct RemoteVariant {
     /// The cluster.
     pub cluster: ClusterName,
-    /// Which part; `None` for all.
+    /// The variant; `None` for all instances.
     pub variant: Option<VariantId>,
-    /// How much it can take.
+    /// Its ready and total instances.
     pub capacity: Capacity,
 }
 
 impl Members {
-    /// Those of one of the service's other clusters.
+    /// The backends of the subset's variants in the cluster of `remote`.
     fn of<'a>(&'a self, remote: &'a RemoteBackend) -> impl Iterator<Item = RemoteBackend> + 'a {
         let there = self.elsewhere.iter().filter(|part| part.cluster == remote.cluster.name);
         there.map(|part| RemoteBackend { variant: part.variant, capacity: part.capacity, ..remote.clone() })
     }
 }
 
-/// Which instances of a service a call is for.
+/// The instances of a service that a call may reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// Those of all clusters that export it.
+    /// The instances of all clusters that export the service.
     Clusterset,
-    /// Those of the own cluster, exported or not: local names keep their meaning (KEP-1645).
+    /// The instances of the local cluster, exported or not: local names keep their meaning (KEP-1645).
     Cluster,
-    /// The one at this address, as clients of headless services and of StatefulSets choose it.
+    /// The instance at this address, as clients of headless services and of StatefulSets choose it.
     Instance(IpAddr),
 }
 
-/// A service of the federation, or one that only the own cluster has.
+/// A service of the federation, or one that only the local cluster has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
     /// Its name.
     pub name: ServiceName,
-    /// Its virtual address in the own cluster.
+    /// Its virtual address in the local cluster.
     pub vip: Option<IpAddr>,
-    /// Addresses that mean its instances in the own cluster only.
+    /// The addresses that select only its instances in the local cluster.
     pub cluster_ips: ClusterIps,
     /// Set if this is the service as calls to one instance see it.
     pub instance: Option<IpAddr>,
-    /// Its ports, merged over all offers and the own cluster: where two clusters disagree on a port, the older offer wins. What the own
-    /// cluster says about the protocol of its own port stands for the own cluster.
+    /// Its ports, merged over all exports and the local cluster. Where two clusters disagree on a port, the older
+    /// export wins, except that a local port keeps its own protocol.
     pub ports: Vec<ServicePort>,
-    /// Whether any cluster offers it to the federation: whether its global name exists.
+    /// Whether any cluster exports it, so that its global name exists.
     pub federated: bool,
-    /// Whether the own cluster offers it: whether other clusters may call it here.
+    /// Whether the local cluster exports it, so that other clusters may call it here.
     pub exported_here: bool,
-    /// Instances in the own cluster, ready or not.
+    /// Instances in the local cluster, ready or not.
     pub endpoints: Arc<[Endpoint]>,
-    /// Other clusters' offers, nearest first.
+    /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
-    /// How requests to it are treated that the own cluster's clients send.
+    /// The traffic policy for requests from the local cluster's clients.
     pub traffic: Arc<TrafficPolicy>,
-    /// Where requests go that the own cluster's clients send to it; none: to the service itself.
+    /// The routes for requests from the local cluster's clients. Without any, requests go to the service itself.
     pub routes: ServiceRoutes,
     /// The routes for clients in namespaces that have routes of their own for this service.
     pub consumer_routes: Arc<ByNamespace>,
-    /// If its name stands for its instances, these. They take work.
+    /// The ready instances, if the service is headless.
     pub headless: Option<InstancesByCluster>,
     /// Whether a client stays with an instance (session affinity).
     pub keeps_clients: bool,
-    /// Which instances of the own cluster its clients there call first.
+    /// The local instances that local clients prefer.
     pub preference: Preference,
-    /// Whether calls for the own cluster's instances go to other clusters while none of these is ready.
+    /// Whether calls for the local instances go to other clusters while none of these is ready.
     pub fails_over: bool,
     /// Set if this is a subset of a service.
     pub subset: Option<Label>,
@@ -126,7 +126,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service that nobody has.
+    /// A service without ports, instances or exports.
     #[must_use]
     pub fn new(name: ServiceName) -> Self {
         Self {
@@ -164,7 +164,7 @@ impl Service {
                 traffic: members.traffic.clone(),
                 keeps_clients: self.keeps_clients,
                 preference: self.preference,
-                // A version that the own cluster does not run has to come from elsewhere.
+                // A version that the local cluster does not run must be served by another cluster.
                 fails_over: self.fails_over || (self.exported_here && endpoints.is_empty()),
                 endpoints,
                 ..Self::new(self.name.clone())
@@ -191,8 +191,9 @@ impl Service {
         self.subsets.iter().map(|(name, subset)| (name.clone(), known(subset))).collect()
     }
 
-    /// Whether a rule that names it means the own cluster's instances: if the call was for these, or the cluster does not export it, whatever
-    /// others export under its name.
+    /// Whether a route's backend that names this service means only its local instances. That is so if it has a
+    /// ClusterIP, and either the call was for local instances or the cluster does not export it, whatever others export
+    /// under its name.
     #[must_use]
     pub fn stays_as_backend(&self, called: Extent) -> bool {
         !self.cluster_ips.addresses.is_empty() && (called == Extent::Cluster || !self.exported_here)
@@ -204,7 +205,7 @@ impl Service {
         self.federated || !self.remotes.is_empty()
     }
 
-    /// How much of the own cluster's instances there is, of those that `fit`.
+    /// The capacity of the local instances that match `fit`.
     pub(super) fn own_capacity(&self, fit: impl Fn(&Endpoint) -> bool) -> Capacity {
         let count = |fits: &dyn Fn(&Endpoint) -> bool| {
             let endpoints = self.endpoints.iter().filter(|endpoint| fit(endpoint) && fits(endpoint));
@@ -213,7 +214,7 @@ impl Service {
         Capacity { ready: count(&|one| one.answers_any(&self.ports)), total: count(&|one| !one.secondary) }
     }
 
-    /// The variants of the own cluster's instances.
+    /// The variants of the local instances.
     pub(super) fn own_variants(&self) -> Variants {
         let labels: BTreeSet<&Arc<Labels>> =
             self.endpoints.iter().filter_map(|endpoint| endpoint.labels.as_ref()).collect();
@@ -224,7 +225,8 @@ impl Service {
         labels.into_iter().take(VARIANTS_PER_SERVICE_MAX).map(variant).collect()
     }
 
-    /// The sidecars of the own cluster's instances that take work, by the `known` variants. None if there are too many to name each.
+    /// The sidecars of the healthy local instances, grouped by the `known` variants. Empty if there are too many to
+    /// list.
     pub(super) fn own_sidecars(&self, known: &Variants) -> Sidecars {
         let variant_of = |endpoint: &Endpoint| {
             let labels = endpoint.labels.as_deref()?;
@@ -242,7 +244,7 @@ impl Service {
         groups.into_iter().map(|(variant, ids)| SidecarGroup { variant, ids: ids.into_iter().collect() }).collect()
     }
 
-    /// The service with the instances of the own `cluster` that another cluster selects.
+    /// The service restricted to the instances of the local `cluster` that another cluster selects.
     #[must_use]
     pub fn selected(&self, cluster: &ClusterName, selection: &Selection) -> Self {
         let named = match selection {
@@ -263,7 +265,8 @@ impl Service {
         Self { endpoints: self.endpoints.iter().filter(is_meant).cloned().collect(), ..self.clone() }
     }
 
-    /// The same, or others of the variant if those take no work, which their caller does not know yet.
+    /// Like [`selected`](Self::selected), but falls back to the whole variant if the selected instances accept no
+    /// traffic, which the caller may not know yet.
     #[must_use]
     pub fn selected_now(&self, cluster: &ClusterName, selection: &Selection) -> Self {
         let selected = self.selected(cluster, selection);
@@ -275,12 +278,12 @@ impl Service {
         }
     }
 
-    /// All addresses that stand for it.
+    /// Its virtual address and its ClusterIPs.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.vip.into_iter().chain(self.cluster_ips.addresses.iter().copied())
     }
 
-    /// What a call to one of its addresses is for.
+    /// The extent of a call to one of its addresses.
     #[must_use]
     pub fn extent_of(&self, address: IpAddr) -> Extent {
         let is_instance = || {
@@ -302,15 +305,16 @@ impl Service {
         by_cluster.flat_map(|(cluster, instances)| instances.iter().map(move |instance| (cluster, instance)))
     }
 
-    /// Whether workloads of `namespace` take `address` for an instance of the service, if it has one there. Otherwise a namespace could put its
-    /// policies and routes on any address, by listing it in an EndpointSlice.
+    /// Whether workloads of `namespace` treat `address` as an instance of the service, given that it has one there.
+    /// Without this check, a namespace could apply its policies and routes to any address by listing it in an
+    /// EndpointSlice.
     #[must_use]
     pub fn owns(&self, address: IpAddr, namespace: Option<&Label>) -> bool {
         namespace.is_none_or(|namespace| *namespace == self.name.namespace)
             || self.endpoints.iter().any(|endpoint| endpoint.address == address && !endpoint.unconfirmed)
     }
 
-    /// The instance that connections to `address` lead to, if it is of another cluster than `own`.
+    /// The instance reached at `address`, if it is in a cluster other than `own`.
     #[must_use]
     pub fn elsewhere(&self, address: IpAddr, own: &ClusterName) -> Option<(&ClusterName, &NamedInstance)> {
         let mut there = self.instances().filter(|(_, instance)| instance.addressable && instance.address == address);
@@ -337,8 +341,8 @@ impl Service {
         }
     }
 
-    /// The service with one instance. One of the own cluster gets what is for it whether it is ready or not: members of a database find each
-    /// other before they are.
+    /// The service restricted to one instance. A local instance gets its traffic whether it is ready or not, because
+    /// the members of a database find each other before they are ready.
     fn at(&self, address: IpAddr) -> Self {
         let chosen = self.endpoints.iter().filter(|endpoint| endpoint.address == address);
         let chosen = chosen.map(|endpoint| Endpoint {
@@ -378,13 +382,14 @@ impl Service {
             .filter(|port| self.exported_here || self.remotes.iter().any(|remote| remote.ports.contains(&port.port)))
     }
 
-    /// How requests to this port are treated.
+    /// The traffic policy for this port.
     #[must_use]
     pub fn policy(&self, port: u16) -> &Arc<TrafficPolicy> {
         self.traffic.ports.get(&port).unwrap_or(&self.traffic)
     }
 
-    /// How requests to this port are divided among localities. Calls for the own cluster's instances, or for one instance, are not.
+    /// The weights by which requests to this port are divided among localities. Empty for calls to the local cluster
+    /// only, or to one instance.
     #[must_use]
     pub fn shares(&self, port: u16) -> &[LocalityShare] {
         if self.instance.is_some() || !self.spans_clusters() { &[] } else { &self.policy(port).shares }

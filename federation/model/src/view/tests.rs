@@ -19,7 +19,7 @@ use crate::time::UnixMillis;
 
 const NEVER: UnixMillis = UnixMillis(u64::MAX);
 
-/// Everything that a view is built from, owned.
+/// Owned copies of all sources of a view.
 struct World {
     site: Arc<Site>,
     registry: Registry,
@@ -186,7 +186,7 @@ fn remotes_come_nearest_first_and_by_name_where_equally_near() {
 fn the_oldest_offer_decides_what_a_port_is_and_all_offers_ports_are_there() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
-    // The younger offer comes from the cluster whose name sorts first.
+    // The younger export comes from the cluster whose name sorts first.
     world.export("us-west", "shop/reviews", export(&[port(80, AppProtocol::Http, "web")]));
     let younger = [port(80, AppProtocol::Tcp, "raw"), port(70, AppProtocol::Tcp, "old")];
     world.export("us-east", "shop/reviews", export(&younger));
@@ -195,7 +195,7 @@ fn the_oldest_offer_decides_what_a_port_is_and_all_offers_ports_are_there() {
     assert_eq!(reviews.remotes[0].ports, [80], "a backend has the ports that it offers itself");
 }
 
-/// A port that takes bytes is not asked who sends them: another cluster must not make one of a port for requests.
+/// Per-request checks do not run on a TCP port, so another cluster must not turn a local HTTP port into one.
 #[test]
 fn an_older_offer_does_not_turn_the_own_clusters_http_into_bytes() {
     let mut world = World::new();
@@ -207,7 +207,7 @@ fn an_older_offer_does_not_turn_the_own_clusters_http_into_bytes() {
     assert_eq!(reviews.ports, [port(9080, AppProtocol::Http, "raw")]);
 }
 
-/// Other clusters' exports neither add to what the own cluster's callers reach there, nor take from it.
+/// Other clusters' exports neither add to nor remove from the ports that local callers reach in the local cluster.
 #[test]
 fn ports_that_only_the_own_cluster_has_stay_and_have_no_global_name() {
     let mut world = World::new();
@@ -275,7 +275,7 @@ fn a_withdrawn_service_is_gone_with_its_address() {
     let view = world.build();
     assert!(view.services.is_empty() && view.vips.is_empty());
 
-    // It may go on running here, known to nobody else.
+    // The service may keep running locally, unknown to other clusters.
     world.runs("shop/reviews", false, &[endpoint(21)]);
     let reviews = service_of(&world.build(), "shop/reviews");
     assert!(!reviews.federated && reviews.vip.is_none());
@@ -412,9 +412,9 @@ fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
         ports: [(9080, 8080)].into(),
         addressable: false,
     };
-    let told = [instance(30), instance(31)].into();
-    world.peers.get_mut(&west).expect("heard").instances.insert(service("shop/db"), told);
-    // The own cluster has an instance at the second address.
+    let reported = [instance(30), instance(31)].into();
+    world.peers.get_mut(&west).expect("heard").instances.insert(service("shop/db"), reported);
+    // The local cluster has an instance at the second address.
     world.runs("shop/reviews", false, &[endpoint(31)]);
     let view = world.build();
     let address = |number: u8| SocketAddr::from(([127, 0, 11, number], 8080));

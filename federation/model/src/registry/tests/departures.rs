@@ -1,4 +1,4 @@
-//! Draining, leaving, fencing, and coming back.
+//! Draining, leaving, fencing and rejoining.
 
 use super::super::departure::{DENIED_MARGIN, Manner, WHY_LEN_MAX};
 use super::*;
@@ -28,7 +28,7 @@ fn a_fenced_cluster_loses_everything_and_its_keys_are_denied() {
     assert!(fed.registry.exports().is_empty() && fed.registry.clusters().len() == 1);
     let [key, authority] = [Digest([2; 32]), Digest([!2; 32])];
     assert!(fed.registry.denied().contains_key(&key) && fed.registry.denied().contains_key(&authority));
-    // It proposes nothing more; neither its invitations work nor those that it held.
+    // The cluster cannot propose commands, and join tokens minted by it or for it are revoked.
     fed.refuses("us-west", set("shop/reviews", export([9080])), Refusal::NotMember { origin: cluster("us-west") });
     fed.refuses("us-east", redeem(2, introduction("us-west", 3)), Refusal::TokenRevoked);
     assert_eq!(fed.registry.token(&token_id(9)).expect("on record").revoked_at, None, "its workloads are its own");
@@ -48,7 +48,7 @@ fn a_fence_can_be_taken_back_until_the_cluster_joins_anew() {
     fed.changes("us-west", set("shop/reviews", export([9080])));
 
     fed.changes("us-east", fence("us-west"));
-    // Its old keys do not open the door; new ones with a new token do.
+    // The old keys are denied; new keys with a new token are admitted.
     fed.changes("us-east", mint(4, join("us-west")));
     fed.refuses("us-east", redeem(4, introduction("us-west", 2)), Refusal::KeyDenied);
     assert_eq!(fed.apply("us-east", redeem(4, introduction("us-west", 5))), Ok(Outcome::Admitted { node: 3 }));
@@ -79,7 +79,7 @@ fn only_administrators_act_on_others_and_one_always_remains() {
 
     fed.changes("us-east", administrator("us-west", true));
     fed.leaves_as_is("us-east", administrator("us-west", true));
-    // Not the last one that can open the root's key, though.
+    // The last keeper of the root's key cannot be fenced.
     fed.refuses("us-west", fence("us-east"), Refusal::LastKeeper { cluster: cluster("us-east") });
     let envelopes = fixture::envelopes([1, 2]);
     fed.changes("us-east", Command::Reseal { root: Digest([ROOT; 32]), envelopes });

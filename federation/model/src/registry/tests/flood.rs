@@ -1,4 +1,4 @@
-//! What a member that does too much cannot do to the others.
+//! A member that floods the registry cannot harm the others.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn a_cluster_that_does_much_covers_up_nothing_that_others_did() {
     let audit = fed.registry.audit();
     assert_eq!(audit.len(), audit::RECORDS_MAX);
     assert_eq!(audit.iter().filter(of_east).cloned().collect::<Vec<_>>(), others);
-    // It also causes records in the name of those who take it in.
+    // The cluster also causes records whose origin is the cluster that certifies it.
     for number in 0..audit::RECORDS_MAX {
         let requests = requests(u8::try_from(20 + number % 2 * 50).expect("small"));
         fed.changes("us-west", Command::RequestCertificates { node: 2, requests: requests.clone() });
@@ -53,7 +53,7 @@ fn a_cluster_cannot_push_denied_keys_out_by_asking_again_and_again() {
     for key in [of_stolen.gateway_key, of_stolen.authority_key] {
         assert!(fed.registry.denied().contains_key(&key));
     }
-    // Even where many do so, whoever has the most goes short.
+    // Even if many clusters fill the list, the one with the most entries loses one.
     let flood = (0..departure::DENIED_MAX).map(|number| {
         let mut key = Digest([0xee; 32]);
         key.0[..8].copy_from_slice(&number.to_be_bytes());

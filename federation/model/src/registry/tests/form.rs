@@ -1,13 +1,13 @@
-//! The form in which a registry lies on disk, in snapshots on the way and in backups: it outlives this code.
+//! The serialized format of the registry on disk, in snapshots and in backups. It must stay stable across versions.
 
 use super::*;
 use crate::registry::restoration::{Restoration, Survivor};
 use crate::registry::trust::Envelope;
 
-/// As it was written on 2026-11-26, when the maps in it were the standard library's.
+/// A registry as it was serialized on 2026-11-26, from the standard library's maps.
 const WRITTEN: &str = include_str!("form.json");
 
-/// Something of everything that a registry can hold.
+/// A registry with every kind of record.
 fn rich() -> Registry {
     let mut fed = Federated::of_two();
     for (token, name, key) in [(2, "eu-central", 3), (3, "ap-south", 4)] {
@@ -61,7 +61,7 @@ fn the_same_entries_make_what_was_written_before() {
 fn what_is_read_goes_on_like_what_was_applied() {
     let (mut applied, mut read) = (rich(), serde_json::from_str::<Registry>(WRITTEN).expect("the form of before"));
     for command in [
-        // The first gets its number back, the second is the next one.
+        // The first service gets its old number back, the second gets the next one.
         set("shop/gone", export([81])),
         set("shop/new", export([80])),
         Command::WithdrawExport { service: service("data/ledger") },

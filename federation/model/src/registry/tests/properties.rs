@@ -1,4 +1,4 @@
-//! What holds for any sequence of entries, however senseless.
+//! Invariants that hold for any sequence of entries, valid or not.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,7 @@ fn any_change_of_root() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Entries whose clock goes back and forth; the first usually founds.
+/// Entries with non-monotonic timestamps. The first usually founds the federation.
 fn any_entries() -> impl Strategy<Value = Vec<Entry>> {
     let founding = entry("us-east", 1, found_by(introduction("us-east", 1)));
     let rest =
@@ -102,7 +102,7 @@ fn reread(registry: &Registry) -> Registry {
     serde_json::from_str(&text).expect("and reads back")
 }
 
-/// Everything of others: what an entry of `origin` must leave alone.
+/// The exports of other clusters, which an entry of `origin` must not change.
 fn exports_of_others(registry: &Registry, origin: &ClusterName) -> Vec<(ServiceName, ClusterName, Exported)> {
     let all = registry.exports().iter().flat_map(|(service, offers)| {
         offers.iter().map(|(cluster, offer)| (service.clone(), cluster.clone(), (**offer).clone()))
@@ -151,7 +151,7 @@ proptest! {
             let second = registry.apply(entry);
             match (first, second) {
                 (Ok(Outcome::Changed), second) => prop_assert_eq!(second, Ok(Outcome::Unchanged)),
-                // A repeated founding finds the federation as it wants it.
+                // A repeated founding changes nothing.
                 (Ok(Outcome::Admitted { .. }), Ok(Outcome::Unchanged)) => {}
                 (first, second) => prop_assert_eq!(second, first),
             }

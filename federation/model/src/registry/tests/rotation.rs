@@ -1,4 +1,4 @@
-//! From one root to the next, and who may open the present one's key.
+//! Root rotation, and the keepers of the current root's key.
 
 use super::*;
 use crate::registry::trust::ENVELOPES_MAX;
@@ -40,7 +40,7 @@ fn a_rotation_goes_on_only_when_every_gateway_has_done_its_part() {
     assert_eq!(issuer(&fed), Digest([NEW; 32]));
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2]);
 
-    // A gateway's word is not enough: its certificates must be the new root's.
+    // An acknowledgement is not enough: the gateway's certificates must be signed by the new root.
     for (origin, node, key) in [("us-east", 1, 11), ("us-west", 2, 12)] {
         fed.changes(origin, done(node, Phase::Reissue));
         fed.changes(origin, Command::RequestCertificates { node, requests: requests(key) });
@@ -72,7 +72,7 @@ fn a_fence_is_not_taken_back_once_another_root_signs() {
     let fence = || Command::Fence { cluster: cluster("us-west"), why: String::new() };
     fed.changes("us-east", fence());
     fed.changes("us-east", start());
-    // The present root signs still: it can be reached, and does its part.
+    // The old root still signs, so the cluster is reachable and takes part in the rotation.
     fed.changes("us-east", unfence());
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2]);
 
@@ -101,7 +101,7 @@ fn a_rotation_is_given_up_only_before_the_new_root_has_signed() {
     fed.refuses("us-east", advance(Phase::Reissue), Refusal::RotationUnderWay);
     fed.changes("us-east", done(1, Phase::Distribute));
     fed.changes("us-east", advance(Phase::Distribute));
-    // It could sign, and has not: its key may be lost.
+    // The new root is the issuer but has signed nothing, so an abort is allowed: its key may be lost.
     fed.changes("us-east", Command::AbortRotation);
     assert_eq!(issuer(&fed), Digest([ROOT; 32]));
     fed.changes("us-east", start());
@@ -150,7 +150,7 @@ fn a_root_that_was_replaced_does_not_come_back_while_something_that_it_signed_ma
     let back = || Command::StartRotation { root: fixture::root(ROOT, [FOUNDER]) };
     fed.refuses("us-east", back(), Refusal::RootRetired);
     fed.now = UnixMillis(fed.now).saturating_add(RETIRED_ROOT_KEPT).0;
-    // It signed something once. That does not keep anyone from giving this rotation up.
+    // Certificates that the root signed before this rotation do not prevent an abort.
     fed.changes("us-east", back());
     fed.changes("us-east", done_by(ROOT, Phase::Distribute));
     fed.changes("us-east", Command::AdvanceRotation { root: Digest([ROOT; 32]), from: Phase::Distribute });

@@ -1,4 +1,4 @@
-//! What administrators decide about other clusters: who keeps the root's key, and who exports what.
+//! Rules that administrators set for other clusters: the keepers of the root's key, and the exporters of services.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn administrators_name_who_keeps_the_roots_key() {
     fed.changes("us-east", named(&["us-west"]));
     fed.refuses("us-east", fence(), Refusal::LastKeeper { cluster: cluster("us-west") });
     fed.changes("us-east", named(&["us-east", "us-west"]));
-    // One that comes back under its name has to be named again.
+    // A cluster that rejoins under the same name must be named as a keeper again.
     fed.changes("us-east", fence());
     let keepers = fed.registry.trust().and_then(|trust| trust.keepers());
     assert_eq!(keepers, Some(&[cluster("us-east")].into()));
@@ -70,7 +70,7 @@ fn a_signature_counts_once_and_for_its_own_cluster() {
     assert_eq!(fed.registry.apply(&signed(2, 2)), Ok(Outcome::Changed));
     assert_eq!(fed.registry.apply(&signed(2, 2)), refused, "a second time");
     assert_eq!(fed.registry.apply(&signed(2, 1)), Ok(Outcome::Unchanged), "one that was overtaken");
-    // Who left asks again if the answer was lost.
+    // A cluster that left retries if the response was lost.
     let leave = || Command::Leave { cluster: cluster("us-west") };
     fed.changes("us-west", leave());
     fed.leaves_as_is("us-west", leave());

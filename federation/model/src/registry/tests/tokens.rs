@@ -1,4 +1,4 @@
-//! What a token admits, and what it tells to whom.
+//! Tokens: admission, revocation, limits, and the information that refusals reveal.
 
 use super::*;
 
@@ -6,15 +6,15 @@ use super::*;
 fn a_join_token_admits_once_and_the_same_key_again() {
     let mut fed = Federated::of_two();
     assert_eq!(fed.registry.clusters().len(), 2);
-    // The answer was lost: the newcomer asks again and hears the same, without a second node.
+    // The response was lost: the newcomer retries and gets the same node id, and no second node is created.
     let revision = fed.registry.revision();
     let again = redeem(1, introduction("us-west", 2));
     assert_eq!(fed.apply("us-west", again.clone()), Ok(Outcome::Admitted { node: 2 }));
     assert_eq!(fed.registry.nodes().len(), 2);
     assert_eq!(fed.registry.revision(), revision, "a repeated redemption changes nothing");
-    // Somebody else with the same token.
+    // Another key presents the same token.
     fed.refuses("us-east", redeem(1, introduction("us-west", 3)), Refusal::TokenUsed);
-    // Later than the token's end, the same key still resumes, and others still hear that it was used.
+    // After expiry, the same key still resumes, and other keys still get `TokenUsed`.
     fed.now = 11 * MINUTE;
     assert_eq!(fed.apply("us-east", again), Ok(Outcome::Admitted { node: 2 }));
     fed.refuses("us-east", redeem(1, introduction("us-west", 3)), Refusal::TokenUsed);
@@ -79,7 +79,7 @@ fn revoking_works_until_a_token_is_used() {
     fed.changes("us-east", mint(2, join("eu-central")));
     fed.changes("us-east", Command::RevokeToken { id: token_id(2) });
     fed.leaves_as_is("us-east", Command::RevokeToken { id: token_id(2) });
-    // Another's token is not a member's to revoke, unless it administers.
+    // Only an administrator may revoke another cluster's token.
     fed.changes("us-east", mint(4, join("eu-central")));
     fed.changes("us-west", Command::RevokeToken { id: token_id(4) });
     let revoked_at = |fed: &Federated, number| fed.registry.token(&token_id(number)).expect("on record").revoked_at;
@@ -94,7 +94,7 @@ fn what_a_token_vouched_for_is_taken_back_when_its_record_is_gone_and_by_its_own
     let mut fed = Federated::of_two();
     let (east, west) = (cluster("us-east"), cluster("us-west"));
     fed.changes("us-west", mint(2, workload("us-west")));
-    // Long after its end, its record is swept; what came by it is renewed still.
+    // The record is swept long after expiry; the certificates that the token vouched for are still renewed.
     fed.now = UnixMillis(10 * MINUTE).saturating_add(2 * TOKEN_RECORD_KEPT).0;
     let late = |number: u8, of: &str| {
         let mut mint = mint(number, workload(of));
@@ -106,15 +106,15 @@ fn what_a_token_vouched_for_is_taken_back_when_its_record_is_gone_and_by_its_own
     fed.changes("us-east", late(3, "us-east"));
     assert_eq!(fed.registry.token(&token_id(2)).err(), Some(Refusal::TokenUnknown));
     assert!(!fed.registry.is_withdrawn(&west, &token_id(2)));
-    // Every member knows the id. Whatever another one does with it ends nothing of us-west's.
+    // Every member knows the id, but another cluster cannot revoke us-west's workloads with it.
     fed.changes("us-east", late(2, "us-east"));
     fed.changes("us-east", Command::RevokeToken { id: token_id(2) });
     assert!(fed.registry.is_withdrawn(&east, &token_id(2)) && !fed.registry.is_withdrawn(&west, &token_id(2)));
-    // Nor does it keep us-west from ending it.
+    // Nor does the reused id prevent us-west from revoking them.
     fed.changes("us-west", Command::RevokeToken { id: token_id(2) });
     fed.leaves_as_is("us-west", Command::RevokeToken { id: token_id(2) });
     assert!(fed.registry.is_withdrawn(&west, &token_id(2)));
-    // It is forgotten when no gateway can be left that renews what came by it.
+    // The revocation is dropped once no gateway can be left that renews the token's certificates.
     fed.now = UnixMillis(fed.now).saturating_add(voucher::WITHDRAWN_KEPT).0;
     fed.changes("us-west", Command::RevokeToken { id: token_id(9) });
     assert!(!fed.registry.is_withdrawn(&west, &token_id(2)) && fed.registry.is_withdrawn(&west, &token_id(9)));
@@ -195,7 +195,7 @@ fn tokens_are_limited_and_the_long_expired_make_room() {
     fed.refuses("us-east", mint(255, join("us-east")), limit("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
     fed.registry.tokens = (0..TOKENS_MAX).map(|number| (id(number), token.clone())).collect();
     fed.refuses("us-east", mint(255, join("eu-central")), limit("tokens", TOKENS_MAX));
-    // A day after their end their records go; a refused mint does not sweep either.
+    // Records are swept a day after expiry, but not by a refused mint.
     fed.now = UnixMillis(10 * MINUTE).saturating_add(TOKEN_RECORD_KEPT).0;
     fed.refuses("us-east", mint(255, workload("us-west")), Refusal::NotOwner { origin: cluster("us-east") });
     let mut fresh = mint(255, join("eu-central"));

@@ -1,4 +1,4 @@
-//! The view that is made out of the one before is the one that is made from nothing.
+//! An incrementally built view equals the one built from scratch.
 
 use proptest::prelude::*;
 
@@ -15,25 +15,25 @@ const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.
 const SERVICES: u8 = 60;
 
-/// Something that happens to a gateway of `us-east`.
+/// An event at a gateway of `us-east`.
 #[derive(Clone, Debug)]
 enum Step {
     Agreed(&'static str, Box<Command>),
     Joins(&'static str, u8),
     Runs(u8, bool, Vec<u8>),
     Stops(u8),
-    /// A policy says who may call what, or no longer.
+    /// An authorization policy is added or removed.
     Guards(u8, bool),
-    /// Requests to it are treated otherwise, or as usual again.
+    /// A service's traffic policy is set, or reset to the default.
     Treats(u8, Option<usize>),
-    /// A route, by its number, is for these services and asks for a path of this length, or is gone.
+    /// The route with this number is set for these services, with a path of this length, or is removed.
     Routes(u8, Option<(Vec<u8>, usize)>),
     Hears(NodeId, PeerHealth),
     Forgets(NodeId),
     Fails(u8),
     Answers(u8),
     Leads(Option<&'static str>),
-    /// The registry comes anew, as a view from another replica: it shares nothing with the one before.
+    /// The registry is replaced by a snapshot from another replica, and shares no structure with the previous one.
     Installed,
     Nothing,
 }
@@ -48,7 +48,7 @@ fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
     number.is_multiple_of(3).then(|| Arc::new(headless))
 }
 
-/// At an address that the own cluster may use too.
+/// An instance at an address that the local cluster may use too.
 fn instance(number: u8) -> NamedInstance {
     let hostname = format!("s{number}").parse().expect("a label");
     NamedInstance {
@@ -76,8 +76,8 @@ fn any_agreed() -> impl Strategy<Value = Command> {
             let locality = if near { "us-east-1/b" } else { "eu-1/a" }.parse().expect("a locality");
             Command::UpdateNode { node, east_west: ([127, 0, 9, host], 15443).into(), control, locality }
         });
-    let membership = (any_cluster(), 0..4_u8, any::<bool>()).prop_map(|(whose, kind, flag)| {
-        let cluster = cluster(whose);
+    let membership = (any_cluster(), 0..4_u8, any::<bool>()).prop_map(|(name, kind, flag)| {
+        let cluster = cluster(name);
         match kind {
             0 => Command::Drain { cluster, draining: flag },
             1 => Command::Leave { cluster },
@@ -99,11 +99,11 @@ fn any_health() -> impl Strategy<Value = PeerHealth> {
     let reach = prop_oneof![Just(Reach::Unknown), Just(Reach::Up), Just(Reach::Down)];
     let services = prop::collection::btree_map(0..SERVICES, 0..3_u32, 0..4);
     (reach, prop::option::weighted(0.8, 1..3_u64), services).prop_map(|(reach, heard_at, services)| {
-        let told = |(number, ready): (&u8, &u32)| -> (ServiceName, Instances) {
+        let reported = |(number, ready): (&u8, &u32)| -> (ServiceName, Instances) {
             (name(*number), (0..*ready).map(|_| instance(*number)).collect())
         };
         let instances: OrdMap<ServiceName, Instances> =
-            services.iter().filter(|(_, ready)| **ready > 0).map(told).collect();
+            services.iter().filter(|(_, ready)| **ready > 0).map(reported).collect();
         let capacity = |(number, ready)| (name(number), Capacity { ready, total: 3 });
         let services = services.into_iter().map(capacity).collect();
         let sidecars = |(name, instances): (&ServiceName, &Instances)| -> (ServiceName, Sidecars) {
@@ -115,7 +115,7 @@ fn any_health() -> impl Strategy<Value = PeerHealth> {
     })
 }
 
-/// Of a few services, so that several routes are for one, and for such as are not there.
+/// A route for a few services, so that several routes share a service and some name services that do not exist.
 fn any_route() -> impl Strategy<Value = (u8, Option<(Vec<u8>, usize)>)> {
     let services = prop::collection::vec((SERVICES - 24)..(SERVICES - 16), 0..3);
     (0..4_u8, prop::option::weighted(0.7, (services, 1..3_usize)))
@@ -146,7 +146,7 @@ fn route_name(text: &str) -> RouteName {
     RouteName { kind: RouteKind::Http, name }
 }
 
-/// A route for requests to some services, at a gateway too.
+/// A route attached to some services and to a gateway.
 fn route_for(services: &[u8], length: usize) -> HttpRoute {
     let parent =
         |number: &u8| Parent::Service { service: name(*number), port: number.is_multiple_of(2).then_some(9080) };
@@ -158,7 +158,7 @@ fn route_for(services: &[u8], length: usize) -> HttpRoute {
 }
 
 impl World {
-    /// Three clusters, and services that one or another of them offers.
+    /// Three clusters, each of which exports some services.
     fn of_three() -> Self {
         let mut world = Self::new();
         for (name, locality, key) in [("us-west", "us-west-2/a", 2), ("eu-central", "eu-1/a", 3)] {
@@ -170,13 +170,13 @@ impl World {
         world
     }
 
-    /// Does what a step says; what the registry refuses does not happen.
+    /// Applies a step. Commands that the registry refuses have no effect.
     fn go(&mut self, step: Step) {
         match step {
             Step::Agreed(origin, command) => {
                 self.clock += 1;
                 let entry = Entry::new(cluster(origin), UnixMillis(self.clock), *command);
-                // A refusal changes nothing, and this is not about refusals.
+                // A refusal changes nothing, and refusals are tested elsewhere.
                 let _ = self.registry.apply(&entry);
             }
             Step::Joins(name, key) => {
@@ -245,18 +245,18 @@ proptest! {
         let mut builder = Builder::new(world.sources());
         let mut last = builder.view().clone();
         for step in steps {
-            let told = format!("{step:?}");
+            let label = format!("{step:?}");
             world.go(step);
             let whole = world.sources().build(last.generation);
             let Some(next) = builder.next(world.sources()) else {
-                prop_assert_eq!(&whole, &*last, "after {}", told);
+                prop_assert_eq!(&whole, &*last, "after {}", label);
                 continue;
             };
-            prop_assert_ne!(&whole, &*last, "after {}", told);
-            prop_assert_eq!(&View { generation: last.generation + 1, ..whole }, &*next, "after {}", told);
+            prop_assert_ne!(&whole, &*last, "after {}", label);
+            prop_assert_eq!(&View { generation: last.generation + 1, ..whole }, &*next, "after {}", label);
             for (name, service) in &last.services {
                 let moved = next.services.get(name).is_some_and(|it| it == service && !Arc::ptr_eq(it, service));
-                prop_assert!(!moved, "{} is as before {}, but elsewhere", name, told);
+                prop_assert!(!moved, "{} is as before {}, but elsewhere", name, label);
             }
             last = next;
         }
@@ -312,7 +312,7 @@ fn a_service_has_its_routes_and_keeps_its_place_if_they_stay() {
     let next = builder.next(world.sources()).expect("news");
     assert_eq!((routes(&next, 1), routes(&next, 2), routes(&next, 3)), (1, 2, 1));
     assert!(Arc::ptr_eq(&view.services[&name(1)], &next.services[&name(1)]));
-    // What it says about a gateway is nothing to its services.
+    // A route's host names apply only at a gateway, so its services are unchanged.
     let mut other = route_for(&[2, 3], 2);
     other.hostnames = vec!["a.example".parse().expect("valid")];
     world.catalog.routes.insert(named("a"), Arc::new(other));
