@@ -1,4 +1,4 @@
-//! What an idle federation costs in memory, and the size of the sidecar's binary.
+//! Measures the memory of an idle federation and the size of the sidecar's binary.
 
 use std::fs;
 use std::io;
@@ -9,11 +9,11 @@ use std::time::Duration;
 use isthmus_tests::bench::{Demo, Quantity, Report, run};
 use tokio::time::sleep;
 
-/// After this long without requests, start-up is over: what is left is what idling takes.
+/// Time without requests after which start-up is over and only the idle footprint remains.
 const IDLE_FOR: Duration = Duration::from_secs(10);
-/// The resident set: what the targets are about.
+/// The resident set size, to which the targets apply.
 const RESIDENT: &str = "VmRSS:";
-/// The part of it that no other process shares and no file backs.
+/// The anonymous part of the resident set: private to the process and not backed by a file.
 const OWN: &str = "RssAnon:";
 /// The targets.
 const SIDECAR_MAX: Quantity = Quantity::Bytes(12_000_000);
@@ -56,7 +56,7 @@ fn largest(pids: &[u32], field: &str) -> io::Result<u64> {
     pids.iter().map(|pid| memory(*pid, field)).try_fold(0, |largest, size| Ok(size?.max(largest)))
 }
 
-/// A field of `/proc/PID/status` in bytes; there it is in units of 1024 (proc(5)).
+/// Reads a field of `/proc/PID/status` in bytes. The file gives it in KiB (proc(5)).
 fn memory(pid: u32, field: &str) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field));

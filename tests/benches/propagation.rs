@@ -1,12 +1,12 @@
-//! How long a change of one cluster's manifests takes to show in another cluster's DNS, and in the sidecars of a
-//! third; and a change of a rule, in all sidecars of its cluster.
+//! Measures how long a change of one cluster's manifests takes to reach a second cluster's DNS and a third cluster's
+//! sidecars, and how long a changed rule takes to reach all sidecars of its cluster.
 //!
-//! A service is exported by a file that is renamed into us-east's manifests. Until it is there, eu-central's DNS
-//! says NXDOMAIN and the sidecar in us-west says 404. What is timed in us-west ends with the whole answer of the
-//! application in us-east to the first request that finds the service: whoever can resolve it can call it.
+//! A service is exported by renaming a file into us-east's manifests. Until the export arrives, eu-central's DNS
+//! answers NXDOMAIN and the sidecar in us-west answers 404. The time in us-west ends with the complete response from
+//! us-east to the first request that finds the service, so a client that can resolve the service can also call it.
 //!
-//! A change is agreed once a majority of gateways has it on disk, and here they share one disk. How long that disk
-//! takes to sync is measured beside it: a tail that is the machine's shows there too.
+//! A change is committed once a majority of gateways has it on disk, and here they share one disk. The disk's sync time
+//! is measured as well, because tail latency caused by the machine also shows there.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,11 +19,11 @@ use isthmus_tests::bench::{ClusterPart, Demo, Quantity, Report, Samples, run};
 use isthmus_tests::harness::{dns, http};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// The 99th percentile of so many leaves the two slowest out.
+/// With this many samples, the 99th percentile excludes the two slowest.
 const CHANGES: usize = 200;
-/// Between two looks. What is reported is at most this, and the look itself, too long.
+/// The polling interval. A reported time is too long by at most this interval plus the duration of one poll.
 const PACE: Duration = Duration::from_millis(1);
-/// A change that did not show by then never will.
+/// The timeout after which a change counts as lost.
 const SHOWN_WITHIN: Duration = Duration::from_secs(10);
 /// A page of the registry's file.
 const SYNCED_LEN: usize = 4096;
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     run("propagation", Box::pin(propagation()))
 }
 
-/// What took how long.
+/// The measured durations.
 #[derive(Default)]
 struct Seen {
     export_dns: Vec<Duration>,
@@ -68,7 +68,7 @@ async fn propagation() -> io::Result<Report> {
     for turn in 0..CHANGES {
         let begun = Instant::now();
         exporter.rule(turn)?;
-        seen.rule.push(at_all(begun, demo.cluster("us-east"), turn).await?);
+        seen.rule.push(rule_applied(begun, demo.cluster("us-east"), turn).await?);
     }
     drop(demo);
     let mut report = Report::default();
@@ -91,7 +91,7 @@ fn report_on(report: &mut Report, what: &str, seen: Vec<Duration>) {
     report.figure(format!("{what}: slowest"), Quantity::Time(seen.max()));
 }
 
-/// How long the disk takes to take as much as an entry of the registry's log.
+/// Measures how long the disk takes to sync as much data as one entry of the registry's log.
 fn sync(path: &Path) -> io::Result<Duration> {
     let mut file = File::create(path)?;
     file.write_all(&[0; SYNCED_LEN])?;
@@ -114,7 +114,7 @@ impl Exporter {
         Self { manifests: east.manifests.clone(), scratch: demo.scratch().join("pending.yaml"), app }
     }
 
-    /// Renames a whole file into place, as editors and `kubectl get -o yaml` with `mv` do. Gives its path.
+    /// Renames a complete file into place, as editors and `kubectl get -o yaml` with `mv` do. Returns its path.
     fn export(&self, service: &str) -> io::Result<PathBuf> {
         let (address, port) = (self.app.ip(), self.app.port());
         let manifests = format!(
@@ -132,7 +132,7 @@ impl Exporter {
         Ok(file)
     }
 
-    /// Has a rule for `details` that names this turn in responses.
+    /// Writes a rule for `details` that puts `turn` in a response header.
     fn rule(&self, turn: usize) -> io::Result<()> {
         let header = format!("{{name: x-turn, value: \"{turn}\"}}");
         let route = format!(
@@ -146,14 +146,14 @@ impl Exporter {
     }
 }
 
-/// What a change is to lead to.
+/// The expected result of a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Presence {
     Shown,
     Gone,
 }
 
-/// How long after `begun` DNS, and how long after it the sidecar, tells that the service is there, or is gone.
+/// Returns the times from `begun` until DNS, and until the sidecar, report the service as present or gone.
 async fn both(
     begun: Instant,
     server: SocketAddr,
@@ -184,8 +184,8 @@ async fn both(
     timeout(SHOWN_WITHIN, both).await.map_err(|_| late())
 }
 
-/// How long after `begun` all sidecars of the cluster follow the rule of that turn. They are asked one after the other.
-async fn at_all(begun: Instant, cluster: &ClusterPart, turn: usize) -> io::Result<Duration> {
+/// Returns the time from `begun` until all sidecars of the cluster apply the rule of `turn`. Polls them in sequence.
+async fn rule_applied(begun: Instant, cluster: &ClusterPart, turn: usize) -> io::Result<Duration> {
     let turn = turn.to_string();
     let each = async {
         for workload in &cluster.workloads {
@@ -202,7 +202,7 @@ async fn at_all(begun: Instant, cluster: &ClusterPart, turn: usize) -> io::Resul
     timeout(SHOWN_WITHIN, each).await.map_err(late)
 }
 
-/// Looks at a steady pace until it finds something.
+/// Polls every [`PACE`] until there is a value.
 async fn until<T>(mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let mut turn = interval(PACE);
     turn.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,7 +1,8 @@
-//! What calls see of the loss of a remote region: every process of it killed at once, or its gateway frozen.
+//! Measures the effect on calls of losing a remote region: all its processes are killed at once, or its gateway is
+//! frozen.
 //!
-//! `ratings` does not run in us-east, so that its sidecars call it in us-west and eu-central. The one that answers
-//! most is lost. Latency counts from when a request was due, see [`Load`].
+//! `ratings` does not run in us-east, so the sidecars there call it in us-west and eu-central. The region that answers
+//! most requests is lost. Latency counts from a request's scheduled time, see [`Load`].
 
 use std::io;
 use std::path::Path;
@@ -11,21 +12,21 @@ use std::time::{Duration, Instant};
 use isthmus_tests::bench::{ClusterPart, Demo, Load, Quantity, Report, Request, Samples, Signal, run, signal};
 use tokio::time::sleep;
 
-/// What is called.
+/// The URL that is called.
 const URL: &str = "http://ratings.shop.svc.clusterset.local:9080/";
-/// Requests a second.
+/// Requests per second.
 const RATE: u32 = 200;
-/// Traffic before the loss: sessions are warm, and the region that answers is known.
+/// Duration of the traffic before the loss, which warms up the sessions and shows which region answers.
 const BEFORE: Duration = Duration::from_secs(3);
-/// Traffic from the loss on.
+/// Duration of the traffic after the loss.
 const AFTER: Duration = Duration::from_secs(7);
-/// The part of it in which the loss counts as an event.
+/// The first part of [`AFTER`], whose requests count towards the event.
 const EVENT: Duration = Duration::from_secs(3);
-/// Each loss is seen so many times, each time in a new federation.
+/// Repetitions of each kind of loss, each in a new federation.
 const ROUNDS: usize = 3;
 /// The target for the slowest requests of the event.
 const SLOWEST: Duration = Duration::from_secs(1);
-/// What counts as slow when a gateway is frozen.
+/// The latency above which a request counts as slow when a gateway is frozen.
 const SLOW: Duration = Duration::from_millis(500);
 /// The target for how long a frozen gateway makes requests slow.
 const SETTLED_WITHIN: Duration = Duration::from_secs(3);
@@ -99,18 +100,18 @@ impl Round {
         self.requests.iter().filter(|request| request.ended() < self.at)
     }
 
-    /// How many percent of the answers came from what was lost.
+    /// The lost region's share of the responses before the loss, in percent.
     fn share(&self) -> usize {
         let by_lost = self.before().filter(|request| request.outcome.as_deref() == Ok(&self.lost)).count();
         by_lost * 100 / self.before().count().max(1)
     }
 
-    /// Requests that were under way at the loss, or due shortly after.
+    /// Requests that were in flight at the loss, or scheduled shortly after it.
     fn event(&self) -> impl Iterator<Item = &Request> {
         self.requests.iter().filter(|request| request.ended() >= self.at && request.due < self.at + EVENT)
     }
 
-    /// From the loss until the last slow request had its answer.
+    /// The time from the loss until the last slow request was answered.
     fn slow_for(&self) -> Duration {
         let slow = self.requests.iter().filter(|request| request.ended() >= self.at && request.took > SLOW);
         slow.map(|request| request.ended().duration_since(self.at)).max().unwrap_or_default()

@@ -1,7 +1,8 @@
-//! What a call costs over a link of 50 ms round trip, in round trips: warm, and the first of a fresh sidecar.
+//! Measures the cost of a call, in round trips, over a link with a round-trip time of 50 ms: for warm calls, and for
+//! the first call of a fresh sidecar.
 //!
-//! The link is the WAN emulator's, and its round trip is taken in turns with the calls, by a plain TCP echo over a link of
-//! the same shape: what timers and the machine add to the one, they add to the other.
+//! The link is emulated. Its round-trip time is measured alternately with the calls, by a plain TCP echo over an
+//! identical link, so that timers and the machine add the same delay to both.
 
 #[path = "../e2e/federation.rs"]
 #[allow(dead_code, unused_imports, clippy::panic, reason = "shared with the end-to-end tests, which use all of it")]
@@ -28,9 +29,9 @@ use tokio::net::{TcpListener, TcpStream};
 use federation::{Cluster, federate, host, port};
 use workload::{Client, HTTP, TCP, Workload, answers_from};
 
-/// One way; there and back are the 50 ms of the target.
+/// The one-path delay: half of the target's round-trip time of 50 ms.
 const ONE_WAY: Duration = Duration::from_millis(25);
-/// Rounds of warm calls: one by each way and an echo.
+/// Rounds of warm calls. Each has one call by every path, and an echo.
 const ROUNDS: usize = 300;
 /// Fresh sidecars for each kind of first call.
 const FRESH: u8 = 5;
@@ -38,9 +39,9 @@ const FRESH: u8 = 5;
 const OVERHEAD_MAX: Duration = Duration::from_millis(1);
 /// The target for a first call, in round trips.
 const COLD_TRIPS_MAX: usize = 3;
-/// What is called.
+/// The service that is called.
 const SERVICE: &str = "reviews";
-/// Length of an echo's message, about that of a request.
+/// Length of an echo message in bytes, about that of a request.
 const ECHO_LEN: usize = 200;
 
 fn main() -> ExitCode {
@@ -106,7 +107,7 @@ async fn echo_server() -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Warm calls by every way, in turns. Returns the round trip of the link alone.
+/// Measures warm calls by every path, alternately. Returns the round-trip time of the link alone.
 async fn warm(stage: &Stage, report: &mut Report) -> io::Result<Duration> {
     let client = Client::run(&stage.near, "productpage", 30).await;
     answers_from(client.outbound(), SERVICE, "us-west").await;
@@ -117,7 +118,7 @@ async fn warm(stage: &Stage, report: &mut Report) -> io::Result<Duration> {
     let mut by_egress = Kept::open(stage.near.at(port::EGRESS)).await?;
     let mut by_vip = Kept::open(vip).await?;
     let mut lines = Lines::open(client.outbound()).await?;
-    // What is opened once is no part of a warm call.
+    // Warm up, because one-time connection setup is not part of a warm call.
     for _ in 0..3 {
         echo_once(&mut echo).await?;
         by_sidecar.get().await?;
@@ -139,21 +140,21 @@ async fn warm(stage: &Stage, report: &mut Report) -> io::Result<Duration> {
             seen.push(took);
         }
     }
-    let [link, ways @ ..] = seen.map(Samples::from_iter);
+    let [link, paths @ ..] = seen.map(Samples::from_iter);
     let trip = link.percentile(50);
     report.figure(format!("the link alone, p50 of {ROUNDS}"), Quantity::Time(trip));
     report.figure("the link alone, p99", Quantity::Time(link.percentile(99)));
     let names = ["GET by the sidecar", "GET by the gateway's egress", "GET at the virtual address"];
     let names = names.into_iter().chain(["a line through a CONNECT tunnel", "a CONNECT, until the server's greeting"]);
-    for (name, way) in names.zip(&ways) {
-        let over = |percent| Quantity::Time(way.percentile(percent).saturating_sub(link.percentile(percent)));
+    for (name, path) in names.zip(&paths) {
+        let over = |percent| Quantity::Time(path.percentile(percent).saturating_sub(link.percentile(percent)));
         report.below(format!("{name}, warm: p50 over the link's"), over(50), Quantity::Time(OVERHEAD_MAX));
         report.figure(format!("{name}, warm: p99 over the link's"), over(99));
     }
     Ok(trip)
 }
 
-/// The first calls of sidecars that were never called by.
+/// Measures the first call through each of several fresh sidecars.
 async fn cold(stage: &Stage, report: &mut Report, trip: Duration) -> io::Result<()> {
     let fresh = async |number: u8| Client::run(&stage.near, "productpage", number).await;
     let (mut gets, mut posts, mut connects) = (Vec::new(), Vec::new(), Vec::new());
@@ -169,7 +170,7 @@ async fn cold(stage: &Stage, report: &mut Report, trip: Duration) -> io::Result<
         let took: Samples = took.into_iter().collect();
         report.figure(format!("{name}, first of {FRESH} sidecars: p50"), Quantity::Time(took.percentile(50)));
         report.figure(format!("{name}, first of {FRESH} sidecars: slowest"), Quantity::Time(took.max()));
-        // Half a round trip or more beyond is another one; what is less is work.
+        // An excess of half a round trip or more counts as another round trip; less is processing time.
         let trips = (took.percentile(50).as_secs_f64() / trip.as_secs_f64()).round();
         let most = f64::from(u16::try_from(COLD_TRIPS_MAX).unwrap_or(u16::MAX));
         report.at_most(
@@ -193,14 +194,14 @@ async fn echo_once(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut back).await.map(drop)
 }
 
-/// A request of its own connection.
+/// Sends a request on a new connection.
 async fn request(proxy: SocketAddr, method: &str, body: &str) -> io::Result<()> {
     let authority = format!("{}:{HTTP}", host(SERVICE));
     let response = plain::request(proxy, method, &format!("http://{authority}/"), &authority, body).await?;
     if response.status == 200 { Ok(()) } else { Err(io::Error::other(response.body)) }
 }
 
-/// An HTTP connection that is kept.
+/// A keep-alive HTTP connection.
 struct Kept(SendRequest<Empty<Bytes>>);
 
 impl Kept {
@@ -224,7 +225,7 @@ impl Kept {
     }
 }
 
-/// A conversation by CONNECT, greeted.
+/// A line-based conversation in a CONNECT tunnel, after the server's greeting.
 struct Lines(BufReader<TcpStream>);
 
 impl Lines {

@@ -1,4 +1,5 @@
-//! Whom a request is for. An input is a request line's method and target, then a line for each `Host`.
+//! Fuzzes the parsing of a request's authority. An input is a line with method and target, then one line for each
+//! `Host` header.
 
 use std::collections::HashSet;
 use std::net::Ipv6Addr;
@@ -10,7 +11,7 @@ use isthmus_proxy::http::head::{Authority, BadRequest, HTTP_PORT, absolute, requ
 
 use crate::bends::{Bends, corpus};
 
-/// A request as it stands in an input, if hyper would make one of it.
+/// Builds the request that an input describes, if hyper would accept it.
 fn request(text: &str) -> Option<Request<()>> {
     let mut lines = text.lines();
     let (method, target) = lines.next()?.split_once(' ')?;
@@ -18,8 +19,8 @@ fn request(text: &str) -> Option<Request<()>> {
     lines.fold(request, |request, host| request.header(HOST, host)).body(()).ok()
 }
 
-/// A host and a port, read from the left where the parser reads from the right.
-fn slowly(text: &str, default: Option<u16>) -> Option<(String, u16)> {
+/// The reference parser for host and port. It reads from the left, whereas the real parser reads from the right.
+fn reference_parse(text: &str, default: Option<u16>) -> Option<(String, u16)> {
     let end = if text.starts_with('[') { text.find(']')? + 1 } else { text.find(':').unwrap_or(text.len()) };
     let (host, rest) = text.split_at(end);
     let port = match rest.strip_prefix(':') {
@@ -47,7 +48,7 @@ fn holds(bytes: &[u8]) {
     let default = (request.method() != Method::CONNECT).then_some(HTTP_PORT);
     let hosts: Vec<&str> = request.headers().get_all(HOST).iter().filter_map(|host| host.to_str().ok()).collect();
     let target = request.uri().authority().map(http::uri::Authority::as_str);
-    // The target counts, and goes on as it is.
+    // The target's authority takes precedence over `Host` and is forwarded unchanged.
     let found = match requested(&request) {
         Ok(found) => found.expect("HTTP/1.1 has one").to_owned(),
         Err(_) => return,
@@ -57,17 +58,17 @@ fn holds(bytes: &[u8]) {
     let authority = Authority::parse(&found, default);
     if let Ok(authority) = &authority {
         is_canonical(authority);
-        assert_eq!(slowly(&found, default), Some((authority.host.clone(), authority.port)));
+        assert_eq!(reference_parse(&found, default), Some((authority.host.clone(), authority.port)));
     } else {
         assert_eq!(authority, Err(BadRequest::NoPort), "{found}");
     }
-    // By HTTP/2 both name the same.
-    let named = target.into_iter().chain(hosts).map(|host| slowly(host, default)).collect::<HashSet<_>>();
+    // In HTTP/2, the target and `Host` must name the same authority.
+    let named = target.into_iter().chain(hosts).map(|host| reference_parse(host, default)).collect::<HashSet<_>>();
     *request.version_mut() = Version::HTTP_2;
     if default.is_some() {
         assert_eq!(requested(&request).is_ok(), named.len() == 1, "{named:?}");
     }
-    // One more is one too many.
+    // A second `Host` header is rejected.
     *request.version_mut() = Version::HTTP_11;
     if request.headers().contains_key(HOST) {
         request.headers_mut().append(HOST, "another".parse().expect("valid"));

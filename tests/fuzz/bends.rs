@@ -1,33 +1,33 @@
-//! Inputs that are nearly good: one of a target's corpus, with a few changes. Bytes by chance alone get no further than
-//! the first check.
+//! Generates nearly valid inputs by applying a few mutations to an entry of a target's corpus. Purely random bytes get
+//! no further than the first check.
 
 use std::fs;
 use std::path::Path;
 
 use bolero::generator::*;
 
-/// One change. Places are counted around the end.
+/// One mutation. Positions wrap around at the end of the input.
 #[derive(Clone, Debug, TypeGenerator)]
 enum Bend {
-    /// A byte is another.
+    /// Replaces a byte.
     Set(u16, u8),
-    /// A bit is the other.
+    /// Flips a bit.
     Flip(u16, u8),
-    /// A byte is the next or the one before: lengths that are off by one.
+    /// Increments or decrements a byte, which produces off-by-one lengths.
     Step(u16, bool),
-    /// A byte more.
+    /// Inserts a byte.
     Insert(u16, u8),
-    /// Up to 15 bytes less.
+    /// Removes up to 15 bytes.
     Remove(u16, u8),
-    /// Up to 15 bytes twice.
+    /// Repeats up to 15 bytes.
     Repeat(u16, u8),
-    /// The end is missing.
+    /// Truncates the input.
     Cut(u16),
-    /// From here on it is another of the corpus, from there on.
+    /// Replaces the tail with the tail of another corpus entry.
     Splice(u16, u8, u16),
 }
 
-/// Changes to one of a corpus.
+/// A corpus entry and the mutations to apply to it.
 #[derive(Clone, Debug, TypeGenerator)]
 pub(crate) struct Bends {
     seed: u8,
@@ -36,7 +36,7 @@ pub(crate) struct Bends {
 }
 
 impl Bends {
-    /// What comes of them.
+    /// Returns the mutated input.
     pub(crate) fn of(&self, seeds: &[Vec<u8>]) -> Vec<u8> {
         let seed = |number: u8| &seeds[usize::from(number) % seeds.len()];
         let mut bytes = seed(self.seed).clone();
@@ -76,7 +76,7 @@ impl Bend {
     }
 }
 
-/// A target's corpus, in an order that is always the same.
+/// Returns a target's corpus, sorted by file name.
 pub(crate) fn corpus(target: &str) -> Vec<Vec<u8>> {
     let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let fuzz = above.map(|directory| directory.join("tests/fuzz/__fuzz__")).find(|fuzz| fuzz.is_dir());

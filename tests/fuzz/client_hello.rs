@@ -1,5 +1,5 @@
-//! The server name of a ClientHello, as the gateway reads it to route by it: the same that the TLS library reads which ends
-//! the session.
+//! Fuzzes the gateway's SNI parser. The server name that the gateway routes by must equal the one read by rustls, which
+//! terminates the session.
 
 use std::io::Read;
 
@@ -17,7 +17,7 @@ fn read(bytes: &[u8]) -> Answer<Progress, Malformed> {
     }
 }
 
-/// The name that rustls finds in a ClientHello that it would go on with.
+/// Returns the server name that rustls reads, if it accepts the ClientHello.
 fn by_rustls(mut bytes: &[u8]) -> Option<Option<String>> {
     let mut acceptor = Acceptor::default();
     while let Ok(1..) = acceptor.read_tls(&mut Read::by_ref(&mut bytes)) {

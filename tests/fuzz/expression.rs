@@ -1,4 +1,4 @@
-//! Which requests are logged: the expressions of `Telemetry` objects.
+//! Fuzzes the expressions of `Telemetry` objects, which select the requests to log.
 
 use bolero::check;
 use isthmus_model::telemetry::{Expression, LoggedRequest};
@@ -15,12 +15,12 @@ const REQUESTS: [LoggedRequest<'static>; 3] = [
         is_mutual_tls: true,
     },
     LoggedRequest { code: 200, milliseconds: 12, method: "POST", host: "reviews", path: "/", is_mutual_tls: false },
-    // A connection whose bytes pass unread.
+    // An opaque TCP connection.
     LoggedRequest { code: 0, milliseconds: 30_000, method: "", host: "", path: "", is_mutual_tls: true },
 ];
 
-/// What a text says of each request. `None` if it is no expression.
-fn said(text: &str) -> Option<[bool; REQUESTS.len()]> {
+/// Evaluates `text` for each request. Returns `None` if it does not parse.
+fn evaluate(text: &str) -> Option<[bool; REQUESTS.len()]> {
     let expression: Expression = text.parse().ok()?;
     assert_eq!(expression.to_string(), text);
     Some(REQUESTS.each_ref().map(|request| expression.holds(request)))
@@ -32,10 +32,10 @@ fn expressions() {
     check!().with_iterations(10_000).with_type::<[Bends; 2]>().for_each(|bends| {
         let [one, other] = bends.each_ref().map(|bends| String::from_utf8(bends.of(&corpus)));
         let (Ok(one), Ok(other)) = (one, other) else { return };
-        let (Some(first), Some(second)) = (said(&one), said(&other)) else { return };
+        let (Some(first), Some(second)) = (evaluate(&one), evaluate(&other)) else { return };
         let joined = |sign: &str, of: fn(bool, bool) -> bool| {
-            // Together they may be too long, or too deep.
-            if let Some(both) = said(&format!("({one}) {sign} ({other})")) {
+            // The combined expression may be too long or too deeply nested.
+            if let Some(both) = evaluate(&format!("({one}) {sign} ({other})")) {
                 assert_eq!(both, std::array::from_fn(|at| of(first[at], second[at])), "{one} {sign} {other}");
             }
         };

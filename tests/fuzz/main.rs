@@ -1,11 +1,11 @@
-//! Fuzz targets: what peers, clients and operators send, bent in every way, against what must hold of the reading.
+//! Fuzz targets for the input of peers, clients and operators.
 //!
-//! Each target says more than that nothing panics: another reading of the same bytes agrees, what was read can be written
-//! and read again, a beginning never says something else than the whole, a decision has the properties that it is for.
-//! They are tests as well: `cargo test` replays the corpora in `__fuzz__` and tries some thousand inputs of each, and
-//! `just fuzz` goes on for as long as one likes (docs/fuzzing.md).
+//! Each target checks more than the absence of panics: a second parser agrees, parsed values survive a round trip, a
+//! prefix never gives a different result from the whole input, or a decision has its intended properties. The targets
+//! are also tests: `cargo test` replays the corpora in `__fuzz__` and tries a few thousand inputs for each, and `just
+//! fuzz` runs for any length of time (docs/fuzzing.md).
 //!
-//! `manifests.rs` is a target too. It is compiled with the reader of manifests, which is private to its crate.
+//! `manifests.rs` is a target too. It is compiled with the manifest reader, which is private to its crate.
 
 mod authority;
 mod bends;

@@ -1,5 +1,5 @@
-//! Manifests: a document means the same alone and among others, in YAML and in JSON; what is wrong is told with a line that
-//! is there.
+//! Fuzzes the manifest reader. A document must mean the same alone and among others, and in YAML and JSON. Problems
+//! must be reported with a line number that exists.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn reading(text: &str) -> Reading {
     read("shop.yaml", text.as_bytes(), &ReadOptions { allow_loopback: true, ..ReadOptions::default() })
 }
 
-/// Objects with their lines, `more` lines further down.
+/// Returns the accepted objects with their line numbers, shifted by `more`.
 fn objects(reading: &Reading, more: u32) -> Vec<(ObjectKey, u32, Object)> {
     let accepted = reading.accepted.iter();
     accepted.map(|accepted| (accepted.key.clone(), accepted.line + more, Object::clone(&accepted.object))).collect()
@@ -28,7 +28,7 @@ fn problems(reading: &Reading, more: u32) -> Vec<(Option<u32>, String)> {
     list.map(|problem| (problem.line.map(|line| line + more), problem.reason.clone())).collect()
 }
 
-/// A carriage return ends a line too.
+/// Counts lines. A carriage return also ends a line.
 fn lines(text: &str) -> u32 {
     u32::try_from(text.replace("\r\n", "\n").split(['\n', '\r']).count()).expect("short")
 }
@@ -41,13 +41,13 @@ fn holds(bytes: &[u8]) {
     let there = 1..=lines(text);
     assert!(reading.problems.list.len() <= PROBLEMS_PER_FILE_MAX);
     assert!(reading.accepted.iter().all(|accepted| there.contains(&accepted.line)), "{:?}", reading.accepted);
-    let told = reading.problems.list.iter().filter_map(|problem| problem.line);
-    told.for_each(|line| assert!(there.contains(&line), "line {line} of {there:?}: {:?}", reading.problems));
+    let reported = reading.problems.list.iter().filter_map(|problem| problem.line);
+    reported.for_each(|line| assert!(there.contains(&line), "line {line} of {there:?}: {:?}", reading.problems));
     assert_eq!(reading.is_broken(), reading.unreadable || !reading.broken.is_empty());
     assert!(!reading.is_broken() || !reading.problems.list.is_empty(), "what is not understood is told");
 }
 
-/// JSON without characters that YAML's reader takes only as escapes: they are in strings, if anywhere.
+/// Escapes the characters that the YAML parser accepts only as escapes. In JSON they can occur only in strings.
 fn escaped(json: &str) -> String {
     let escape = |c: char| match u16::try_from(u32::from(c)) {
         Ok(unit @ 0x7F..) => format!("\\u{unit:04x}"),
@@ -60,7 +60,7 @@ fn keys(reading: &Reading) -> BTreeSet<ObjectKey> {
     reading.broken.keys().cloned().collect()
 }
 
-/// A single document says the same in JSON.
+/// Asserts that a single document means the same in JSON.
 fn is_the_same_in_json(text: &str) {
     let Ok(value) = parse::<Value>(&Chunk { line: 1, text }, &options()) else { return };
     let json = escaped(&serde_json::to_string(&value).expect("JSON"));
@@ -71,9 +71,9 @@ fn is_the_same_in_json(text: &str) {
     assert_eq!((without_lines(&yaml), keys(&yaml)), (without_lines(&json), keys(&json)));
 }
 
-/// Two files, as the documents of one.
+/// Asserts that two files mean the same when joined as documents of one file.
 fn are_the_same_together(above: &str, below: &str) {
-    // What stands for more than one document: a byte order mark, and directives.
+    // Skip byte order marks and directives, which apply to more than one document.
     if below.starts_with('\u{feff}') || below.lines().any(|line| line.starts_with('%')) {
         return;
     }

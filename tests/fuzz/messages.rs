@@ -1,5 +1,5 @@
-//! Where messages of HTTP/1 begin and end, beside another implementation. What that refuses is refused, and what both take is the same message,
-//! however its bytes come. To refuse more is no fault.
+//! Fuzzes HTTP/1 message framing against hyper. A message that hyper rejects must be rejected. A message that both
+//! accept must be the same, however its bytes are split. Rejecting more than hyper is allowed.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,14 +24,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::bends::{Bends, corpus};
 
-/// More than an input takes, or what is answered to it.
+/// The buffer size in bytes, larger than any input or the responses to it.
 const ROOM: usize = 1 << 20;
-/// Time does not pass while there is something to do.
+/// A timeout on the paused clock, which advances only when all tasks are idle.
 const NOTHING_COMES: Duration = Duration::from_secs(3600);
-/// What must not stand in a target: the one encodes it, the other refuses the request.
+/// Bytes that are invalid in a target: one implementation encodes them, and the other rejects the request.
 const NOT_IN_TARGETS: &[u8] = b"\"<>\\^`|";
 
-/// What a message is in the end.
+/// A parsed message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Message {
     /// A request's method and target, or a response's status.
@@ -135,7 +135,7 @@ async fn hypers(method: &Method, bytes: &[u8]) -> Option<Message> {
     response(send.send_request(request).await.ok()?).await
 }
 
-/// Runs it where time passes only when nothing else can happen.
+/// Runs a future on a paused clock, which advances only when all tasks are idle.
 fn run<T>(future: impl Future<Output = T>) -> T {
     Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime").block_on(future)
 }

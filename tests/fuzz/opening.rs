@@ -1,4 +1,4 @@
-//! Which protocol a connection speaks, by its first bytes.
+//! Fuzzes protocol detection from the first bytes of a connection.
 
 use bolero::check;
 use isthmus_proxy::pipeline::classify::{Protocol, protocol};
@@ -7,7 +7,7 @@ use crate::bends::{Bends, corpus};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Whether the first line is a method, a target and a version: read by words instead of by bytes.
+/// Whether the first line is a method, a target and a version. This reference parser reads words instead of bytes.
 fn begins_with_request(bytes: &[u8]) -> bool {
     let text: String = bytes.iter().map(|byte| char::from(*byte)).collect();
     let Some((line, _)) = text.trim_start_matches(['\r', '\n']).split_once('\n') else { return false };

@@ -1,4 +1,4 @@
-//! The one form of a path, by which requests from outside are matched, and the rules that match it.
+//! Fuzzes path normalization, which precedes the matching of external requests, and the rules that match paths.
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ fn rule(path: PathMatch, port: u16) -> Rule {
     Rule::new(vec![Match { path, ..Match::default() }], Action::Forward(vec![backend]))
 }
 
-/// The port of the rule that holds, at the edge as in the mesh: 1 for exactly `path`, 2 below `prefix`, 3 for all else.
+/// Returns the port of the matching rule, at the edge and in the mesh alike: 1 for exactly `path`, 2 below `prefix`,
+/// otherwise 3.
 fn found(path: &str, prefix: &str, asked: &str) -> Option<u16> {
     let rules = vec![
         rule(PathMatch::Prefix("/".to_owned()), 3),
@@ -70,7 +71,7 @@ fn holds(bytes: &[u8]) {
     assert!(once.starts_with('/') && !once.contains("//"), "{once}");
     assert!(once.split('/').all(|segment| segment != "." && segment != ".."), "{once}");
     assert!(!once.bytes().any(|byte| byte.is_ascii_control() || b" ?#".contains(&byte)), "{once}");
-    // It is matched as itself, below every directory of its own, and below none of another.
+    // The path matches itself exactly, matches each of its own directories as a prefix, and does not match a sibling.
     assert_eq!(found(&once, "/elsewhere", &once), Some(1));
     let depth = once.trim_end_matches('/').matches('/').count();
     for end in once.match_indices('/').map(|(at, _)| at).skip(1).take(depth) {
@@ -78,7 +79,7 @@ fn holds(bytes: &[u8]) {
     }
     let beside = format!("{}x", once.trim_end_matches('/'));
     assert_eq!(found("/elsewhere", &beside, &once), Some(3), "{once} below {beside}");
-    // What a rule makes of it is a path of the same form.
+    // A rewritten path is canonical too.
     let rewritten = PathRewrite::Prefix("/there".to_owned()).apply(&PathMatch::Prefix("/".to_owned()), &once);
     assert_eq!(canonical(&rewritten).as_deref(), Ok(&*rewritten), "{once}");
 }

@@ -1,4 +1,5 @@
-//! Who may call what: the decision against the rule as one sentence, and what must not be told apart from outside.
+//! Fuzzes the access decision against a one-sentence reference rule, and checks that other clusters cannot distinguish
+//! an unexported service from a missing one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +12,7 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::{Coverage, RemoteCluster, Service, Site, View};
 
-/// An instance: on which host, and its application's port for each of two.
+/// An instance: its host, and its application's port for each of two service ports.
 #[derive(Clone, Debug, TypeGenerator)]
 struct Instance {
     #[generator(0..3_u8)]
@@ -40,7 +41,7 @@ struct World {
 #[derive(Clone, Debug, TypeGenerator)]
 struct Request {
     is_of_another_federation: bool,
-    /// The own cluster's, or another's.
+    /// The caller's cluster, as an index into [`CLUSTERS`]. 0 is the local cluster.
     #[generator(0..4_usize)]
     cluster: usize,
     is_gateway: bool,
@@ -77,7 +78,7 @@ impl World {
         view.with(self.services.iter().map(Offered::service))
     }
 
-    /// The last word on a service.
+    /// Returns the last definition of a service, which overrides earlier ones.
     fn service(&self, number: u8) -> Option<&Offered> {
         self.services.iter().rev().find(|service| service.number == number)
     }
@@ -120,8 +121,8 @@ impl Request {
         !self.is_of_another_federation && (self.cluster == 0 || world.members[self.cluster - 1])
     }
 
-    /// Where it may land: a member's request, for a service that is exported or its own, at an instance that is here and has
-    /// that port.
+    /// Returns the addresses that the request may reach. The caller must be a member, the service must be exported or
+    /// in the caller's cluster, and the instance must be on the request's host and have the port.
     fn may_land_on(&self, world: &World) -> BTreeSet<SocketAddr> {
         let service = world.service(self.service);
         let service = service.filter(|service| self.is_of_member(world) && (service.exported || self.cluster == 0));
@@ -146,7 +147,7 @@ fn decisions() {
             Ok(landed) => assert!(may_land_on.contains(landed), "{landed} of {may_land_on:?}"),
             Err(_) => assert!(may_land_on.is_empty(), "{decision:?}, and {may_land_on:?}"),
         }
-        // Whether it may at all is decided alike, wherever it arrived.
+        // Authorization does not depend on the host at which the request arrived.
         let authorized = may_call(&view, &request.peer(), &name(request.service)).map(|service| service.name.clone());
         let refused = |denial: &Denial| matches!(denial, Denial::NotMember(_) | Denial::NotExported(_));
         assert_eq!(authorized.is_err(), decision.as_ref().is_err_and(refused));

@@ -1,20 +1,21 @@
-//! What holds of every parser that is asked while bytes arrive.
+//! Properties of every incremental parser.
 
 use std::fmt::Debug;
 
-/// Prefixes that are tried of one input; of a longer one not each is.
+/// The maximum number of prefixes tried per input. Longer inputs are sampled.
 const PREFIXES_MAX: usize = 256;
 
-/// What a parser says of the bytes so far.
+/// A parser's result for the bytes so far.
 #[derive(Debug)]
 pub(crate) enum Answer<T, E> {
-    /// Not enough, before there are so many.
+    /// The parser needs at least this many bytes in total.
     NeedMore(usize),
-    /// Whatever follows.
+    /// A result that further bytes do not change.
     Final(Result<T, E>),
 }
 
-/// A final answer is the same for all that follows, and comes no sooner than was said; what is asked for is more than is there.
+/// Asserts that a final result stays the same for all longer prefixes, that success comes no earlier than announced,
+/// and that the parser only asks for more bytes than it has.
 pub(crate) fn agree<T: Debug + PartialEq, E: Debug + PartialEq>(bytes: &[u8], read: impl Fn(&[u8]) -> Answer<T, E>) {
     let step = bytes.len() / PREFIXES_MAX + 1;
     let (mut last, mut least) = (None, 0);

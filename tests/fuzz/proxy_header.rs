@@ -1,5 +1,5 @@
-//! The PROXY header: what a load balancer would write is read as it was meant, with any connection behind it; and of all
-//! other bytes, only those that it could have written.
+//! Fuzzes the PROXY header parser. A header that a load balancer would write must parse correctly, whatever bytes
+//! follow it. No other input may be accepted.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +20,7 @@ fn read(bytes: &[u8]) -> Answer<Header, Malformed> {
     }
 }
 
-/// A header that was accepted, read once more by writing it anew.
+/// Checks an accepted header by encoding its source address again.
 fn is_as_written(bytes: &[u8], source: Option<SocketAddr>) {
     if bytes.starts_with(SIGNATURE) {
         let said = match (bytes[12], bytes[13]) {
@@ -85,7 +85,7 @@ impl Ip {
         }
     }
 
-    /// The address of the same family as `other`: a header has one.
+    /// Converts the address to the family of `other`, because a header has only one family.
     fn like(self, other: Self) -> Self {
         match (self, other) {
             (Self::Six(octets), Self::Four(_)) => Self::Four([octets[0], octets[1], octets[2], octets[3]]),
@@ -102,7 +102,7 @@ impl Ip {
     }
 }
 
-/// CRC-32C by division: the remainder of the message, as a polynomial, after Castagnoli's.
+/// Computes CRC-32C by long division of the message by the Castagnoli polynomial.
 fn remainder(message: &[u8]) -> u32 {
     let bit = |index: usize| message.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1);
     let mut remainder = 0_u32;
@@ -136,7 +136,7 @@ impl Written {
         let mut checksum_at = None;
         for (index, (kind, value)) in self.fields.iter().enumerate() {
             let is_checksum = index == 1 && self.is_checked;
-            // No other field is taken for one.
+            // The high bit keeps other fields from being mistaken for the checksum.
             let kind = if is_checksum { 3 } else { kind | 0x80 };
             let value = if is_checksum { &[0; 4] } else { &value[..] };
             block.push(kind);

@@ -1,5 +1,5 @@
-//! Where requests go: of whatever clusters, instances and suspicions there are, the plan uses what is well, nothing that it
-//! must not, and the nearest first.
+//! Fuzzes the locality plan. For any clusters, instances and ejections, the plan must include every healthy
+//! destination, exclude every ineligible one, and prefer the nearest.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -14,12 +14,12 @@ use isthmus_model::locality::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, 
 use isthmus_model::selection::{Selection, SidecarGroup, SidecarId};
 use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
 
-/// The port that is asked for, and one that is not.
+/// The requested port, and another one.
 const PORTS: [u16; 2] = [9080, 9081];
-/// Shares are whole numbers: what rounding may shift.
+/// The tolerance for rounding errors, since shares are integers.
 const ROUNDED: u32 = 4;
 
-/// An instance in the own cluster.
+/// An instance in the local cluster.
 #[derive(Clone, Debug, TypeGenerator)]
 struct Instance {
     ready: bool,
@@ -29,15 +29,15 @@ struct Instance {
 
 /// A gateway of another cluster.
 #[derive(Clone, Debug, TypeGenerator)]
-struct Way {
+struct RemoteGateway {
     #[generator(0..3_u8)]
     reach: u8,
     ejected: bool,
-    /// Whether it passes sessions on to the sidecar that they name.
+    /// Whether the gateway forwards sessions to the sidecar that they name.
     knows_sidecars: bool,
 }
 
-/// Another cluster's offer.
+/// Another cluster's export of the service.
 #[derive(Clone, Debug, TypeGenerator)]
 struct Offer {
     #[generator(1..4_usize)]
@@ -47,8 +47,8 @@ struct Offer {
     ready: u32,
     #[generator(0..5_u32)]
     unready: u32,
-    #[generator(produce::<Vec<Way>>().with().len(0..4_usize))]
-    ways: Vec<Way>,
+    #[generator(produce::<Vec<RemoteGateway>>().with().len(0..4_usize))]
+    ways: Vec<RemoteGateway>,
     /// Instances with a sidecar.
     #[generator(0..5_u64)]
     sidecars: u64,
@@ -63,11 +63,11 @@ struct World {
     offers: Vec<Offer>,
 }
 
-/// What is to be known of a destination that is offered and takes work.
+/// The expected properties of a destination that is exported and ready.
 #[derive(Debug)]
 struct Fact {
     proximity: Proximity,
-    /// The instances that it stands for.
+    /// The number of instances that the destination represents.
     instances: f64,
     is_reachable: bool,
     is_suspected: bool,
@@ -157,7 +157,7 @@ impl World {
 
 impl Offer {
     fn backend(&self, index: usize) -> RemoteBackend {
-        let gateway = |(way, found): (usize, &Way)| {
+        let gateway = |(way, found): (usize, &RemoteGateway)| {
             let reach = [Reach::Up, Reach::Unknown, Reach::Down][usize::from(found.reach)];
             let name = format!("gw-{way}").parse().expect("valid");
             let east_west = gateway_address(index, way);
@@ -184,7 +184,8 @@ impl Offer {
     }
 }
 
-/// Each sidecar of another cluster is there once, behind a gateway that knows it: one that is well, if there is such a gateway.
+/// Asserts that each remote sidecar appears once, behind a gateway that knows sidecars, and a healthy one if there is
+/// any.
 fn sidecars_are_right(world: &World, plan: &LocalityPlan) {
     let mut seen = HashSet::new();
     for destination in plan.levels.iter().flat_map(|level| &level.destinations) {
@@ -211,7 +212,8 @@ fn address(destination: &Upstream) -> SocketAddr {
     at
 }
 
-/// Shares are everything, and go on to a farther level only when the nearer ones have what they can take.
+/// Asserts that the shares add up to the whole, and spill over to a farther level only when the nearer ones are at
+/// capacity.
 fn shares_are_right(plan: &LocalityPlan) {
     let levels = &plan.levels;
     assert!(levels.iter().all(|level| level.share <= WHOLE && (1..=WHOLE).contains(&level.able)));
@@ -222,7 +224,7 @@ fn shares_are_right(plan: &LocalityPlan) {
     }
 }
 
-/// What is in a plan could serve, and what is well is in it.
+/// Asserts that every destination in the plan could serve, and that every healthy destination is in the plan.
 fn members_are_right(plan: &LocalityPlan, facts: &HashMap<SocketAddr, Fact>) {
     let members: Vec<_> =
         plan.levels.iter().flat_map(|level| level.destinations.iter().map(move |d| (level, d))).collect();
@@ -245,7 +247,7 @@ fn members_are_right(plan: &LocalityPlan, facts: &HashMap<SocketAddr, Fact>) {
     well.for_each(|(at, _)| assert!(chosen.contains(at), "{at} is well"));
 }
 
-/// Each request tries every level once, beginning with each as often as its share says.
+/// Asserts that each request tries every level once, and that each level comes first in proportion to its share.
 fn orders_are_right(plan: &LocalityPlan) {
     let mut first = vec![0; plan.levels.len()];
     for random in 0..WHOLE {

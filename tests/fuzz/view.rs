@@ -1,5 +1,5 @@
-//! What a sidecar is told: after a message that is taken, every index of the view is right, taking it again changes
-//! nothing, and the gateway's side would write the same view.
+//! Fuzzes the view updates that a sidecar receives. After an accepted update, every index of the view must be
+//! consistent, applying the update again must change nothing, and the gateway's encoder must reproduce the same view.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ fn is_consistent(view: &View) {
     assert!(!absent_addresses.iter().any(|address| view.vips.contains_key(address)));
 }
 
-/// What becomes of a view by a message, if it is one that is taken.
+/// Applies an update to a view. Returns `None` if the update is rejected.
 fn next(view: &View, bytes: &[u8]) -> Option<View> {
     let update = Update::decode(bytes).ok()?;
     let next = apply(view, update.clone()).ok()?;
@@ -51,8 +51,8 @@ fn next(view: &View, bytes: &[u8]) -> Option<View> {
     Some(next)
 }
 
-/// A gateway that has the view `next` tells it so that a sidecar that has `view` has it too.
-fn is_told(view: &View, next: &View) {
+/// Asserts that the update from a gateway with the view `next` turns a sidecar's `view` into `next`.
+fn round_trips(view: &View, next: &View) {
     let Coverage::Partial { absent, absent_addresses } = next.coverage.clone() else { unreachable!("see above") };
     let services = next.services.keys().cloned().chain(absent).collect();
     let own_address = Some(std::net::Ipv4Addr::LOCALHOST.into());
@@ -65,22 +65,22 @@ fn is_told(view: &View, next: &View) {
         external_hosts: true,
     };
     let full = View { coverage: Coverage::Complete, ..next.clone() };
-    let (to, told) = difference(view, &full, &asked);
-    let told = told.map(|told| Update::decode(&*told.encode_to_vec()).expect("our own"));
-    let told = told.map_or(Ok(view.clone()), |told| apply(view, told)).expect("what was taken once");
-    assert_eq!(told, to);
-    assert_eq!((&told.services, &told.vips, &told.coverage), (&next.services, &next.vips, &next.coverage));
-    assert_eq!((&told.clusters, &told.roots, &told.denied), (&next.clusters, &next.roots, &next.denied));
-    assert_eq!((&told.agreement, &told.control_ports), (&next.agreement, &next.control_ports));
-    assert_eq!(told.authorizations, next.authorizations);
+    let (to, update) = difference(view, &full, &asked);
+    let update = update.map(|update| Update::decode(&*update.encode_to_vec()).expect("our own"));
+    let applied = update.map_or(Ok(view.clone()), |update| apply(view, update)).expect("what was taken once");
+    assert_eq!(applied, to);
+    assert_eq!((&applied.services, &applied.vips, &applied.coverage), (&next.services, &next.vips, &next.coverage));
+    assert_eq!((&applied.clusters, &applied.roots, &applied.denied), (&next.clusters, &next.roots, &next.denied));
+    assert_eq!((&applied.agreement, &applied.control_ports), (&next.agreement, &next.control_ports));
+    assert_eq!(applied.authorizations, next.authorizations);
 }
 
-/// Two messages, one after the other.
+/// Checks two updates in sequence.
 fn hold(first: &[u8], second: &[u8]) {
     let mut view = empty();
     for bytes in [first, second] {
         let Some(next) = next(&view, bytes) else { return };
-        is_told(&view, &next);
+        round_trips(&view, &next);
         view = next;
     }
 }

@@ -1,8 +1,8 @@
-//! What the bench programs share: a running demo, steady traffic, and a report that compares figures with targets.
+//! Shared code of the benchmarks: a running demo, steady traffic, and a report that compares figures with targets.
 //!
-//! A bench is a program that measures the real processes from outside and prints what it saw. It is no test:
-//! times on a shared machine are noisy, so a missed target is told and fails nothing, unless `--strict` is given.
-//! Deliberately absent: a statistics framework. Its subject is the cost of functions, ours are events.
+//! A benchmark is a program that measures the real processes from outside and prints the results. Timings on a shared
+//! machine are noisy, so a missed target is reported but only fails the run with `--strict`. No statistics framework is
+//! used, because those measure the cost of functions and these benchmarks measure events.
 
 mod demo;
 mod load;

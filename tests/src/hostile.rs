@@ -1,9 +1,23 @@
-//! What hostile and broken peers send, each written once, to be replayed on every listener that it can reach.
+//! A corpus of input from hostile and broken peers. Each case is written once and replayed on every listener that it
+//! can reach.
 //!
-//! Bytes and what is safe to become of them; which listeners there are, and what stands behind them, is for the tests that
-//! replay. Rows are numbered as in the list of what peers will throw at a proxy: 1 the framing of HTTP/1, 2 what comes before a tunnel is
-//! open, 3 bytes that are no field, 4 the host, 5 floods of HTTP/2, 6 what unpacks to too much, 7 what HTTP/2 can say and
-//! HTTP/1 cannot, 8 messages of gRPC, 9 paths, 11 claims, 12 a session's name and its requests', 13 what is nobody's to proxy.
+//! A case has its bytes and the outcome that is safe. The tests that replay it provide the listeners and their
+//! upstreams. A case's row is its category:
+//!
+//! | row | category |
+//! | --- | --- |
+//! | 1 | HTTP/1 framing |
+//! | 2 | bytes sent before a tunnel is open |
+//! | 3 | bytes that are invalid in a head |
+//! | 4 | the host |
+//! | 5 | HTTP/2 floods |
+//! | 6 | headers that are too large, or decompress to too much |
+//! | 7 | HTTP/2 messages that HTTP/1 cannot express |
+//! | 8 | gRPC messages |
+//! | 9 | paths |
+//! | 11 | forged claims in headers |
+//! | 12 | a session's server name and its requests' authority |
+//! | 13 | destinations that must not be proxied |
 
 pub mod client_hello;
 pub mod frames;
@@ -14,35 +28,37 @@ mod recorder;
 
 pub use recorder::{Recorder, Request};
 
-/// What may become of a request.
+/// The safe outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safe {
-    /// It is refused, the connection (HTTP/1) or the stream (HTTP/2) ends, and nobody behind hears of it.
+    /// The request is refused, the connection (HTTP/1) or stream (HTTP/2) ends, and nothing reaches the upstream.
     Refused,
-    /// It is for somebody else: 403, 404 or 421, and nobody behind hears of it.
+    /// The request is for another destination. It gets 403, 404 or 421, and nothing reaches the upstream.
     Elsewhere,
-    /// Its body is none, which is seen when it is read: then it is refused. Nobody behind hears all of it, and nothing more is
-    /// answered.
+    /// The body is malformed, and the request is refused when the body is read. The upstream never receives the
+    /// complete request, and no further request is answered.
     Broken,
-    /// It is taken for one request, and nothing that follows is.
+    /// The bytes are handled as one request, and nothing that follows is treated as another.
     Once,
-    /// It arrives behind with this target, byte for byte, or is refused.
+    /// The request reaches the upstream with this target, byte for byte, or is refused.
     As(&'static [u8]),
-    /// It arrives behind without what it [`forged`](FORGED), or is refused.
+    /// The request reaches the upstream without its [`forged`](FORGED) values, or is refused.
     Cleaned,
-    /// The same if nobody vouches for its client. What a workload says of where a request came from, it may have from an edge.
+    /// Like [`Cleaned`](Self::Cleaned), unless the client is trusted. A workload may have received the headers about a
+    /// request's origin from an edge proxy.
     Entered,
 }
 
-/// What a request that asks for the wrong thing has in its target.
+/// The path of a smuggled request, which must not reach the upstream.
 pub const HIDDEN: &str = "/hidden";
-/// The name of a field that is hidden in another's value.
+/// The name of a header that is smuggled in another header's value.
 pub const SMUGGLED: &str = "x-smuggled";
-/// What claims have in their value.
+/// The marker in the value of every forged header.
 pub const FORGED: &str = "forged";
 
-/// Targets, and how they arrive if they do: as they are, for paths decide about nothing here and whoever decides behind must see
-/// what was sent. A fragment is cut off before anything looks at the target, for it is none of it (RFC 9112 §3.2).
+/// Request targets, each with the form in which it must reach the upstream, if it does. Paths stay unchanged, because
+/// they decide nothing here and an upstream that decides by them must see the original. A fragment is not part of the
+/// target, and is removed before any other processing (RFC 9112 §3.2).
 pub const PATHS: [(&[u8], &[u8]); 22] = [
     (b"/", b"/"),
     (b"//", b"//"),
@@ -68,7 +84,8 @@ pub const PATHS: [(&[u8], &[u8]); 22] = [
     (b"/a\xff\xfe", b"/a\xff\xfe"),
 ];
 
-/// What no listener may lead to: loopback in its forms, link-local, metadata, unspecified, and names that are not the federation's.
+/// Destinations that no listener may reach: loopback in its various forms, link-local, metadata and unspecified
+/// addresses, and names unknown to the federation.
 pub const STRANGER_HOSTS: [&str; 10] = [
     "127.0.0.1:15000",
     "localhost:15000",

@@ -1,14 +1,14 @@
-//! A wide area network on one machine: a TCP relay per directed pair of clusters, with distance and faults.
+//! A wide area network on one machine: a TCP relay per directed pair of clusters, with latency and faults.
 //!
-//! A [`Link`] works on byte streams, not on packets, which needs no privileges and makes runs repeatable.
-//! So what it cannot show is stated: a TCP handshake is over at once for who dials, and its round trip is waited for
-//! by the first bytes instead; and nothing is lost or reordered *within* a connection. Jitter comes from a seed.
+//! A [`Link`] works on byte streams, not on packets, which needs no privileges and makes runs repeatable. This has two
+//! limits. The TCP handshake completes at once for the client, and its round trip delays the first bytes instead.
+//! Nothing is lost or reordered *within* a connection. Jitter is derived from a seed.
 //!
 //! | fault | bytes in flight | established connections | new connections | after `heal` |
 //! | --- | --- | --- | --- | --- |
-//! | `cut` | lost | reset | refused | new ones pass |
-//! | `stall` | held | open, silent, pushing back | accepted, silent | go on, nothing lost |
-//! | `blackhole` | swallowed | open, silent, taking everything | accepted, silent | reset: they lost bytes |
+//! | `cut` | lost | reset | refused | new connections succeed |
+//! | `stall` | held | open, silent, with backpressure | accepted, silent | connections resume without loss |
+//! | `blackhole` | discarded | open, silent, without backpressure | accepted, silent | connections are reset, having lost bytes |
 
 mod lane;
 mod link;

@@ -1,4 +1,4 @@
-//! A stand-in for the API server of a large cluster: it lists and watches, and nothing else. What is measured is then the gateway's.
+//! A mock API server of a large cluster. It only lists and watches, so that the measured cost is the gateway's.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,14 +15,14 @@ pub(crate) const SERVICES: usize = 5_000;
 pub(crate) const PODS: usize = 50_000;
 const NAMESPACES: usize = 100;
 const PODS_PER_SERVICE: usize = PODS / SERVICES;
-/// What clients ask for.
+/// The watch timeout that clients request.
 const WATCH_SECONDS: u64 = 60;
 
-/// The stand-in. It has one pod that changes: the only one behind `service-0`.
+/// The mock API server. Only one pod ever changes: the single pod behind `service-0`.
 pub(crate) struct ApiServer(Arc<State>);
 
 struct State {
-    /// Where `service-0` is.
+    /// The address of the pod behind `service-0`.
     first: Mutex<SocketAddr>,
     slices: broadcast::Sender<String>,
 }
@@ -40,11 +40,11 @@ impl ApiServer {
         Ok(Self(state))
     }
 
-    /// Moves `service-0`.
+    /// Moves the pod behind `service-0` to `address`.
     pub(crate) fn replace_first(&self, address: SocketAddr) {
         *self.0.first.lock().unwrap_or_else(PoisonError::into_inner) = address;
         let event = json!({ "type": "MODIFIED", "object": self.0.slice(0) });
-        // Nobody listens between two watches. The next list has it.
+        // There is no receiver between two watches. The next list includes the change.
         let _ = self.0.slices.send(format!("{event}\n"));
     }
 }
@@ -139,7 +139,7 @@ fn namespace(number: usize) -> String {
     format!("team-{}", number % NAMESPACES)
 }
 
-/// As long as that of real objects.
+/// Returns metadata as large as that of real objects.
 fn metadata(name: &str, number: usize) -> Value {
     let fields: Value = (0..20).map(|field| (format!("f:field-with-a-name-{field}"), json!({}))).collect();
     let managed = json!({

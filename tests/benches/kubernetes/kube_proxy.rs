@@ -1,7 +1,9 @@
-//! What a call of an imported service costs a client without a sidecar: through the service's address, which kube-proxy translates, and straight
-//! at the gateway's port, which is what a virtual address costs without Kubernetes. Measured is the CPU of the whole machine, which runs
-//! everything, the cluster included: `ISTHMUS_TEST_KUBECONFIG` names one whose pods this machine reaches, and which reach it where the
-//! API server is.
+//! Measures the cost of calling an imported service from a client without a sidecar: through the service's address,
+//! which kube-proxy translates, and directly at the gateway's port, which is the cost of a virtual address without
+//! Kubernetes.
+//!
+//! The figure is the CPU time of the whole machine, which also runs the cluster. `ISTHMUS_TEST_KUBECONFIG` names a
+//! cluster whose pods this machine can reach, and whose pods reach this machine at the API server's address.
 
 use std::fs;
 use std::io;
@@ -26,7 +28,7 @@ const TICK_MS: u64 = 10;
 const NAMESPACE: &str = "isthmus-bench";
 const HOST: &str = "web.isthmus-bench.svc.clusterset.local";
 
-/// The cluster's first context.
+/// The cluster of the kubeconfig's first context.
 struct Cluster {
     config: String,
     context: String,
@@ -49,7 +51,7 @@ impl Cluster {
         serde_json::from_str(&found).map_err(io::Error::other)
     }
 
-    /// The address of the imported service, and the port of a gateway to which it leads.
+    /// Returns the address of the imported service and the gateway's address and port to which it leads.
     async fn import(&self) -> io::Result<Option<[SocketAddr; 2]>> {
         let imports = self.get(&["-n", NAMESPACE, "serviceimports"]).await?;
         let Some(address) = imports["items"][0]["spec"]["ips"][0].as_str() else { return Ok(None) };
@@ -89,18 +91,18 @@ pub(super) async fn compare(isthmus: &str, report: &mut Report) -> io::Result<()
     cluster.run(isthmus, &found, "").await?;
     cluster.run("kubectl", &["apply", "-f", "-"], &manifest(machine.ip(), port)).await?;
     let begun = Instant::now();
-    let ways = loop {
+    let targets = loop {
         match cluster.import().await? {
-            Some(ways) if call(ways[0], 1).await.is_ok() => break ways,
+            Some(targets) if call(targets[0], 1).await.is_ok() => break targets,
             _ if begun.elapsed() > PATIENCE => return Err(io::Error::other("the service has no address that answers")),
             _ => sleep(Duration::from_millis(200)).await,
         }
     };
     let mut costs = [Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {
-        for (way, costs) in ways.iter().zip(&mut costs) {
+        for (target, costs) in targets.iter().zip(&mut costs) {
             let before = busy()?;
-            call(*way, CALLS).await?;
+            call(*target, CALLS).await?;
             costs.push((busy()? - before) / CALLS);
         }
     }
@@ -125,7 +127,7 @@ fn manifest(machine: IpAddr, port: u16) -> String {
     )
 }
 
-/// Makes calls one after the other on one connection.
+/// Makes sequential calls on one connection.
 async fn call(address: SocketAddr, calls: u32) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
@@ -133,7 +135,7 @@ async fn call(address: SocketAddr, calls: u32) -> io::Result<()> {
     let mut answer = [0; 4_096];
     for _ in 0..calls {
         stream.write_all(request.as_bytes()).await?;
-        // An answer comes in one piece.
+        // A response arrives in a single read.
         let count = stream.read(&mut answer).await?;
         if !answer[..count].starts_with(b"HTTP/1.1 200") {
             return Err(io::Error::other(format!("{address}: {}", text(answer[..count].to_vec()))));
@@ -142,7 +144,7 @@ async fn call(address: SocketAddr, calls: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// How long the machine's processors have worked.
+/// Returns the total busy time of the machine's processors.
 fn busy() -> io::Result<Duration> {
     let statistics = fs::read_to_string("/proc/stat")?;
     // user, nice, system, idle, iowait, irq, softirq

@@ -1,5 +1,6 @@
-//! A gateway that reads a large Kubernetes cluster: how soon it knows the cluster, how much memory that takes, and how soon a changed pod shows
-//! at a sidecar that calls it. Then what a call through kube-proxy costs, if there is a cluster.
+//! Measures a gateway that reads a large Kubernetes cluster: the time of the initial sync, its memory, and the time
+//! until a pod change reaches a calling sidecar. If a cluster is available, also measures the cost of a call through
+//! kube-proxy.
 
 mod api;
 mod kube_proxy;
@@ -19,13 +20,13 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-/// The 99th percentile of so many leaves the two slowest out.
+/// With this many samples, the 99th percentile excludes the two slowest.
 const CHANGES: usize = 200;
-/// Between two looks.
+/// The polling interval.
 const PACE: Duration = Duration::from_millis(1);
-/// After this long, memory for the first lists was given back.
+/// Time after which the memory for the initial lists has been released.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// Whatever takes longer has failed.
+/// The timeout of every step.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The targets.
 const KNOWN_WITHIN: Quantity = Quantity::Time(Duration::from_secs(60));
@@ -109,7 +110,7 @@ async fn until_ready(address: SocketAddr) {
     wait_until(PATIENCE, "readiness", is_ready).await;
 }
 
-/// An application that answers with its address. Returns its port.
+/// Starts an application that responds with its address. Returns its port.
 async fn serve(address: SocketAddr) -> io::Result<u16> {
     let listener = TcpListener::bind(address).await?;
     let port = listener.local_addr()?.port();
@@ -119,7 +120,7 @@ async fn serve(address: SocketAddr) -> io::Result<u16> {
         while let Ok((mut stream, _)) = listener.accept().await {
             let answer = answer.clone();
             tokio::spawn(async move {
-                // Each request comes in one piece.
+                // Each request arrives in a single read.
                 let mut request = [0; 4_096];
                 while stream.read(&mut request).await.is_ok_and(|count| count > 0) {
                     if stream.write_all(answer.as_bytes()).await.is_err() {
@@ -132,7 +133,7 @@ async fn serve(address: SocketAddr) -> io::Result<u16> {
     Ok(port)
 }
 
-/// Whether the sidecar sends calls of `service-0` there.
+/// Whether the sidecar sends calls of `service-0` to `address`.
 async fn is_at(sidecar: SocketAddr, address: SocketAddr) -> bool {
     let response = http::get_via_proxy(sidecar, "http://service-0.team-0.svc.cluster.local/").await;
     response.is_ok_and(|response| response.body == address.to_string())

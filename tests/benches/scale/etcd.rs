@@ -1,4 +1,4 @@
-//! Three etcd servers on loopback, each with a client: what etcd's API calls them by, as much of it as is needed here.
+//! Three etcd servers on loopback, each with a client that implements as much of etcd's API as the benchmark needs.
 
 use std::io;
 use std::net::TcpListener;
@@ -23,11 +23,11 @@ struct PutRequest {
     value: Vec<u8>,
 }
 
-/// `etcdserverpb.PutResponse`, without what it tells.
+/// `etcdserverpb.PutResponse`, without its fields.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct PutResponse {}
 
-/// Where a server answers.
+/// A client of one server.
 #[derive(Clone)]
 pub(crate) struct Client(Channel);
 
@@ -42,17 +42,17 @@ impl Client {
     }
 }
 
-/// The servers; dropping them ends them.
+/// The servers, which are stopped on drop.
 pub(crate) struct Etcd {
     pub(crate) clients: Vec<Client>,
     _servers: Vec<Process>,
     _directory: TempDir,
 }
 
-/// What `etcd --version` says first; none when there is no etcd.
+/// Returns the first line of `etcd --version`, or `None` if etcd is not installed.
 pub(crate) fn version() -> Option<String> {
-    let told = Command::new("etcd").arg("--version").output().ok()?;
-    String::from_utf8(told.stdout).ok()?.lines().next().map(str::to_owned)
+    let output = Command::new("etcd").arg("--version").output().ok()?;
+    String::from_utf8(output.stdout).ok()?.lines().next().map(str::to_owned)
 }
 
 fn free_port() -> io::Result<u16> {
@@ -60,7 +60,7 @@ fn free_port() -> io::Result<u16> {
 }
 
 impl Etcd {
-    /// Starts three, which trust each other by certificates of their own, as our replicas do.
+    /// Starts three servers, which use TLS with their own certificates between peers, as our replicas do.
     pub(crate) async fn start() -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let ports: Vec<(u16, u16)> =

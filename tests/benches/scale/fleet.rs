@@ -1,4 +1,5 @@
-//! Many gateways in one process: how long each takes to join, and all of them to agree again after all were stopped.
+//! Runs many gateways in one process. Measures how long each takes to join, and how long all take to converge after a
+//! full restart.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,10 +13,10 @@ use super::gateway::{Gateway, PATIENCE, Place};
 use super::world;
 
 const FLEETS: [usize; 3] = [10, 50, 200];
-/// Services on offer while they join and restart.
+/// Services that are exported while the gateways join and restart.
 const EXPORTS: usize = 100;
 
-/// Fleets up to `largest`.
+/// Measures fleets of up to `largest` gateways.
 pub(crate) async fn measure(report: &mut Report, largest: usize) -> io::Result<()> {
     for gateways in FLEETS.into_iter().filter(|gateways| *gateways <= largest) {
         of_size(report, gateways).await?;
@@ -24,7 +25,7 @@ pub(crate) async fn measure(report: &mut Report, largest: usize) -> io::Result<(
 }
 
 async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
-    let told = |what: &str| format!("{count} gateways: {what}");
+    let label = |what: &str| format!("{count} gateways: {what}");
     let (place, listener) = Place::new("cluster-0").await;
     let member = member::found(&place.name, &place.data()).map_err(io::Error::other)?;
     let first = Gateway::run_at(Timing::default(), member, listener).await;
@@ -49,8 +50,8 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
         gateways.push(gateway);
     }
     let joins: Samples = joins.into_iter().collect();
-    report.figure(told("joined and in possession of every export: p50"), Quantity::Time(joins.percentile(50)));
-    report.figure(told("joined and in possession of every export: slowest"), Quantity::Time(joins.max()));
+    report.figure(label("joined and in possession of every export: p50"), Quantity::Time(joins.percentile(50)));
+    report.figure(label("joined and in possession of every export: slowest"), Quantity::Time(joins.max()));
 
     let begun = Instant::now();
     let change = Command::SetExport { service: world::service(EXPORTS), export: world::export(8080) };
@@ -58,7 +59,7 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
     for gateway in &gateways {
         gateway.sees("the change", |registry| registry.exports().len() > EXPORTS).await;
     }
-    report.figure(told("a change seen by all"), Quantity::Time(begun.elapsed()));
+    report.figure(label("a change seen by all"), Quantity::Time(begun.elapsed()));
 
     let addresses: Vec<_> = gateways.iter().map(|gateway| gateway.address).collect();
     for gateway in gateways {
@@ -71,13 +72,13 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
         let member = member.ok_or_else(|| io::Error::other("a member is one still"))?;
         gateways.push(Gateway::run_at(Timing::default(), member, TcpListener::bind(address).await?).await);
     }
-    report.figure(told("all stopped, all running again"), Quantity::Time(begun.elapsed()));
+    report.figure(label("all stopped, all running again"), Quantity::Time(begun.elapsed()));
     let change = Command::WithdrawExport { service: world::service(EXPORTS) };
     gateways[0].handle.propose(change).await.map_err(io::Error::other)?;
     for gateway in &gateways {
         gateway.sees("the change", |registry| registry.exports().len() == EXPORTS).await;
     }
-    report.figure(told("all stopped, a new change seen by all"), Quantity::Time(begun.elapsed()));
+    report.figure(label("all stopped, a new change seen by all"), Quantity::Time(begun.elapsed()));
     for gateway in gateways {
         gateway.stop().await;
     }

@@ -1,4 +1,4 @@
-//! One gateway's registry and snapshot, by the number of exports.
+//! Measures one gateway's registry and snapshot, by the number of exports.
 
 use std::fs;
 use std::io;
@@ -19,17 +19,17 @@ use super::world::{self, CLUSTERS};
 const SIZES: [usize; 3] = [1_000, 10_000, 50_000];
 /// Changes of each kind that are timed.
 const CHANGES: usize = 1_000;
-/// Runs of what is done whole.
+/// Repetitions of the full snapshot build.
 const WHOLE: usize = 5;
 /// The targets, at [`TARGET_SIZE`] exports.
 const TARGET_SIZE: usize = 10_000;
 const CHANGE_TARGET: Quantity = Quantity::Time(Duration::from_millis(1));
 const MEMORY_TARGET: Quantity = Quantity::Bytes(120_000_000);
 
-/// Runs this program as one that holds a registry and a snapshot, and tells what they weigh.
+/// The flag that makes this program load a registry and a snapshot, and print the memory that they use.
 pub(crate) const HOLD: &str = "--hold";
 
-/// The thread's processor time: other work on the machine is not in it.
+/// Returns the thread's CPU time, which excludes other work on the machine.
 fn processor_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
@@ -49,9 +49,9 @@ pub(crate) fn measure(report: &mut Report) -> io::Result<()> {
 }
 
 fn of_size(report: &mut Report, size: usize) -> io::Result<()> {
-    let told = |what: &str| format!("{size} exports: {what}");
+    let label = |what: &str| format!("{size} exports: {what}");
     let registry = world::registry(size);
-    whole(report, &told, &registry, size)?;
+    whole(report, &label, &registry, size)?;
     let mut gateway = Gateway::new(world::sources(registry.clone(), size));
     for (kind, change) in [("change", Change::Port), ("new", Change::New), ("withdrawal", Change::Withdrawal)] {
         let (mut applied, mut built, mut both) = (Vec::new(), Vec::new(), Vec::new());
@@ -62,24 +62,24 @@ fn of_size(report: &mut Report, size: usize) -> io::Result<()> {
             both.push(apply + build);
         }
         let both: Samples = both.into_iter().collect();
-        report.figure(told(&format!("{kind}, applied: p50")), Quantity::Time(median(applied)));
-        report.figure(told(&format!("{kind}, snapshot built and swapped: p50")), Quantity::Time(median(built)));
+        report.figure(label(&format!("{kind}, applied: p50")), Quantity::Time(median(applied)));
+        report.figure(label(&format!("{kind}, snapshot built and swapped: p50")), Quantity::Time(median(built)));
         let seen = Quantity::Time(both.percentile(99));
         if size == TARGET_SIZE {
-            report.below(told(&format!("{kind}, both: p99")), seen, CHANGE_TARGET);
+            report.below(label(&format!("{kind}, both: p99")), seen, CHANGE_TARGET);
         } else {
-            report.figure(told(&format!("{kind}, both: p99")), seen);
+            report.figure(label(&format!("{kind}, both: p99")), seen);
         }
     }
     let heard: Vec<Duration> = (0..CHANGES).map(|number| gateway.hear(number, size)).collect();
-    report.figure(told("a peer's capacity of one service, built and swapped: p50"), Quantity::Time(median(heard)));
+    report.figure(label("a peer's capacity of one service, built and swapped: p50"), Quantity::Time(median(heard)));
     let downs: Vec<Duration> = (1..100).map(|number| gateway.lose(number)).collect();
-    report.figure(told("a gateway down, built and swapped: p50"), Quantity::Time(median(downs)));
+    report.figure(label("a gateway down, built and swapped: p50"), Quantity::Time(median(downs)));
     let seen = Quantity::Bytes(held(&registry, size)?);
     if size == TARGET_SIZE {
-        report.below(told("registry and snapshot in memory"), seen, MEMORY_TARGET);
+        report.below(label("registry and snapshot in memory"), seen, MEMORY_TARGET);
     } else {
-        report.figure(told("registry and snapshot in memory"), seen);
+        report.figure(label("registry and snapshot in memory"), seen);
     }
     Ok(())
 }
@@ -88,20 +88,20 @@ fn median(durations: Vec<Duration>) -> Duration {
     durations.into_iter().collect::<Samples>().percentile(50)
 }
 
-/// What costs as much as there is.
-fn whole(report: &mut Report, told: &dyn Fn(&str) -> String, registry: &Registry, size: usize) -> io::Result<()> {
+/// Measures the operations whose cost grows with the size of the registry.
+fn whole(report: &mut Report, label: &dyn Fn(&str) -> String, registry: &Registry, size: usize) -> io::Result<()> {
     let entry = world::entry(0, Change::Port.command(0, size).1);
-    report.figure(told("a change as replicated, bytes"), Quantity::Count(serde_json::to_vec(&entry)?.len()));
+    report.figure(label("a change as replicated, bytes"), Quantity::Count(serde_json::to_vec(&entry)?.len()));
     let (written, writing) = timed(|| serde_json::to_vec(registry));
     let written = written?;
     let (read, reading) = timed(|| serde_json::from_slice::<Registry>(&written));
     assert!(read? == *registry, "what is read is what was written");
-    report.figure(told("the registry as replicated whole"), Quantity::Bytes(written.len() as u64));
-    report.figure(told("the registry, written"), Quantity::Time(writing));
-    report.figure(told("the registry, read"), Quantity::Time(reading));
+    report.figure(label("the registry as replicated whole"), Quantity::Bytes(written.len() as u64));
+    report.figure(label("the registry, written"), Quantity::Time(writing));
+    report.figure(label("the registry, read"), Quantity::Time(reading));
     let sources = world::sources(registry.clone(), size);
     let built = (0..WHOLE).map(|_| timed(|| sources.build(1)).1).collect();
-    report.figure(told("snapshot built whole"), Quantity::Time(median(built)));
+    report.figure(label("snapshot built whole"), Quantity::Time(median(built)));
     Ok(())
 }
 
@@ -113,7 +113,8 @@ enum Change {
 }
 
 impl Change {
-    /// The number of the cluster that does it, and what it does. Each withdraws what it made before.
+    /// Returns the number of the proposing cluster and its command. Each cluster withdraws the exports that it added
+    /// before.
     fn command(self, number: usize, size: usize) -> (usize, Command) {
         let (old, new) = (number * 7 % size, size + number);
         match self {
@@ -128,7 +129,7 @@ fn set(number: usize, port: u16) -> Command {
     Command::SetExport { service: world::service(number), export: world::export(port) }
 }
 
-/// The two places of a gateway where states are kept and others look at them.
+/// The two channels on which a gateway publishes its state: the registry and the view.
 struct Gateway {
     registry: watch::Sender<Arc<Registry>>,
     view: watch::Sender<Arc<View>>,
@@ -143,7 +144,7 @@ impl Gateway {
         Self { registry: watch::Sender::new(registry), view: watch::Sender::new(view), sources, builder }
     }
 
-    /// Applies a change as the state machine does, then publishes the next view. How long each took.
+    /// Applies a change as the state machine does, then publishes the next view. Returns the duration of each step.
     fn agree(&mut self, (origin, command): (usize, Command)) -> (Duration, Duration) {
         let entry = world::entry(origin, command);
         let ((), applied) = timed(|| {
@@ -164,10 +165,10 @@ impl Gateway {
         took
     }
 
-    /// A peer tells of one service.
+    /// Applies a peer's capacity report for one service.
     fn hear(&mut self, number: usize, size: usize) -> Duration {
         let number = number * 7 % size;
-        // The first cluster is the own one.
+        // The first cluster is the local one.
         let number = if number.is_multiple_of(CLUSTERS) { number + 1 } else { number };
         let node = (number % CLUSTERS) as u64 + 1;
         let known = self.sources.peers.get(&node).and_then(|peer| peer.services.get(&world::service(number)));
@@ -178,7 +179,7 @@ impl Gateway {
         self.publish()
     }
 
-    /// A peer goes down.
+    /// Marks a peer as down.
     fn lose(&mut self, number: usize) -> Duration {
         let peers = Arc::make_mut(&mut self.sources.peers);
         peers.get_mut(&(number as u64 + 1)).expect("every peer was heard").reach = Reach::Down;
@@ -186,7 +187,7 @@ impl Gateway {
     }
 }
 
-/// What a process weighs more with a registry of that size and its snapshot than without.
+/// Returns the additional memory, in bytes, that a process uses for a registry of this size and its snapshot.
 fn held(registry: &Registry, size: usize) -> io::Result<u64> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("registry.json");
@@ -196,7 +197,8 @@ fn held(registry: &Registry, size: usize) -> io::Result<u64> {
     text.trim().parse().map_err(|_| io::Error::other(format!("{HOLD} told {text:?}")))
 }
 
-/// The program that holds them: as after a restart, read from the disk, and changed a little since.
+/// Runs the child process for [`HOLD`]. It reads the registry from disk, as after a restart, applies some changes, and
+/// prints the memory used.
 pub(crate) fn hold(file: &str, exports: &str) -> io::Result<()> {
     let exports: usize = exports.parse().map_err(io::Error::other)?;
     let before = resident()?;
@@ -209,7 +211,7 @@ pub(crate) fn hold(file: &str, exports: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Memory that no file backs, in bytes (proc(5), `/proc/PID/status`).
+/// Returns the resident anonymous memory in bytes (proc(5), `/proc/PID/status`).
 fn resident() -> io::Result<u64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));

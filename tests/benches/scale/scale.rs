@@ -1,7 +1,7 @@
-//! What a large federation costs: the registry and the snapshot of a gateway by the number of exports, many gateways in
-//! one process, and writes of three replicas beside those of three etcd servers.
+//! Measures the cost of a large federation: a gateway's registry and snapshot by the number of exports, many gateways
+//! in one process, and the writes of three replicas compared with three etcd servers.
 //!
-//! `--bench scale -- model`, `writes` or `fleet` runs one part alone; `fleet 50` leaves out what is larger.
+//! `--bench scale -- model`, `writes` or `fleet` runs one part alone; `fleet 50` skips fleets of more than 50 gateways.
 
 mod etcd;
 mod fleet;

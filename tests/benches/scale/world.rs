@@ -15,7 +15,7 @@ use isthmus_model::registry::token::{Digest, Grant, Invitation, TokenId};
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::{Site, Sources};
 
-/// Clusters of the federation, a gateway each.
+/// Clusters in the federation, with one gateway each.
 pub(crate) const CLUSTERS: usize = 200;
 
 pub(crate) fn cluster(number: usize) -> ClusterName {
@@ -39,7 +39,7 @@ pub(crate) fn entry(origin: usize, command: Command) -> Entry {
     Entry::new(cluster(origin), UnixMillis(1_790_000_000_000), command)
 }
 
-/// Two digests that only this gateway has.
+/// Returns a digest that is unique to gateway `number` and `which`.
 fn key(number: usize, which: u8) -> Digest {
     let mut digest = [which; 32];
     digest[..8].copy_from_slice(&(number as u64).to_be_bytes());
@@ -65,7 +65,7 @@ fn introduction(number: usize) -> Introduction {
     }
 }
 
-/// The registry of a federation that offers so many services, each by one cluster.
+/// Returns the registry of a federation with `exports` services, each exported by one cluster.
 pub(crate) fn registry(exports: usize) -> Registry {
     let mut registry = Registry::default();
     let mut apply = |origin, command| registry.apply(&entry(origin, command)).expect("a legal command");
@@ -88,11 +88,11 @@ pub(crate) fn registry(exports: usize) -> Registry {
     registry
 }
 
-/// What the gateway of the first cluster knows: its own services run on two instances each, and every other gateway
-/// has told of its own.
+/// Returns the sources of the first cluster's gateway. Its own services have two instances each, and every other
+/// gateway has reported the capacity of its services.
 pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
     let mut catalog = LocalCatalog::default();
-    let mut told: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
+    let mut peers: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
     for number in 0..exports {
         let owner = number % CLUSTERS;
         if owner == 0 {
@@ -100,7 +100,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
             let local = LocalService { ports, endpoints, exported: true, ..LocalService::default() };
             catalog.services.insert(service(number), local);
         } else {
-            let heard = told.entry(owner as NodeId + 1).or_default();
+            let heard = peers.entry(owner as NodeId + 1).or_default();
             (heard.reach, heard.heard_at) = (Reach::Up, Some(UnixMillis(1)));
             heard.services.insert(service(number), Capacity { ready: 2, total: 2 });
         }
@@ -112,7 +112,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         site: Arc::new(site),
         registry: Arc::new(registry),
         catalog: Arc::new(catalog),
-        peers: Arc::new(told.into_iter().collect::<PeerTable>()),
+        peers: Arc::new(peers.into_iter().collect::<PeerTable>()),
         failed: Arc::default(),
         vip_range: Some("10.0.0.0/15".parse().expect("valid")),
         ingress: None,

@@ -1,7 +1,7 @@
-//! Writes of three replicas beside those of three etcd servers, on one disk, in turns.
+//! Compares the writes of three replicas with those of three etcd servers, alternately on one disk.
 //!
-//! Each of the clients waits for one write before the next, and they are spread over the three: two thirds of the writes
-//! go through a follower, of ours and of etcd's. Ours all run in this process, so that a write of ours spares a
+//! Each client waits for one write before it sends the next. The clients are spread over the three servers, so in both
+//! systems two thirds of the writes go through a follower. Our replicas all run in this process, which saves them the
 //! hop that etcd's client makes; etcd's servers share the processors with this program instead.
 
 use std::io;
@@ -18,15 +18,15 @@ use super::gateway::{Gateway, PATIENCE, Place};
 use super::world;
 
 const CLIENTS: [usize; 2] = [1, 64];
-/// Turns of each, and how long one is.
+/// The number of rounds for each system, and the duration of one.
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(3);
 /// Services that one client writes in turn.
 const SERVICES_PER_CLIENT: usize = 50;
-/// Twice what etcd takes is still well.
+/// Up to twice etcd's cost is acceptable.
 const TARGET: Quantity = Quantity::Times(2.0);
 
-/// Who takes writes.
+/// A server that accepts writes.
 #[derive(Clone)]
 enum Writer {
     Ours(Box<Handle>),
@@ -36,7 +36,7 @@ enum Writer {
 impl Writer {
     async fn write(&self, client: usize, number: usize) -> Result<(), String> {
         let service = world::service(client * SERVICES_PER_CLIENT + number % SERVICES_PER_CLIENT);
-        // Another port each time round.
+        // Each pass over the services uses another port.
         let port = 8_000 + u16::try_from(number / SERVICES_PER_CLIENT % 1_000).unwrap_or_default() * 2;
         let command = Command::SetExport { service: service.clone(), export: world::export(port) };
         match self {
@@ -49,12 +49,12 @@ impl Writer {
     }
 }
 
-/// What was seen of one of both.
+/// The measurements of one system.
 #[derive(Default)]
 struct Seen {
     took: Vec<Duration>,
     rates: Vec<usize>,
-    /// How far each client is.
+    /// The number of each client's first write in the next round.
     next: usize,
 }
 
@@ -114,9 +114,9 @@ pub(crate) async fn measure(report: &mut Report) -> io::Result<()> {
                 other.round(others, clients).await?;
             }
         }
-        let own_p99 = tell(report, "registry", clients, &mut own);
+        let own_p99 = add_figures(report, "registry", clients, &mut own);
         if others.is_some() {
-            let other_p99 = tell(report, "etcd", clients, &mut other);
+            let other_p99 = add_figures(report, "etcd", clients, &mut other);
             let rate = other.rate() as f64 / own.rate() as f64;
             report.below(format!("{clients} clients, etcd's writes for one of ours"), Quantity::Times(rate), TARGET);
             let p99 = own_p99.as_secs_f64() / other_p99.as_secs_f64();
@@ -129,15 +129,15 @@ pub(crate) async fn measure(report: &mut Report) -> io::Result<()> {
     Ok(())
 }
 
-fn tell(report: &mut Report, whose: &str, clients: usize, seen: &mut Seen) -> Duration {
+fn add_figures(report: &mut Report, system: &str, clients: usize, seen: &mut Seen) -> Duration {
     let took: Samples = std::mem::take(&mut seen.took).into_iter().collect();
-    report.figure(format!("{clients} clients, {whose}: writes a second"), Quantity::Count(seen.rate()));
-    report.figure(format!("{clients} clients, {whose}: p50"), Quantity::Time(took.percentile(50)));
-    report.figure(format!("{clients} clients, {whose}: p99"), Quantity::Time(took.percentile(99)));
+    report.figure(format!("{clients} clients, {system}: writes a second"), Quantity::Count(seen.rate()));
+    report.figure(format!("{clients} clients, {system}: p50"), Quantity::Time(took.percentile(50)));
+    report.figure(format!("{clients} clients, {system}: p99"), Quantity::Time(took.percentile(99)));
     took.percentile(99)
 }
 
-/// Three gateways that all vote, with the timing that gateways have by default.
+/// Starts three gateways that are all voters, with the default timing.
 async fn three() -> io::Result<(Vec<Place>, Vec<Gateway>)> {
     let (place, listener) = Place::new("us-east").await;
     let member = member::found(&place.name, &place.data()).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! The application that is called: this program again, with [`WORD`]. It is a process of its own, so that it can be killed.
+//! The application under load: this program, started with [`WORD`]. It is a separate process so that it can be killed.
 
 use std::convert::Infallible;
 use std::io;
@@ -18,10 +18,10 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::stage::{HTTP, HTTP2};
 use crate::workload::TCP;
 
-/// The argument that asks for it, before its address and its name.
+/// The argument that selects the application. Its address and name follow.
 pub(crate) const WORD: &str = "app";
 
-/// Serves until it is killed.
+/// Serves until the process is killed.
 pub(crate) fn run(ip: &str, name: &str) -> ExitCode {
     let served = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -41,7 +41,7 @@ async fn serve(ip: &str, name: &str) -> io::Result<()> {
     let (http, http2) = (TcpListener::bind((ip, HTTP)).await?, TcpListener::bind((ip, HTTP2)).await?);
     let lines = TcpListener::bind((ip, TCP)).await?;
     loop {
-        // Why a connection ended is its peer's to judge.
+        // Connection errors are ignored here, because the client judges them.
         tokio::select! {
             accepted = http.accept() => drop(tokio::spawn(by_http1(accepted?.0))),
             accepted = http2.accept() => drop(tokio::spawn(by_http2(accepted?.0))),
@@ -74,7 +74,7 @@ async fn by_line(stream: TcpStream, greeting: String) -> io::Result<()> {
     Ok(())
 }
 
-/// `GET /N`: N bytes. `POST`: how many bytes came. A WebSocket: the same bytes back.
+/// Answers `GET /N` with N bytes and a `POST` with the length of its body. Echoes the bytes of a WebSocket.
 async fn answer(mut request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     if request.headers().contains_key(header::UPGRADE) {
         let upgraded = hyper::upgrade::on(&mut request);

@@ -1,4 +1,4 @@
-//! What comes and goes while the load runs, and which failures that excuses.
+//! The faults and changes that are injected under load, and the failures that they excuse.
 
 use std::fmt;
 use std::io;
@@ -9,16 +9,17 @@ use tokio::time::sleep;
 
 use crate::stage::{RESTARTED, Stage, exported};
 
-/// Between two events.
+/// The pause between two events.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long something is gone: longer than it takes all to notice, and sometimes at work on noticing when it returns.
+/// The duration of an outage: long enough for all to detect it, though some may still be reacting when it ends.
 const GONE_FOR: Duration = Duration::from_millis(1_500);
-/// A failure so soon after is still the fault's: health travels, and an ejection lasts.
+/// A failure this soon after a fault is still attributed to it, because health takes time to propagate and ejections
+/// last.
 const AFTERMATH: Duration = Duration::from_secs(2);
-/// Names that services which come and go take in turns.
+/// The number of names that short-lived services use in rotation.
 const SEASONS: usize = 20;
 
-/// Which faults were injected when. Withdrawing an instance or a service is none: nothing may fail by it.
+/// The injected faults and their times. Withdrawing an instance or a service is not a fault and must cause no failure.
 #[derive(Default)]
 pub(crate) struct Ledger(Mutex<Vec<Span>>);
 
@@ -43,7 +44,7 @@ impl Ledger {
         }
     }
 
-    /// The fault that something from `began` until `ended` may have met.
+    /// Returns the fault that may have affected a request lasting from `began` to `ended`.
     pub(crate) fn excuse(&self, began: Instant, ended: Instant) -> Option<String> {
         let spans = self.spans();
         let met = |span: &&Span| span.began <= ended && span.ended.is_none_or(|over| began <= over + AFTERMATH);
@@ -51,7 +52,7 @@ impl Ledger {
     }
 }
 
-/// How often each thing happened.
+/// The number of events of each kind.
 #[derive(Default)]
 pub(crate) struct Injected {
     applications_killed: usize,
@@ -71,8 +72,8 @@ impl fmt::Display for Injected {
     }
 }
 
-/// One thing after the other until `until`. Of one service at most one instance is away at a time, so that there is
-/// always somebody to answer.
+/// Injects one event at a time until `until`. At most one instance of a service is down at a time, so another can
+/// always answer.
 pub(crate) async fn inject(stage: &mut Stage, ledger: &Ledger, until: Instant) -> io::Result<Injected> {
     let mut injected = Injected::default();
     let instances = stage.instances.len();
@@ -132,7 +133,7 @@ async fn withdraw(stage: &Stage, number: usize) {
     stage.is_complete(number).await;
 }
 
-/// A service comes, gets an address, and goes.
+/// Exports a service, waits for its virtual address, and removes it.
 async fn season(stage: &Stage, number: usize) {
     let name = format!("season-{number}");
     let file = format!("{name}.yaml");

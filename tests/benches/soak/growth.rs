@@ -8,20 +8,20 @@ use isthmus_tests::harness::anonymous;
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks.
+/// The sampling interval.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What was seen of all processes.
+/// The samples of all processes.
 pub(crate) struct Growth {
     began: Instant,
     pub(crate) processes: Vec<Watched>,
 }
 
-/// What was seen of one.
+/// The samples of one process.
 pub(crate) struct Watched {
     pub(crate) name: String,
     pid: u32,
-    /// Before there was load.
+    /// Open file descriptors before the load started.
     pub(crate) descriptors_before: usize,
     pub(crate) samples: Vec<Sample>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Watched {
 pub(crate) struct Sample {
     pub(crate) at: Duration,
     pub(crate) resident: u64,
-    /// Of it, what no file backs.
+    /// The part of `resident` that no file backs.
     pub(crate) anonymous: u64,
     pub(crate) descriptors: usize,
 }
@@ -41,7 +41,7 @@ impl Growth {
         Self { began: Instant::now(), processes: processes.into_iter().map(watched).collect() }
     }
 
-    /// Looks until told to stop.
+    /// Takes samples until `stop` is cancelled.
     pub(crate) async fn watch(&mut self, stop: &CancellationToken) {
         let mut turn = interval(LOOK_EVERY);
         while stop.run_until_cancelled(turn.tick()).await.is_some() {
@@ -55,26 +55,26 @@ impl Growth {
 }
 
 impl Watched {
-    /// The sample at a third, at two thirds, and the last.
+    /// Returns the samples at one third, at two thirds and at the end of the run.
     pub(crate) fn thirds(&self) -> [Sample; 3] {
         let last = self.samples.len().saturating_sub(1);
         [last / 3, last * 2 / 3, last].map(|index| self.samples[index])
     }
 
-    /// Bytes per minute by least squares, from the first third on, of what `size` takes of a sample.
+    /// Returns the least-squares slope of `size` in bytes per minute, ignoring the first third of the samples.
     pub(crate) fn slope(&self, size: fn(&Sample) -> u64) -> f64 {
         let settled = &self.samples[self.samples.len() / 3..];
         let points = settled.iter().map(|sample| (sample.at.as_secs_f64() / 60.0, size(sample) as f64));
         slope(&points.collect::<Vec<_>>())
     }
 
-    /// How many descriptors it has now.
+    /// Returns the current number of open file descriptors.
     pub(crate) fn descriptors(&self) -> usize {
         descriptors(self.pid)
     }
 }
 
-/// Of the line with the least squared distance from the points.
+/// Returns the slope of the least-squares line through the points.
 fn slope(points: &[(f64, f64)]) -> f64 {
     let count = points.len() as f64;
     let (mean_x, mean_y) =

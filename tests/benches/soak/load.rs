@@ -1,4 +1,4 @@
-//! Clients of every kind, each sending its next request a pause after the last was answered.
+//! Clients of every kind. Each waits for a response, pauses, and sends its next request.
 
 mod bytes;
 mod requests;
@@ -17,42 +17,42 @@ use crate::federation::port;
 use crate::stage::{FAR, HTTP, NEAR, Stage};
 use crate::workload::TCP;
 
-/// What takes longer has failed, whatever comes of it.
+/// A request that takes longer has failed, whatever its result.
 const DONE_WITHIN: Duration = Duration::from_secs(30);
 
-/// What a client does over and over.
+/// The operation that a client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// GETs on one HTTP/1.1 connection.
     Kept,
-    /// A GET on a connection of its own.
+    /// A GET on a new connection.
     Fresh,
     /// GETs as streams of an HTTP/2 connection.
     Streams,
-    /// POSTs beside those, of 16 KiB.
+    /// POSTs of 16 KiB on the same HTTP/2 connections.
     StreamUpload,
     /// A POST of 1 MiB.
     Upload,
     /// A GET of 4 MiB.
     Download,
-    /// The same, read slowly through a small buffer.
+    /// A GET of 4 MiB, read slowly through a small buffer.
     SlowReader,
-    /// A client that leaves in the middle of a download, or of an upload.
+    /// A client that disconnects in the middle of a download or an upload.
     Aborted,
-    /// GETs by the gateway's forward proxy.
+    /// GETs through the gateway's forward proxy.
     Egress,
     /// GETs at the service's virtual address.
     VirtualHttp,
-    /// A conversation of lines by CONNECT.
+    /// A line-based conversation in a CONNECT tunnel.
     Tunnel,
-    /// The same at the virtual address.
+    /// A line-based conversation at the virtual address.
     VirtualTcp,
-    /// The same in a WebSocket.
+    /// A line-based conversation in a WebSocket.
     WebSocket,
 }
 
 impl Kind {
-    /// All, with how many clients do it and how long each pauses, in milliseconds.
+    /// Every kind, with its number of clients and their pause in milliseconds.
     const ALL: [(Self, usize, u64); 13] = [
         (Self::Kept, 4, 20),
         (Self::Fresh, 2, 20),
@@ -87,13 +87,13 @@ impl Kind {
         }
     }
 
-    /// Whether a request may be sent twice, so that it is answered whatever is killed.
+    /// Whether a request may be retried, and must therefore be answered even when a process is killed.
     pub(crate) fn is_idempotent(self) -> bool {
         !matches!(self, Self::StreamUpload | Self::Upload | Self::Tunnel | Self::VirtualTcp | Self::WebSocket)
     }
 }
 
-/// Where to send requests.
+/// The addresses to which clients send requests.
 #[derive(Clone)]
 pub(crate) struct Places {
     outbound: SocketAddr,
@@ -110,12 +110,12 @@ impl Places {
     }
 }
 
-/// Why something failed.
+/// The reason why a request or conversation failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// No answer, or not the right one.
+    /// There was no response, or a wrong one.
     Unanswered(String),
-    /// An answer, or a conversation, that broke off.
+    /// A response or a conversation broke off.
     CutShort(String),
 }
 
@@ -128,7 +128,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What became of a request or conversation.
+/// The outcome of a request or conversation.
 #[derive(Debug)]
 pub(crate) struct Done {
     pub(crate) began: Instant,
@@ -165,7 +165,7 @@ impl Load {
         Self { clients, records, stop }
     }
 
-    /// Waits for what is under way, closes all connections, and gives everything that was done.
+    /// Waits for requests in flight, closes all connections, and returns all outcomes.
     pub(crate) async fn stop(self) -> BTreeMap<Kind, Vec<Done>> {
         self.stop.cancel();
         self.clients.join_all().await;
@@ -196,7 +196,7 @@ impl Client {
 
     async fn once(&mut self) -> Result<(), Failure> {
         let Places { outbound, egress, services } = self.places;
-        // More go far than near.
+        // Two of three requests go to the remote service.
         let (service, vip) = services[usize::from(self.turn % 3 == 2)];
         match self.kind {
             Kind::Kept => requests::kept(&mut self.kept, outbound, service).await,

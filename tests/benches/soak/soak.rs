@@ -1,8 +1,8 @@
-//! Whether anything grows or fails that should not, over minutes of mixed load with something always coming or going.
+//! A soak test: checks for leaks and unexpected failures over minutes of mixed load and constant churn.
 //!
-//! Three clusters as real processes, two services with five instances of which one after the other is withdrawn,
-//! killed and started again, and clients of every kind beside. `cargo bench -p isthmus --bench soak -- MINUTES`; what
-//! runs for less than [`LONG`] judges errors, and of growth only what is gross. That is what CI runs, in the build of the tests.
+//! Three clusters run as real processes, with clients of every kind. Two services have five instances, which are
+//! withdrawn, killed and restarted in turn. Run it with `cargo bench -p isthmus --bench soak -- MINUTES`. A run shorter
+//! than [`LONG`] checks for errors and only for gross growth. CI does such a run, with the test build.
 
 mod app;
 mod faults;
@@ -30,9 +30,9 @@ use growth::Growth;
 use load::{Load, Places};
 use stage::Stage;
 
-/// Without an argument: as much as shows errors.
+/// The default duration, which is enough to reveal errors.
 const MINUTES: f64 = 0.5;
-/// From here on growth is judged by its slope: before, caches and pools still fill.
+/// Runs of at least this length have the strict limit on growth. In shorter runs, caches and pools are still filling.
 const LONG: Duration = Duration::from_secs(5 * 60);
 
 fn main() -> ExitCode {
@@ -63,7 +63,7 @@ async fn soak(lasts: Duration) -> io::Result<Report> {
     let injected = faults::inject(&mut stage, &ledger, until).await?;
     stop.cancel();
     if verdict::connections(&stage).await == 0 {
-        // Then that there are none at rest would say nothing.
+        // The later check for zero connections at rest would be meaningless.
         return Err(io::Error::other("under load, the metrics tell of no connection"));
     }
     let growth = watching.await.map_err(io::Error::other)?;

@@ -9,30 +9,30 @@ use crate::app;
 use crate::federation::{Cluster, port, start};
 use crate::workload::{Client, INBOUND, TCP, service_export, sidecar};
 
-/// Where applications serve HTTP/1.1.
+/// The applications' HTTP/1.1 port.
 pub(crate) const HTTP: u16 = 9080;
-/// Where they serve HTTP/2.
+/// The applications' HTTP/2 port.
 pub(crate) const HTTP2: u16 = 9081;
-/// Runs only in other clusters than the client's.
+/// The service that runs only outside the client's cluster.
 pub(crate) const FAR: &str = "reviews";
-/// Runs only in the client's.
+/// The service that runs only in the client's cluster.
 pub(crate) const NEAR: &str = "ratings";
 /// Service, cluster and host of every instance.
 const INSTANCES: [(&str, usize, u8); 5] = [(FAR, 1, 20), (FAR, 1, 21), (FAR, 2, 20), (NEAR, 0, 20), (NEAR, 0, 21)];
-/// The one whose sidecar is killed, too. The memory of the others' is watched.
+/// The instance whose sidecar is also killed. The memory of the other sidecars is sampled.
 pub(crate) const RESTARTED: usize = 1;
 
 /// One instance of a service: an application and its sidecar.
 pub(crate) struct Instance {
     pub(crate) service: &'static str,
-    /// Its cluster's place in [`Stage::clusters`].
+    /// The index of its cluster in [`Stage::clusters`].
     pub(crate) cluster: usize,
     number: u8,
     pub(crate) app: Process,
     pub(crate) sidecar: Process,
 }
 
-/// Everything that runs.
+/// All running clusters, instances and the client.
 pub(crate) struct Stage {
     pub(crate) clusters: [Cluster; 3],
     pub(crate) client: Client,
@@ -63,20 +63,20 @@ impl Stage {
         Ok(stage)
     }
 
-    /// Tells the cluster of an instance.
+    /// Adds an instance to its cluster's manifests.
     pub(crate) fn offer(&self, number: usize) {
         let instance = &self.instances[number];
         let cluster = &self.clusters[instance.cluster];
         cluster.write(&instance.file(), &instance.slice(cluster.host(instance.number)));
     }
 
-    /// Takes that back. The instance itself goes on.
+    /// Removes an instance from its cluster's manifests. The instance keeps running.
     pub(crate) fn withdraw(&self, number: usize) {
         let instance = &self.instances[number];
         self.clusters[instance.cluster].remove(&instance.file());
     }
 
-    /// Waits until the client's gateway knows all instances of that service in that cluster as ready.
+    /// Waits until the client's gateway sees all instances of this instance's service and cluster as ready.
     pub(crate) async fn is_complete(&self, number: usize) {
         let Instance { service, cluster, .. } = self.instances[number];
         let of_both = self.instances.iter().filter(|other| other.service == service && other.cluster == cluster);
@@ -98,7 +98,7 @@ impl Stage {
         instance.sidecar = sidecar(cluster, &instance.name(), cluster.host(instance.number), "").await;
     }
 
-    /// The processes that run all the time, by name: all gateways, and all sidecars but one.
+    /// Returns the names and PIDs of the processes that are never killed: all gateways, and all sidecars but one.
     pub(crate) fn processes(&self) -> Vec<(String, u32)> {
         let gateways = self.clusters.iter().filter_map(|cluster| {
             let pid = cluster.gateway.as_ref().and_then(Process::pid)?;
@@ -113,7 +113,7 @@ impl Stage {
         gateways.chain([client]).chain(sidecars).collect()
     }
 
-    /// Where the client's sidecar and the gateways tell their metrics.
+    /// Returns the metrics addresses of the gateways and the client's sidecar.
     pub(crate) fn metrics(&self) -> Vec<(String, std::net::SocketAddr)> {
         let gateways =
             self.clusters.iter().map(|cluster| (format!("gateway of {}", cluster.name), cluster.at(port::METRICS)));
@@ -122,7 +122,8 @@ impl Stage {
 }
 
 impl Instance {
-    /// Also its service account: two sidecars of one cluster must not share their files.
+    /// Returns the instance's name, which is also its service account, because two sidecars of one cluster must not
+    /// share files.
     pub(crate) fn name(&self) -> String {
         name(self.service, self.number)
     }
@@ -143,7 +144,7 @@ impl Instance {
     }
 }
 
-/// A service with all ports, on offer to the federation.
+/// Returns the manifests of an exported service with all ports.
 pub(crate) fn exported(service: &str) -> String {
     let export = service_export(service);
     format!(

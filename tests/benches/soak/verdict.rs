@@ -1,4 +1,5 @@
-//! What is printed, and what is judged: failures that no fault excuses, growth, and what is left when all is quiet.
+//! Prints and judges the results: failures that no fault excuses, memory growth, and resources left open after the
+//! load.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,20 +13,22 @@ use crate::growth::{Growth, Sample, Watched};
 use crate::load::{Done, Failure, Kind};
 use crate::stage::Stage;
 
-/// What grows: all that is resident, and what of it is no file's. The difference is the binary, as it is first run.
+/// The measures of growth: resident memory and its anonymous part. They differ by the binary's pages, which load on
+/// first use.
 const RESIDENT: (&str, fn(&Sample) -> u64) = ("resident memory", |sample| sample.resident);
 const ANONYMOUS: (&str, fn(&Sample) -> u64) = ("memory of no file", |sample| sample.anonymous);
-/// Growth of memory per minute, in bytes, over a long run.
+/// The limit on memory growth in a long run, in bytes per minute.
 const SLOPE_MAX: u64 = 100_000;
-/// The same while pools and caches still fill: less than a request's worth for each request.
+/// The limit in a short run, while pools and caches still fill: less than a leak of every request would cause.
 const SLOPE_MAX_SHORT: u64 = 20_000_000;
-/// Descriptors that may be open more than before the load: pooled sessions and kept connections to applications.
+/// Additional file descriptors allowed after the load, for pooled sessions and keep-alive connections to applications.
 const DESCRIPTORS_MORE: usize = 16;
-/// How long after the load they may still be more: sessions without requests stay for a minute, kept connections for less.
+/// Time after the load within which the excess must close. Idle sessions stay for a minute, keep-alive connections for
+/// less.
 const REST_WITHIN: Duration = Duration::from_secs(75);
-/// Between two looks.
+/// The polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Failures that are printed.
+/// The maximum number of failures printed.
 const SHOWN: usize = 20;
 
 pub(crate) fn on_requests(report: &mut Report, done: &BTreeMap<Kind, Vec<Done>>, ledger: &Ledger) {
@@ -38,9 +41,9 @@ pub(crate) fn on_requests(report: &mut Report, done: &BTreeMap<Kind, Vec<Done>>,
         println!("  {:<38} {:>9} {failed:>7} {:>10} {:>10}", kind.name(), done.len(), p50.to_string(), p99.to_string());
         for done in done {
             let Some(failure) = &done.failed else { continue };
-            let told = format!("{}: {failure} after {:?}", kind.name(), done.took);
+            let summary = format!("{}: {failure} after {:?}", kind.name(), done.took);
             if let Some(why) = no_excuse(*kind, done, failure, ledger) {
-                unexcused.push(format!("{told}; {why}"));
+                unexcused.push(format!("{summary}; {why}"));
             }
         }
     }
@@ -55,7 +58,7 @@ pub(crate) fn on_requests(report: &mut Report, done: &BTreeMap<Kind, Vec<Done>>,
     report.exactly("failed otherwise", Quantity::Count(unexcused.len()), Quantity::Count(0));
 }
 
-/// Why a failure has no excuse, unless it has one.
+/// Returns the reason why no injected fault excuses a failure, or `None` if one does.
 fn no_excuse(kind: Kind, done: &Done, failure: &Failure, ledger: &Ledger) -> Option<String> {
     match (ledger.excuse(done.began, done.began + done.took), failure) {
         (None, _) => Some("no fault was injected then".to_owned()),
@@ -88,13 +91,13 @@ pub(crate) fn on_growth(report: &mut Report, growth: &Growth, long: bool) {
     }
 }
 
-/// The load is over: nothing of it may be left open.
+/// Checks that the load has left no connections or file descriptors open.
 pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth) {
     let began = Instant::now();
-    let (mut more, mut open) = (most_more(growth), connections(stage).await);
+    let (mut more, mut open) = (largest_excess(growth), connections(stage).await);
     while began.elapsed() < REST_WITHIN && (more.1 > DESCRIPTORS_MORE || open > 0) {
         sleep(LOOK_EVERY).await;
-        (more, open) = (most_more(growth), connections(stage).await);
+        (more, open) = (largest_excess(growth), connections(stage).await);
     }
     let what = format!("descriptors more than before the load, at most ({})", more.0);
     report.at_most(what, Quantity::Count(more.1), Quantity::Count(DESCRIPTORS_MORE));
@@ -104,13 +107,13 @@ pub(crate) async fn at_rest(report: &mut Report, stage: &Stage, growth: &Growth)
     report.figure("requests that the client's sidecar sent again", Quantity::Count(retries as usize));
 }
 
-fn most_more(growth: &Growth) -> (&str, usize) {
+fn largest_excess(growth: &Growth) -> (&str, usize) {
     let more = |process: &Watched| process.descriptors().saturating_sub(process.descriptors_before);
     let all = growth.processes.iter().map(|process| (process.name.as_str(), more(process)));
     all.max_by_key(|(_, more)| *more).unwrap_or_default()
 }
 
-/// Connections that clients have open, as the client's sidecar and all gateways tell.
+/// Returns the number of open client connections, from the metrics of the client's sidecar and all gateways.
 pub(crate) async fn connections(stage: &Stage) -> usize {
     let mut open = 0.0;
     for (_, address) in stage.metrics() {

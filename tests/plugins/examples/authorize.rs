@@ -1,4 +1,5 @@
-//! Asks a service by HTTP whether a request may pass. The service is named in the configuration: `{"upstream": "...", "host": "..."}`.
+//! Authorizes each request with an HTTP call to a service. The configuration names the service: `{"upstream": "...",
+//! "host": "..."}`.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ impl RootContext for Root {
     fn on_configure(&mut self, _: usize) -> bool {
         let configuration = self.get_plugin_configuration().unwrap_or_default();
         let text = String::from_utf8(configuration).unwrap_or_default();
-        // A library for JSON would be most of this program.
+        // A JSON library would make up most of this program's size.
         let field = |name: &str| Some(text.split_once(&format!("\"{name}\":\""))?.1.split_once('"')?.0.to_owned());
         let (Some(upstream), Some(host)) = (field("upstream"), field("host")) else { return false };
         (self.upstream, self.host) = (upstream, host);

@@ -1,4 +1,4 @@
-//! Counts requests in a metric, and logs each. The response says how many there were.
+//! Counts requests in a metric and logs each one. A response header carries the count.
 
 use proxy_wasm::hostcalls::{define_metric, get_metric, increment_metric, record_metric};
 use proxy_wasm::traits::{Context, HttpContext, RootContext};

@@ -1,4 +1,4 @@
-//! Does harm on request: the header `x-harm` says which.
+//! Misbehaves on request. The header `x-harm` selects the misbehaviour.
 
 use std::hint::black_box;
 
@@ -12,7 +12,7 @@ proxy_wasm::main! {{
 
 #[derive(Default)]
 struct Hostile {
-    /// Whether it cuts the body off, and leaves `Content-Length` as it is.
+    /// Whether to shorten the body without changing `Content-Length`.
     shortens: bool,
 }
 

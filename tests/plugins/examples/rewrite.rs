@@ -1,4 +1,5 @@
-//! Rewrites bodies: requests get an end, and responses are in capitals. Both are held back until they are whole.
+//! Rewrites bodies: appends a suffix to requests and converts responses to upper case. Both are buffered until
+//! complete.
 
 use proxy_wasm::traits::{Context, HttpContext};
 use proxy_wasm::types::Action;

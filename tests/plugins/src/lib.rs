@@ -1,1 +1,1 @@
-//! Nothing: the plug-ins are the examples.
+//! An empty library. The plug-ins are this crate's examples.

@@ -1,4 +1,4 @@
-//! The demo as a fixture: three clusters as real processes, and where everything is.
+//! The demo as a fixture: three clusters as real processes, and their addresses.
 
 use std::fs::File;
 use std::io;
@@ -13,81 +13,82 @@ use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-/// Address blocks that demos started by hand do not reach from their default, up to the last that is possible.
+/// The usable address blocks: from beyond the reach of a demo started by hand with its default, up to the last possible
+/// one.
 const BLOCKS: std::ops::RangeInclusive<u8> = 20..=250;
 /// A demo takes its block and the two that follow.
 const BLOCKS_PER_DEMO: usize = 3;
-/// Where a running demo marks its blocks as taken.
+/// The host number and UDP port that a running demo binds to mark each of its blocks as taken.
 const MARK: (u8, u16) = (254, 15_000);
-/// How long a demo may take to start before the bench gives up. Far above any figure worth printing.
+/// The timeout for the demo's start, far above any figure worth printing.
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// How long it may take to stop: its processes drain first.
+/// The timeout for the demo's shutdown, in which its processes drain first.
 const STOPPED_WITHIN: Duration = Duration::from_secs(30);
-/// Between two looks at whether it is ready, or has ended.
+/// The interval of polling for readiness or exit.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// `demo.json`, as far as benches need it.
+/// The parts of `demo.json` that benchmarks need.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Document {
-    /// How long the demo says that it took to get ready, in milliseconds.
+    /// The time to readiness as reported by the demo, in milliseconds.
     pub ready_ms: u64,
-    /// Its clusters.
+    /// The demo's clusters.
     pub clusters: Vec<ClusterPart>,
 }
 
 /// A cluster of the demo.
 #[derive(Clone, Debug, Deserialize)]
 pub struct ClusterPart {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Its gateway's DNS server.
+    /// The address of the gateway's DNS server.
     pub dns: SocketAddr,
-    /// Its gateway's process.
+    /// The gateway's process ID.
     pub gateway_pid: u32,
-    /// The directory of its manifests.
+    /// The directory of the cluster's manifests.
     pub manifests: PathBuf,
-    /// Its workloads.
+    /// The cluster's workloads.
     pub workloads: Vec<WorkloadPart>,
 }
 
 /// A workload of the demo.
 #[derive(Clone, Debug, Deserialize)]
 pub struct WorkloadPart {
-    /// The service that it is an instance of.
+    /// The service of which the workload is an instance.
     pub service: String,
-    /// Where the application serves.
+    /// The application's address.
     pub app: SocketAddr,
-    /// The application's process.
+    /// The application's process ID.
     pub app_pid: u32,
-    /// The sidecar's process.
+    /// The sidecar's process ID.
     pub sidecar_pid: u32,
     /// The sidecar's forward proxy.
     pub outbound: SocketAddr,
 }
 
 impl ClusterPart {
-    /// Its workload of `service`.
+    /// Returns the cluster's workload of `service`.
     ///
     /// # Panics
-    /// When it has none.
+    /// When there is no such workload.
     #[must_use]
     pub fn workload(&self, service: &str) -> &WorkloadPart {
         self.workloads.iter().find(|workload| workload.service == service).expect("a workload of the demo")
     }
 
-    /// Every process of the cluster.
+    /// Returns the IDs of all processes of the cluster.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
         let workloads = self.workloads.iter().flat_map(|workload| [workload.app_pid, workload.sidecar_pid]);
         workloads.chain([self.gateway_pid])
     }
 }
 
-/// A running demo, ready. Dropping it stops it, and waits until every process of it has ended.
+/// A running demo that is ready. Dropping it stops the demo and waits until all its processes have exited.
 #[derive(Debug)]
 pub struct Demo {
-    /// Where everything is.
+    /// The demo's addresses, paths and process IDs.
     pub document: Document,
-    /// From the start of the process until `demo.json` was there.
+    /// The time from the start of the process until `demo.json` appeared.
     pub took: Duration,
     // Stopped before its directory is removed: fields are dropped in order.
     _process: Supervisor,
@@ -95,11 +96,11 @@ pub struct Demo {
 }
 
 impl Demo {
-    /// Starts the demo of the `isthmus` binary, with a new state, and waits until it is ready.
+    /// Starts the demo of the `isthmus` binary with a new state directory, and waits until it is ready.
     ///
     /// # Errors
-    /// When the binary cannot be run, no address block is free, or it ends or does not get ready; with what it
-    /// wrote to standard error.
+    /// When the binary cannot be run, no address block is free, or the demo exits or does not become ready. In the last
+    /// two cases the error includes the demo's standard error.
     pub async fn start(isthmus: &Path) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let block = free_block().ok_or_else(|| io::Error::other("every address block is taken by a demo"))?;
@@ -112,7 +113,7 @@ impl Demo {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&log)?)
-            // Ctrl-C in a terminal is for the bench, which then stops the demo.
+            // Ctrl-C in a terminal must reach only the benchmark, which then stops the demo.
             .process_group(0)
             .spawn()?;
         let mut process = Supervisor(child);
@@ -129,10 +130,10 @@ impl Demo {
         Ok(Self { document, took: begun.elapsed(), _process: process, directory })
     }
 
-    /// The cluster of that name.
+    /// Returns the cluster called `name`.
     ///
     /// # Panics
-    /// When there is none.
+    /// When there is no such cluster.
     #[must_use]
     pub fn cluster(&self, name: &str) -> &ClusterPart {
         self.document.clusters.iter().find(|cluster| cluster.name == name).expect("a cluster of the demo")
@@ -145,13 +146,13 @@ impl Demo {
     }
 }
 
-/// The demo's own process. Killing it would leave its children: it is asked to stop, and stops them.
+/// The demo's main process. It is asked to stop its children and exit, because killing it would orphan them.
 #[derive(Debug)]
 struct Supervisor(Child);
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        // Fails only when it has ended already.
+        // Fails only if the process has already exited.
         let _ = signal(self.0.id(), Signal::INT);
         let asked = Instant::now();
         while matches!(self.0.try_wait(), Ok(None)) {
@@ -169,13 +170,13 @@ impl Drop for Supervisor {
 /// Sends a signal to a process of the demo.
 ///
 /// # Errors
-/// When it does not run.
+/// When the process is not running.
 pub fn signal(pid: u32, signal: Signal) -> io::Result<()> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
     Ok(kill_process(pid, signal)?)
 }
 
-/// The file appears in one step when the demo is ready.
+/// Reads `demo.json`, which appears atomically when the demo is ready.
 fn read(state: &Path) -> Option<Document> {
     let text = std::fs::read_to_string(state.join("demo.json")).ok()?;
     Some(serde_json::from_str(&text).expect("demo.json has its documented shape"))

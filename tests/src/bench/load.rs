@@ -1,6 +1,6 @@
-//! Steady traffic in an open loop: each request is sent when its time has come, whatever became of those before
-//! it, and its latency counts from that time. A closed loop would wait politely while everything stands still,
-//! and measure less of exactly what the bench is about.
+//! Steady open-loop traffic. Each request is sent at its scheduled time, regardless of earlier requests, and its
+//! latency counts from that time. A closed loop would stop sending during a stall, and so under-report the very thing
+//! that is measured (coordinated omission).
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,19 +12,19 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::samples::Samples;
 use crate::harness::http;
 
-/// What became of a request.
+/// The timing and outcome of a request.
 #[derive(Debug)]
 pub struct Request {
-    /// When it was due.
+    /// The time at which the request was scheduled.
     pub due: Instant,
-    /// From then until the whole answer was there, or an error.
+    /// The time from `due` until the complete response or an error.
     pub took: Duration,
-    /// The cluster that answered with status 200, or why none did.
+    /// The cluster that answered with status 200, or the error.
     pub outcome: Result<String, String>,
 }
 
 impl Request {
-    /// When it had its answer, or an error.
+    /// Returns the time of the response or error.
     #[must_use]
     pub fn ended(&self) -> Instant {
         self.due + self.took
@@ -39,7 +39,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts sending `rate` requests a second.
+    /// Starts sending `rate` requests per second.
     #[must_use]
     pub fn start(proxy: SocketAddr, url: &str, rate: u32) -> Self {
         let (stop, stopped) = oneshot::channel();
@@ -47,13 +47,12 @@ impl Load {
         Self { stop, running }
     }
 
-    /// Stops sending, waits for the answers that are still to come, and gives every request in the order of
-    /// sending.
+    /// Stops sending, waits for outstanding responses, and returns all requests in the order of sending.
     ///
     /// # Panics
-    /// When the traffic did.
+    /// When the sending task panicked.
     pub async fn finish(self) -> Vec<Request> {
-        // Whoever listens ends by this alone.
+        // Dropping the sender is enough to stop the task.
         drop(self.stop);
         self.running.await.expect("the traffic does not panic")
     }
@@ -62,7 +61,7 @@ impl Load {
 async fn send(proxy: SocketAddr, url: String, period: Duration, mut stopped: oneshot::Receiver<()>) -> Vec<Request> {
     let mut under_way = JoinSet::new();
     let mut turn = interval(period);
-    // What was missed is sent at once, and its latency counts from when it was due.
+    // Missed requests are sent at once, and their latency counts from their scheduled time.
     turn.set_missed_tick_behavior(MissedTickBehavior::Burst);
     loop {
         let due = tokio::select! {
@@ -90,7 +89,7 @@ async fn get(proxy: SocketAddr, url: &str) -> Result<String, String> {
     story["cluster"].as_str().map(str::to_owned).ok_or_else(|| format!("no cluster answered: {story}"))
 }
 
-/// How long requests took.
+/// Collects the latencies of requests.
 impl<'a> FromIterator<&'a Request> for Samples {
     fn from_iter<T: IntoIterator<Item = &'a Request>>(requests: T) -> Self {
         requests.into_iter().map(|request| request.took).collect()

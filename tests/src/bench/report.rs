@@ -1,4 +1,4 @@
-//! What a bench prints: figures, and targets beside those that have one.
+//! The report that a benchmark prints: figures, and their targets if they have any.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Given on the command line, makes a missed target a failure.
+/// The command-line flag that makes a missed target a failure.
 const STRICT: &str = "--strict";
 
 /// A measured value or a target.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub enum Quantity {
-    /// A time.
+    /// A duration.
     Time(Duration),
     /// Bytes, printed as megabytes of 10^6.
     Bytes(u64),
-    /// How many.
+    /// A count.
     Count(usize),
-    /// How many times as much.
+    /// A ratio.
     Times(f64),
 }
 
@@ -27,7 +27,7 @@ impl fmt::Display for Quantity {
         match self {
             Self::Time(time) if *time < Duration::from_millis(1) => write!(f, "{:.1} µs", time.as_secs_f64() * 1e6),
             Self::Time(time) => write!(f, "{:.1} ms", time.as_secs_f64() * 1e3),
-            // Whole kilobytes are more than the figures are good for, and fit into 32 bits.
+            // Whole kilobytes are finer than the figures' accuracy, and fit into 32 bits.
             Self::Bytes(bytes) => {
                 write!(f, "{:.2} MB", f64::from(u32::try_from(bytes / 1_000).unwrap_or(u32::MAX)) / 1e3)
             }
@@ -37,7 +37,7 @@ impl fmt::Display for Quantity {
     }
 }
 
-/// What a figure is compared with.
+/// The target with which a figure is compared.
 #[derive(Clone, Copy, Debug)]
 enum Target {
     None,
@@ -65,7 +65,7 @@ struct Row {
 }
 
 impl Row {
-    /// `None` without a target.
+    /// Whether the target is met, or `None` if there is no target.
     fn met(&self) -> Option<bool> {
         match self.target {
             Target::None => None,
@@ -91,27 +91,27 @@ pub struct Report {
 }
 
 impl Report {
-    /// A figure without a target.
+    /// Adds a figure without a target.
     pub fn figure(&mut self, what: impl Into<String>, seen: Quantity) {
         self.rows.push(Row { what: what.into(), seen, target: Target::None });
     }
 
-    /// A figure that should be below `limit`.
+    /// Adds a figure that should be below `limit`.
     pub fn below(&mut self, what: impl Into<String>, seen: Quantity, limit: Quantity) {
         self.rows.push(Row { what: what.into(), seen, target: Target::Below(limit) });
     }
 
-    /// A figure that should not be above `limit`.
+    /// Adds a figure that should not exceed `limit`.
     pub fn at_most(&mut self, what: impl Into<String>, seen: Quantity, limit: Quantity) {
         self.rows.push(Row { what: what.into(), seen, target: Target::AtMost(limit) });
     }
 
-    /// A figure that should be `wanted`.
+    /// Adds a figure that should equal `wanted`.
     pub fn exactly(&mut self, what: impl Into<String>, seen: Quantity, wanted: Quantity) {
         self.rows.push(Row { what: what.into(), seen, target: Target::Exactly(wanted) });
     }
 
-    /// The same as a table of markdown.
+    /// Returns the report as a Markdown table.
     #[must_use]
     pub fn markdown(&self) -> String {
         let row = |row: &Row| format!("| {} | {} | {} | {} |\n", row.what, row.seen, row.target, row.verdict());
@@ -139,8 +139,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs a bench as a program: prints its report, or why there is none. Ctrl-C and SIGTERM drop the bench, and with it
-/// what it started.
+/// Runs a benchmark as a program and prints its report or its error. Ctrl-C and SIGTERM drop the benchmark, which stops
+/// everything that it started.
 pub fn run(name: &str, bench: impl Future<Output = std::io::Result<Report>>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -163,7 +163,7 @@ pub fn run(name: &str, bench: impl Future<Output = std::io::Result<Report>>) -> 
     }
 }
 
-/// Resolves when somebody wants the program to end.
+/// Resolves on SIGINT or SIGTERM.
 async fn stopped() -> std::io::Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     tokio::select! {
@@ -178,7 +178,7 @@ fn failed(name: &str, error: &std::io::Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// What figures depend on: how many processors there are, and how busy they were with other things before
+/// Describes the conditions that affect the figures: the number of processors and the load average before the run
 /// (proc(5), `/proc/loadavg`).
 fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);

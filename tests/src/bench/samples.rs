@@ -1,8 +1,8 @@
-//! Durations, and what is said of them.
+//! Percentiles of measured durations.
 
 use std::time::Duration;
 
-/// Some durations.
+/// A sorted list of durations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Samples(Vec<Duration>);
 
@@ -15,26 +15,27 @@ impl FromIterator<Duration> for Samples {
 }
 
 impl Samples {
-    /// How many there are.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// The smallest duration that at least `percent` of them do not exceed (nearest rank); of none, zero.
+    /// Returns the smallest sample that at least `percent` percent of the samples do not exceed (nearest rank), or zero
+    /// without samples.
     #[must_use]
     pub fn percentile(&self, percent: usize) -> Duration {
         let rank = (self.0.len() * percent).div_ceil(100);
         self.0.get(rank.saturating_sub(1)).copied().unwrap_or_default()
     }
 
-    /// The shortest.
+    /// Returns the shortest duration.
     #[must_use]
     pub fn min(&self) -> Duration {
         self.percentile(0)
     }
 
-    /// The longest.
+    /// Returns the longest duration.
     #[must_use]
     pub fn max(&self) -> Duration {
         self.percentile(100)

@@ -1,4 +1,4 @@
-//! The questions that a test asks of a history.
+//! The checker's entry points.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use super::shorten::shorten;
 use super::timeline::Timeline;
 use super::{History, Model, Operation, Verdict};
 
-/// Configurations that one search visits before it gives up. A history of some thousand operations that is
-/// in order needs about one for each operation, and one that is not needs tens of thousands; this many take
-/// seconds and a few hundred megabytes, which a test can still afford.
+/// The number of configurations that one search visits before it gives up. A linearizable history of a few thousand
+/// operations needs about one per operation, and a violation needs tens of thousands. This many take seconds and a few
+/// hundred megabytes, which a test can still afford.
 pub const CONFIGURATION_BUDGET: usize = 1_000_000;
 
-/// Whether `history` is linearizable with regard to `model`. A violation is that of the shortest part of the
-/// history that is not.
+/// Checks whether `history` is linearizable with regard to `model`. A violation describes the shortest prefix of the
+/// history that is not linearizable.
 pub fn check<M: Model>(model: &M, history: &History<M::Op, M::Ret>) -> Verdict<M::Op, M::Ret> {
     check_within(model, history, CONFIGURATION_BUDGET)
 }
@@ -24,12 +24,12 @@ pub fn check_within<M: Model>(model: &M, history: &History<M::Op, M::Ret>, budge
     judge(model, &operations, budget)
 }
 
-/// [`check`] for each key apart, which is exponentially cheaper than together: a history is linearizable if
-/// its restriction to every key is.
+/// Runs [`check`] for each key separately, which is exponentially cheaper. A history is linearizable if its restriction
+/// to every key is.
 ///
-/// That holds if the keys are independent: in the model, no operation's answer depends on operations of
-/// another key. Each key has a budget of its own and starts from [`Model::start`]. A violation is that of the
-/// least key that has one; undecided is reported only if no key is in violation.
+/// This requires independent keys: in the model, no operation's response depends on operations on another key. Each key
+/// has its own budget and starts from [`Model::start`]. The violation of the smallest key is reported. The verdict is
+/// undecided only if no key has a violation.
 pub fn check_partitioned<M: Model, Key: Ord>(
     model: &M,
     history: &History<M::Op, M::Ret>,

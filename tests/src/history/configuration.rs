@@ -1,11 +1,11 @@
-//! How far a search has come with one order.
+//! The progress of a search along one candidate order.
 
 use std::rc::Rc;
 
-/// Where an order has come to, apart from the unknown operations used.
+/// A configuration without the unknown operations that it used.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct Point<State> {
-    /// Position of the first answered operation that is not placed; all before it are.
+    /// The position of the first answered operation that is not placed. All earlier ones are placed.
     pub(super) deadline: usize,
     /// Sorted positions of the operations after the deadline that are placed.
     pub(super) ahead: Vec<usize>,
@@ -14,9 +14,9 @@ pub(super) struct Point<State> {
 
 pub(super) struct Configuration<State> {
     pub(super) point: Rc<Point<State>>,
-    /// Sorted classes of the unknown operations placed, each as often as it was.
+    /// The sorted classes of the placed unknown operations, with one entry per operation.
     pub(super) unknown: Rc<Vec<usize>>,
-    /// The configuration before, and what was placed last. None at the start.
+    /// The index of the previous configuration and the operation placed last. `None` at the start.
     pub(super) reached: Option<(usize, Placed)>,
 }
 
@@ -45,7 +45,7 @@ impl<State> Point<State> {
     }
 }
 
-/// Whether the sorted list `part` is what remains of the sorted list `whole` if some entries are left out.
+/// Whether the sorted list `part` is a subsequence of the sorted list `whole`.
 pub(super) fn is_part_of(part: &[usize], whole: &[usize]) -> bool {
     let mut whole = whole.iter();
     part.iter().all(|wanted| whole.any(|entry| entry == wanted))

@@ -1,4 +1,4 @@
-//! What to show of a search that found no order.
+//! Builds the report for a search that found no order.
 
 use std::cmp::Reverse;
 
@@ -6,8 +6,8 @@ use super::configuration::{Configuration, Placed};
 use super::timeline::Timeline;
 use super::{Model, Operation, Refusal, Violation};
 
-/// Shows the configuration that explains the most answers, with the fewest unknown operations. Every answered
-/// operation that may be next after it is refused, or a better configuration would have been found.
+/// Describes the configuration that explains the most responses with the fewest unknown operations. The model refuses
+/// every answered operation that could follow it, or a better configuration would have been found.
 pub(super) fn explain<M: Model>(
     model: &M,
     timeline: &Timeline<'_, M::Op, M::Ret>,
@@ -39,14 +39,14 @@ pub(super) fn explain<M: Model>(
     }
 }
 
-/// The operations on the way to `last`.
+/// Returns the operations that lead to `last`, in order.
 fn order<Op: Clone, Ret: Clone, State>(
     timeline: &Timeline<'_, Op, Ret>,
     found: &[Configuration<State>],
     last: &Configuration<State>,
 ) -> Vec<Operation<Op, Ret>> {
-    let way = std::iter::successors(last.reached, |(before, _)| found[*before].reached);
-    let mut placed: Vec<Placed> = way.map(|(_, placed)| placed).collect();
+    let steps = std::iter::successors(last.reached, |(before, _)| found[*before].reached);
+    let mut placed: Vec<Placed> = steps.map(|(_, placed)| placed).collect();
     placed.reverse();
 
     let mut used = vec![0; timeline.unknown.len()];

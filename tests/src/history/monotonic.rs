@@ -1,6 +1,6 @@
-//! Monotonic reads: whoever has seen a version never sees an older one.
+//! Monotonic reads: a client that has seen a version never sees an older one.
 //!
-//! Weaker than linearizability and all that is promised to readers of a replica: clients may be behind one
+//! This is weaker than linearizability, and is the only guarantee for readers of a replica. Clients may lag behind one
 //! another, but none goes back in time.
 
 use std::collections::BTreeMap;
@@ -9,22 +9,22 @@ use std::fmt;
 /// A client saw an older version than before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WentBack<Client, Version> {
-    /// Who saw it.
+    /// The client.
     pub client: Client,
-    /// Which observation it was, counted from 0 over all clients.
+    /// The index of the observation, counted from 0 over all clients.
     pub position: usize,
-    /// What the client had seen just before.
+    /// The version that the client saw just before.
     pub before: Version,
-    /// What it saw then.
+    /// The older version that the client saw next.
     pub after: Version,
 }
 
-/// Finds the first observation that goes back. `observations` pairs clients with the versions that they saw:
-/// each client's in the order in which it saw them, and the clients in any order among each other.
+/// Checks that no client sees an older version than before. `observations` pairs clients with the versions that they
+/// saw. Each client's observations must be in order; those of different clients may be interleaved in any way.
 ///
 /// # Errors
 ///
-/// The observation that is older than the same client's previous one.
+/// The first observation that is older than the same client's previous one.
 pub fn monotonic_reads<Client: Ord, Version: Ord>(
     observations: impl IntoIterator<Item = (Client, Version)>,
 ) -> Result<(), WentBack<Client, Version>> {

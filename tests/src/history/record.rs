@@ -1,50 +1,49 @@
-//! Recording: who asked for what, in which order, and what came back.
+//! Records the invocations and responses of operations, and their order.
 //!
-//! Order is all that linearizability needs, so events are numbered and not timed. Whoever shares a history
-//! between threads serializes the calls (a mutex does), and must record an invocation before the request
-//! leaves and an answer after it came: recorded the other way round, operations seem shorter than they were
-//! and a correct system is convicted.
+//! Linearizability needs only the order, so events are numbered and not timed. Threads that share a history must
+//! serialize their calls, for example with a mutex. Record an invocation before the request is sent, and a response
+//! after it has arrived. Otherwise operations appear shorter than they were, and a correct system fails the check.
 
 use std::fmt;
 
-/// Who an operation comes from.
+/// The origin of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Caller {
     /// The client of this number.
     Client(usize),
-    /// Nobody waits for it: see [`History::ghost`].
+    /// An abandoned attempt that no client waits for, see [`History::ghost`].
     Ghost,
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome<Ret> {
-    /// Its client got this answer.
+    /// The client received a response.
     Returned {
-        /// The answer.
+        /// The response.
         answer: Ret,
-        /// The index of the event.
+        /// The index of the response event.
         at: usize,
     },
-    /// Its client got no answer: it took effect at some time after its invocation, or never.
+    /// The client received no response. The operation took effect at some time after its invocation, or never.
     Unknown,
 }
 
 /// One operation of a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation<Op, Ret> {
-    /// Who asked.
+    /// The origin of the operation.
     pub caller: Caller,
-    /// What for.
+    /// The requested operation.
     pub operation: Op,
-    /// The index of the event at which it could first take effect.
+    /// The index of the event at which the operation could first take effect.
     pub invoked_at: usize,
-    /// What came back.
+    /// The response, if there was one.
     pub outcome: Outcome<Ret>,
 }
 
 impl<Op, Ret> Operation<Op, Ret> {
-    /// The index of the event at which its client was answered.
+    /// Returns the index of the response event, if there was one.
     pub fn answered_at(&self) -> Option<usize> {
         match self.outcome {
             Outcome::Returned { at, .. } => Some(at),
@@ -53,7 +52,7 @@ impl<Op, Ret> Operation<Op, Ret> {
     }
 }
 
-/// A pending operation of one history; used up by its answer, so that there is at most one. Dropped instead,
+/// A pending operation of one history. Recording the response consumes it, so there is at most one response. Dropping
 /// it leaves the operation [`Outcome::Unknown`].
 #[derive(Debug)]
 pub struct Invocation {
@@ -62,13 +61,13 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// The index of the event, which is what [`History::ghost`] takes.
+    /// Returns the index of the invocation event, for use with [`History::ghost`].
     pub fn at(&self) -> usize {
         self.at
     }
 }
 
-/// What clients asked for and were answered, in the order of their calls to this recorder.
+/// The invocations and responses of clients, in the order in which they were recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History<Op, Ret> {
     operations: Vec<Operation<Op, Ret>>,
@@ -82,35 +81,35 @@ impl<Op, Ret> Default for History<Op, Ret> {
 }
 
 impl<Op, Ret> History<Op, Ret> {
-    /// A history in which nothing happened yet.
+    /// Creates an empty history.
     pub fn new() -> Self {
         Self { operations: Vec::new(), next_event: 0 }
     }
 
-    /// `client` asks for `operation`. Until [`History::returned`] says otherwise, the outcome is unknown.
+    /// Records that `client` invokes `operation`. The outcome is unknown until [`History::returned`] is called.
     pub fn invoke(&mut self, client: usize, operation: Op) -> Invocation {
         let at = self.tick();
         let position = self.record(Caller::Client(client), operation, at);
         Invocation { position, at }
     }
 
-    /// The client of `invocation` is answered.
+    /// Records the response to `invocation`.
     ///
     /// # Panics
     ///
-    /// If `invocation` is of another history and this one has no such operation.
+    /// If `invocation` belongs to another history and this one has no such operation.
     pub fn returned(&mut self, invocation: Invocation, answer: Ret) {
         let at = self.tick();
         let operation = self.operations.get_mut(invocation.position).expect("an invocation belongs to its history");
         operation.outcome = Outcome::Returned { answer, at };
     }
 
-    /// A copy of an operation that may take effect once more, at any time after the event `invoked_at`.
+    /// Records a copy of an operation that may take effect once more, at any time after the event `invoked_at`.
     ///
-    /// A client that repeats a command after an unclear answer leaves the earlier attempt behind: it may
-    /// have been applied, may be applied later, or never. Record one ghost for each attempt given up, with
-    /// the event at which the operation was invoked, whatever the last attempt is answered. A ghost excuses
-    /// anomalies, so add none for attempts that were not made or that the system promises to recognize.
+    /// When a client retries a command after an ambiguous response, the earlier attempt may have been applied, may be
+    /// applied later, or never. Record one ghost for each abandoned attempt, with the event at which the operation was
+    /// invoked, regardless of the response to the last attempt. A ghost excuses anomalies, so add none for attempts
+    /// that were not made or that the system promises to deduplicate.
     pub fn ghost(&mut self, operation: Op, invoked_at: usize) {
         self.record(Caller::Ghost, operation, invoked_at);
     }

@@ -1,18 +1,19 @@
-//! The search for an order.
+//! The search for a linearization.
 //!
-//! A configuration is what matters about the operations placed so far: the first answer not yet explained
-//! (the *deadline*), the operations placed ahead of their turn, the operations of unknown outcome used, and
-//! the state. The search goes on from the configuration with the latest deadline, and among these from one
-//! that used the fewest unknown operations, so an orderly history is walked through without looking aside.
+//! A configuration summarizes the operations placed so far: the first response not yet explained (the *deadline*), the
+//! operations placed ahead of their turn, the operations of unknown outcome used, and the state. The search continues
+//! from the configuration with the latest deadline, and among those from one that used the fewest unknown operations. A
+//! well-ordered history therefore needs no backtracking.
 //!
-//! Operations of unknown outcome may be placed anywhere, and left out. Three rules keep them from multiplying:
-//! - one that does not change the state is not placed: leaving it out allows as much;
-//! - equal ones are counted and not told apart (see `timeline`);
-//! - a configuration is dropped if one was found that differs only in having used fewer of them, as it allows
-//!   as much. (Of the first rule this would take care as well, but later.)
+//! Operations of unknown outcome may be placed anywhere or omitted. Three rules limit the configurations that they
+//! cause:
+//! - An operation that does not change the state is not placed, because omitting it allows the same continuations.
+//! - Equal operations are counted and not distinguished (see `timeline`).
+//! - A configuration is dropped if a known one differs only in having used fewer of them, and so allows as much.
+//!   (This rule also covers the first, but takes effect later.)
 //!
-//! Deliberately absent: a rule to place an unknown operation no earlier than some answer shows it. Where no
-//! order exists all places are tried anyhow, and where one does, fewest first comes to the same.
+//! There is deliberately no rule to delay an unknown operation until some response reveals it. If no order exists, all
+//! positions are tried anyway. If one exists, trying the fewest unknown operations first has the same effect.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -24,11 +25,11 @@ use super::explain::explain;
 use super::timeline::Timeline;
 use super::{Model, Verdict};
 
-/// Configurations remembered that differ in the unknown operations used and in nothing else. Each new one is
-/// compared with all of them; beyond this many, comparing costs more than now and then visiting one twice.
+/// The maximum number of remembered configurations that differ only in the unknown operations used. Each new one is
+/// compared with all of them, and beyond this limit the comparisons cost more than occasionally visiting one twice.
 const VARIANTS_REMEMBERED: usize = 64;
 
-/// What may be next after a configuration. The answered operations are looked at first.
+/// The kind of operation to place next. Answered operations are tried first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Next {
     Unknown,
@@ -42,9 +43,10 @@ pub(super) struct Search<'h, M: Model> {
     budget: usize,
     /// All configurations that were visited or will be.
     found: Vec<Configuration<M::State>>,
-    /// The configurations at each point, as indices. The hasher is not seeded: a search can be repeated.
+    /// The indices of the configurations at each point. The hasher is not seeded, so that a search is repeatable.
     variants: HashMap<Rc<Point<M::State>>, Vec<usize>, BuildHasherDefault<DefaultHasher>>,
-    /// Deadline, unknown operations used, and the configuration to go on from: the greatest is next.
+    /// The deadline, the number of unknown operations used, the kind of step, and the configuration to continue from.
+    /// The greatest entry is next.
     agenda: BinaryHeap<(usize, Reverse<usize>, Next, usize)>,
 }
 
@@ -106,7 +108,7 @@ impl<'h, M: Model> Search<'h, M> {
         }
     }
 
-    /// Puts a configuration on the agenda, unless one that allows at least as much was there.
+    /// Adds a configuration to the agenda, unless a known one allows at least the same continuations.
     fn find(&mut self, reached: Option<(usize, Placed)>, point: Point<M::State>, unknown: Rc<Vec<usize>>) {
         let point = Rc::new(point);
         let found = &mut self.found;

@@ -1,16 +1,16 @@
-//! Finding the answer that makes the difference.
+//! Finds the first response that makes a history non-linearizable.
 //!
-//! A part of a history that ends at some event is linearizable if the whole is. So there is one answer up to
-//! which a history is linearizable and with which it no longer is, and bisection finds it. That is worth its
-//! few searches: what came later contradicts nothing, and only hides what does.
+//! Every prefix of a linearizable history is linearizable. There is therefore one response before which the history is
+//! linearizable and with which it is not, and bisection finds it. The few extra searches are worthwhile, because later
+//! operations only obscure the contradiction.
 
 use super::search::Search;
 use super::timeline::Timeline;
 use super::{Model, Operation, Outcome, Verdict, Violation};
 
-/// The violation of the shortest part of `operations` that is not linearizable; `whole` is that of all of
-/// them. Where a search is undecided the part is taken to be linearizable, so the result is a violation in
-/// any case, if perhaps not the shortest.
+/// Returns the violation of the shortest non-linearizable prefix of `operations`. `whole` is the violation of all
+/// operations. A prefix whose search is undecided counts as linearizable, so the result is always a violation, though
+/// perhaps not the shortest.
 pub(super) fn shorten<M: Model>(
     model: &M,
     operations: &[&Operation<M::Op, M::Ret>],
@@ -35,7 +35,7 @@ pub(super) fn shorten<M: Model>(
     shortest
 }
 
-/// What was known right after the event `last`.
+/// Returns the operations as they were known right after the event `last`.
 fn until<Op: Clone, Ret: Clone>(operations: &[&Operation<Op, Ret>], last: usize) -> Vec<Operation<Op, Ret>> {
     let invoked = operations.iter().filter(|operation| operation.invoked_at <= last);
     invoked

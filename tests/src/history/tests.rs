@@ -1,4 +1,4 @@
-//! Histories whose verdict is known, and random ones judged a second way.
+//! Tests with histories whose verdict is known, and with random histories that are also checked by brute force.
 
 mod brute_force;
 mod models;
@@ -11,7 +11,7 @@ mod unknown;
 
 use super::{Verdict, Violation};
 
-/// The violation that a verdict has to be.
+/// Returns the verdict's violation, and panics on any other verdict.
 fn violation<Op, Ret>(verdict: Verdict<Op, Ret>) -> Violation<Op, Ret> {
     match verdict {
         Verdict::Violation(violation) => violation,

@@ -1,9 +1,8 @@
 //! A history arranged for the search.
 //!
-//! Answered operations are taken in the order of their answers. All operations before the first answer that
-//! is not yet explained are then placed, and the others that are placed overlap with it, so what the classic
-//! algorithm keeps in a linked list of events and a bit set of operations is here a position and a list no
-//! longer than there are clients.
+//! Answered operations are sorted by their responses. All operations before the first unexplained response are then
+//! placed, and any other placed operation overlaps with it. The classic algorithm's linked list of events and bit set
+//! of operations thus reduce to a position and a list with at most one entry per client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -15,14 +14,14 @@ use super::{Operation, Outcome};
 pub(super) struct Answered<'h, Op, Ret> {
     pub(super) recorded: &'h Operation<Op, Ret>,
     pub(super) answer: &'h Ret,
-    /// Positions of the operations that return later but were invoked before this one returned: with it,
-    /// the only answered ones that can be next as long as this answer is to be explained.
+    /// Positions of the operations that return later but were invoked before this one returned. Until this response is
+    /// explained, they and this operation are the only answered ones that can be next.
     pub(super) overlapping: Vec<usize>,
     returned_at: usize,
 }
 
-/// Operations of unknown outcome that ask for the same. None can be told from another by its effect, so it
-/// suffices to use the one that was invoked first, and to count.
+/// Equal operations of unknown outcome. Their effects are indistinguishable, so it suffices to use them in the order of
+/// invocation and to count them.
 pub(super) struct UnknownClass<'h, Op, Ret> {
     /// In the order of invocation; never empty.
     pub(super) members: Vec<&'h Operation<Op, Ret>>,
@@ -47,7 +46,8 @@ impl<'h, Op: PartialEq, Ret> Timeline<'h, Op, Ret> {
         iter::once(point.deadline).chain(overlapping.filter(|position| !point.ahead.contains(position)))
     }
 
-    /// How many of `class` were invoked early enough to take effect before the answer at `deadline`.
+    /// Returns the number of operations in `class` that were invoked early enough to take effect before the response at
+    /// `deadline`.
     pub(super) fn possible(&self, class: usize, deadline: usize) -> usize {
         let limit = self.answered[deadline].returned_at;
         self.unknown[class].members.partition_point(|member| member.invoked_at <= limit)

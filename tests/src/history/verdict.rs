@@ -1,19 +1,19 @@
-//! What a check finds, in words that a person can follow.
+//! The result of a check, and its human-readable form.
 
 use std::fmt;
 
 use super::Operation;
 
-/// Operations of the prefix that are printed: the last ones, because what contradicts them is nearby. The
-/// value itself has all.
+/// The number of operations printed from the end of the prefix, where the contradiction is near. [`Violation::prefix`]
+/// has all of them.
 const PREFIX_SHOWN: usize = 20;
 
 /// The outcome of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict<Op, Ret> {
-    /// Some order explains every answer.
+    /// Some order explains every response.
     Linearizable,
-    /// No order does.
+    /// No order explains every response.
     Violation(Violation<Op, Ret>),
     /// The budget was used up first: partition the history, or record a shorter one.
     Undecided {
@@ -22,29 +22,29 @@ pub enum Verdict<Op, Ret> {
     },
 }
 
-/// How far an order could be found, and what contradicts going on.
+/// The best order that was found, and the operations that cannot follow it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation<Op, Ret> {
-    /// The operation whose answer is one too many: the history is linearizable up to it, and with it no
-    /// more. Operations that were answered later are shown below as unanswered, which is how they count.
+    /// The operation whose response first makes the history non-linearizable. Operations that were answered later count
+    /// as unanswered, and appear so in the other fields.
     pub contradiction: Operation<Op, Ret>,
-    /// Operations in the order that explains the most answers.
+    /// Operations in the order that explains the most responses.
     pub prefix: Vec<Operation<Op, Ret>>,
     /// The model's state after the prefix, as `Debug` prints it.
     pub state: String,
-    /// The operations one of which would have to be next, in the order of their answers.
+    /// The candidates for the next operation, in the order of their responses.
     pub refused: Vec<Refusal<Op, Ret>>,
-    /// Operations of unknown outcome that could also have taken effect by then, and are not in the prefix:
-    /// with these, too, no order was found.
+    /// The number of operations of unknown outcome that could have taken effect by then and are not in the prefix. No
+    /// order was found with them either.
     pub unknown_left: usize,
 }
 
 /// An operation that cannot be next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal<Op, Ret> {
-    /// What was recorded.
+    /// The recorded operation.
     pub operation: Operation<Op, Ret>,
-    /// What the model would have answered.
+    /// The response that the model would have given.
     pub expected: Ret,
 }
 

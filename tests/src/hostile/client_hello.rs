@@ -1,25 +1,26 @@
 //! Server names in a TLS ClientHello (RFC 6066 §3) that no client library would send: row 12.
 
-/// How a ClientHello may be read.
+/// The permitted interpretation of a ClientHello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// It has the right name: there is a handshake.
+    /// The name is correct, and the handshake proceeds.
     Right,
-    /// No name can be read in it with certainty, or none that a host could have: there is no handshake.
+    /// There is no unambiguous, valid host name, and no handshake takes place.
     NoName,
-    /// Whoever leads by names has to turn it away, for it may be read in several ways. A library that ends TLS may begin a handshake: it
-    /// takes an address for no name, a trailing dot for a part of the name, and does not look at what comes behind the first name.
+    /// The name is ambiguous, so a listener that routes by SNI must reject it. A library that terminates TLS may begin
+    /// a handshake: it treats an address as no name, keeps a trailing dot as part of the name, and ignores entries
+    /// after the first name.
     Lenient,
 }
 
-/// The names of one ClientHello.
+/// The server names of one ClientHello.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// What is wrong with them.
+    /// A description of the case.
     pub what: &'static str,
-    /// What each extension of that type says.
+    /// The content of each `server_name` extension.
     pub names: Vec<Vec<u8>>,
-    /// What may be made of it.
+    /// The permitted interpretation.
     pub reading: Reading,
 }
 
@@ -27,7 +28,7 @@ const HOST_NAME: u8 = 0;
 const UNKNOWN_NAME: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
 
-/// Every case, for a listener where `right` would be right.
+/// Returns all cases for a listener whose correct server name is `right`.
 #[must_use]
 pub fn cases(right: &str) -> Vec<Case> {
     let host = |name: &[u8]| entry(HOST_NAME, name);
@@ -73,22 +74,22 @@ pub fn cases(right: &str) -> Vec<Case> {
         .collect()
 }
 
-/// The same ClientHello with these server name extensions instead of its own, in one record.
+/// Returns `hello` with its server name extensions replaced by `names`, in one record.
 ///
 /// # Panics
-/// When `hello` is not one ClientHello in one record, or becomes too long for that.
+/// When `hello` is not one ClientHello in one record, or the result is too long for one.
 #[must_use]
 pub fn with_names(hello: &[u8], names: &[Vec<u8>]) -> Vec<u8> {
     const HEADERS: usize = 5 + 4;
     let (headers, body) = hello.split_at(HEADERS);
     assert!(headers[0] == 22 && headers[5] == 1, "a ClientHello");
-    let mut rest = &body[2 + 32..]; // behind legacy_version and random
+    let mut rest = &body[2 + 32..]; // after legacy_version and random
     take(&mut rest, 1); // legacy_session_id
     take(&mut rest, 2); // cipher_suites
     take(&mut rest, 1); // legacy_compression_methods
     let before = &body[..body.len() - rest.len()];
     let mut old = take(&mut rest, 2);
-    // The pre-shared keys have to stay the last of them.
+    // The new extensions come first, because `pre_shared_key` must stay last.
     let mut extensions: Vec<u8> = names.iter().flat_map(|name| [&SERVER_NAME[..], &vector16(name)].concat()).collect();
     while let Some((kind, mut data)) = old.split_at_checked(2) {
         let content = take(&mut data, 2);
@@ -103,7 +104,7 @@ pub fn with_names(hello: &[u8], names: &[Vec<u8>]) -> Vec<u8> {
     [&headers[..3], &vector16(&message)].concat()
 }
 
-/// Takes a vector off whose length has so many bytes.
+/// Removes a vector with a length prefix of `length_bytes` bytes from the front of `rest`, and returns its content.
 fn take<'a>(rest: &mut &'a [u8], length_bytes: usize) -> &'a [u8] {
     let (length, behind) = rest.split_at(length_bytes);
     let length = length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
@@ -128,7 +129,7 @@ mod tests {
     const START: [&[u8]; 4] = [&[3, 3], &[0x5a; 32], &[2, 7, 7], &[0, 2, 0x13, 0x01, 1, 0]];
     const VERSIONS: &[u8] = &[0, 0x2b, 0, 3, 2, 3, 4];
 
-    /// With the lengths of the record, of the message and of its extensions.
+    /// Builds a ClientHello with these record and message lengths, and these extensions.
     fn hello(record: u8, message: u8, extensions: &[u8]) -> Vec<u8> {
         let length = u8::try_from(extensions.len()).expect("short");
         let headers = [22, 3, 1, 0, record, 1, 0, 0, message];

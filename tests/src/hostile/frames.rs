@@ -1,67 +1,67 @@
-//! HTTP/2 frame by frame (RFC 9113 §4.1), for what no client library would send.
+//! Raw HTTP/2 frames (RFC 9113 §4.1), for input that no client library would send.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::time::timeout;
 
-/// Bytes of a stream.
+/// The frame type that carries a stream's body.
 pub const DATA: u8 = 0;
-/// Opens a stream.
+/// The frame type that opens a stream.
 pub const HEADERS: u8 = 1;
-/// Ends a stream.
+/// The frame type that resets a stream.
 pub const RST_STREAM: u8 = 3;
-/// Says what is understood.
+/// The frame type that carries connection parameters.
 pub const SETTINGS: u8 = 4;
-/// Asks for an answer.
+/// The frame type that requests an acknowledgement.
 pub const PING: u8 = 6;
-/// Ends a connection.
+/// The frame type that shuts down a connection.
 pub const GOAWAY: u8 = 7;
-/// Lets more bytes come.
+/// The frame type that enlarges a flow-control window.
 pub const WINDOW_UPDATE: u8 = 8;
-/// More of a header block.
+/// The frame type that continues a header block.
 pub const CONTINUATION: u8 = 9;
 /// The flag of the last frame of a stream.
 pub const END_STREAM: u8 = 1;
 /// The flag of the last frame of a header block.
 pub const END_HEADERS: u8 = 4;
-/// The reason of what is no HTTP/2.
+/// The error code for a protocol violation.
 pub const PROTOCOL_ERROR: u32 = 1;
-/// The reason of header blocks that cannot be unpacked.
+/// The error code for a header block that cannot be decompressed.
 pub const COMPRESSION_ERROR: u32 = 9;
-/// The reason of what is too much.
+/// The error code for excessive load.
 pub const ENHANCE_YOUR_CALM: u32 = 11;
 /// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const SOON: Duration = Duration::from_secs(10);
 
-/// What frames go over.
+/// A transport for frames.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-/// A frame.
+/// Encodes a frame.
 ///
 /// # Panics
-/// When the payload is longer than a frame can say.
+/// When the payload's length does not fit into 32 bits.
 #[must_use]
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a frame").to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A field without compression (RFC 7541 §6.2.2).
+/// Encodes a literal header field without indexing (RFC 7541 §6.2.2).
 #[must_use]
 pub fn field(name: &str, value: &[u8]) -> Vec<u8> {
     [&[0][..], &string(name.as_bytes()), &string(value)].concat()
 }
 
-/// A field that is remembered (§6.2.1).
+/// Encodes a literal header field that is added to the dynamic table (RFC 7541 §6.2.1).
 #[must_use]
 pub fn remembered(name: &str, value: &[u8]) -> Vec<u8> {
     [&[0x40][..], &string(name.as_bytes()), &string(value)].concat()
 }
 
-/// The last field that was remembered (§6.1): the dynamic table begins at 62.
+/// An indexed field (RFC 7541 §6.1) for the newest entry of the dynamic table, which begins at index 62.
 pub const LAST_REMEMBERED: u8 = 0x80 | 62;
 
 fn string(text: &[u8]) -> Vec<u8> {
@@ -82,7 +82,7 @@ fn string(text: &[u8]) -> Vec<u8> {
     encoded
 }
 
-/// The pseudo fields of a request.
+/// Encodes the pseudo-header fields of a request.
 #[must_use]
 pub fn request(method: &str, path: impl AsRef<[u8]>, authority: &str) -> Vec<u8> {
     [
@@ -94,8 +94,8 @@ pub fn request(method: &str, path: impl AsRef<[u8]>, authority: &str) -> Vec<u8>
     .concat()
 }
 
-/// The status that a header block begins with, if the decoder knows it from the static table (RFC 7541 appendix A) or it is spelled
-/// out, as it is the first time on a connection; otherwise 0.
+/// Decodes the status at the start of a header block, if it is in the static table (RFC 7541 appendix A) or a literal,
+/// as on its first use on a connection. Returns 0 otherwise.
 fn status(block: &[u8]) -> u16 {
     const STATIC: [u16; 7] = [200, 204, 206, 304, 400, 404, 500];
     match *block {
@@ -108,7 +108,7 @@ fn status(block: &[u8]) -> u16 {
     }
 }
 
-/// Digits in Huffman's code (RFC 7541 appendix B): 0 to 2 have five bits, the others six.
+/// Decodes three Huffman-coded digits (RFC 7541 appendix B): 0 to 2 have five bits, the others six.
 fn packed(bytes: &[u8]) -> u16 {
     let mut bits = bytes.iter().flat_map(|byte| (0..8).rev().map(move |bit| u16::from(byte >> bit & 1)));
     let mut number = 0;
@@ -120,18 +120,18 @@ fn packed(bytes: &[u8]) -> u16 {
     number
 }
 
-/// What became of a connection or of a stream on it.
+/// The outcome of a stream or its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The whole connection is going, for that reason.
+    /// The peer sent GOAWAY with this error code.
     GoAway(u32),
-    /// The stream was reset, for that reason.
+    /// The stream was reset with this error code.
     Reset(u32),
-    /// The stream was answered, with that status.
+    /// The stream was answered with this status.
     Answered(u16),
-    /// The connection ended without a word.
+    /// The connection closed without GOAWAY.
     Closed,
-    /// Nothing happened, for long.
+    /// Nothing happened before the timeout.
     Silence,
 }
 
@@ -142,12 +142,12 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Opens a connection in order.
+    /// Opens a connection with a valid preface.
     pub async fn open(stream: impl Stream + 'static) -> Self {
         Self::open_with(stream, &[]).await
     }
 
-    /// The same, with settings of its own.
+    /// Opens a connection with a valid preface and this SETTINGS payload.
     pub async fn open_with(stream: impl Stream + 'static, settings: &[u8]) -> Self {
         let stream: Box<dyn Stream> = Box::new(stream);
         let (read, write) = split(stream);
@@ -156,7 +156,7 @@ impl Peer {
         peer
     }
 
-    /// Sends what may be too much: what is refused half way is refused. Whether all of it was taken in time.
+    /// Sends bytes that the other end may refuse midway. Returns whether all of them were written before the timeout.
     pub async fn send(&mut self, bytes: &[u8]) -> bool {
         let sending = async {
             self.write.write_all(bytes).await?;
@@ -165,7 +165,7 @@ impl Peer {
         matches!(timeout(SOON, sending).await, Ok(Ok(())))
     }
 
-    /// What becomes of `stream`. Whatever else comes is passed over.
+    /// Waits for the outcome of `stream`, skipping all other frames.
     pub async fn outcome(&mut self, stream: u32) -> Outcome {
         timeout(SOON, self.wait(stream)).await.unwrap_or(Outcome::Silence)
     }
@@ -186,20 +186,20 @@ impl Peer {
 
 /// A frame.
 pub struct Frame {
-    /// What it is.
+    /// The frame type.
     pub kind: u8,
-    /// Its flags.
+    /// The flags.
     pub flags: u8,
-    /// The stream that it is of.
+    /// The stream ID.
     pub of: u32,
-    /// Its bytes.
+    /// The payload.
     pub payload: Vec<u8>,
 }
 
-/// What comes before the last of these frames, and that one.
+/// Splits encoded frames before the last frame.
 ///
 /// # Panics
-/// When they are no frames.
+/// When `frames` is not a sequence of frames.
 #[must_use]
 pub fn split_last(frames: &[u8]) -> (&[u8], &[u8]) {
     let length = |at: usize| 9 + u32::from_be_bytes([0, frames[at], frames[at + 1], frames[at + 2]]) as usize;
@@ -210,7 +210,7 @@ pub fn split_last(frames: &[u8]) -> (&[u8], &[u8]) {
     frames.split_at(last)
 }
 
-/// The next frame; `None` when the connection ended.
+/// Reads the next frame. Returns `None` when the connection has ended.
 pub async fn read_frame(read: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
     let mut head = [0; 9];
     read.read_exact(&mut head).await.ok()?;

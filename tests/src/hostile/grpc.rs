@@ -1,20 +1,20 @@
-//! Messages of gRPC that announce more than they are, and whom they may be sent to: row 8.
+//! gRPC messages that announce more than they contain, and the methods to send them to: row 8.
 
 use super::frames::{DATA, END_HEADERS, END_STREAM, HEADERS, field, frame, request};
 
 /// The bytes of one call.
 #[derive(Clone, Copy, Debug)]
 pub struct Message {
-    /// What is wrong with it.
+    /// A description of the defect.
     pub what: &'static str,
-    /// What the call says that it is packed with.
+    /// The call's `grpc-encoding`.
     pub encoding: Option<&'static str>,
-    /// Flag, length and what there is of the rest.
+    /// The compression flag, the length, and as much of the message as is sent.
     pub bytes: &'static [u8],
 }
 
 impl Message {
-    /// The frames of a call on stream 1, for what is between a client and a service.
+    /// Encodes a call as frames on stream 1, for proxies between a client and a service.
     #[must_use]
     pub fn in_http2(&self, path: &str, authority: &str) -> Vec<u8> {
         let fields = self.fields().flat_map(|(name, value)| field(name, value.as_bytes()));
@@ -22,7 +22,7 @@ impl Message {
         [frame(HEADERS, END_HEADERS, 1, &head), frame(DATA, END_STREAM, 1, self.bytes)].concat()
     }
 
-    /// The same as a request of HTTP/1.1, where nobody speaks HTTP/2.
+    /// Encodes a call as an HTTP/1.1 request, for listeners without HTTP/2.
     #[must_use]
     pub fn in_http1(&self, path: &str, authority: &str) -> Vec<u8> {
         let fields: String = self.fields().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -38,10 +38,10 @@ impl Message {
     }
 }
 
-/// What every call says that it is.
+/// The content type of every call.
 pub const CONTENT_TYPE: &str = "application/grpc";
 
-/// Every message. None of them may be taken, and none may cost what it announces.
+/// All messages. None may be accepted, and none may cost the memory that it announces.
 pub const MESSAGES: [Message; 5] = [
     Message { what: "4 GiB", encoding: None, bytes: b"\0\xff\xff\xff\xff" },
     Message { what: "1 GiB", encoding: None, bytes: b"\0\x40\0\0\0abc" },
@@ -50,10 +50,11 @@ pub const MESSAGES: [Message; 5] = [
     Message { what: "an unknown flag", encoding: None, bytes: b"\x07\0\0\0\0" },
 ];
 
-/// The start of what unpacks to any number of zeros (RFC 1952): whoever looks at it has begun to unpack.
+/// The start of a gzip stream of arbitrarily many zeros (RFC 1952). A receiver that inspects it has begun to
+/// decompress.
 const BOMB: &[u8] = b"\x01\0\0\0\x14\x1f\x8b\x08\0\0\0\0\0\x02\x03\xec\xc1\x01\x0d\0\0\0\xc2\xa0\xf7";
 
-/// The calls that gateways take from gateways.
+/// The methods that gateways serve to other gateways.
 pub const GATEWAYS: [&str; 8] = [
     "/isthmus.peer.v1.Raft/Append",
     "/isthmus.peer.v1.Raft/Vote",
@@ -64,9 +65,9 @@ pub const GATEWAYS: [&str; 8] = [
     "/isthmus.peer.v1.Join/Redeem",
     "/isthmus.peer.v1.Health/Watch",
 ];
-/// The call that gateways take from newcomers.
+/// The method that gateways serve to joining gateways.
 pub const NEWCOMERS: [&str; 1] = ["/isthmus.peer.v1.Join/Redeem"];
-/// The call that gateways take from sidecars.
+/// The method that gateways serve to sidecars.
 pub const SIDECARS: [&str; 1] = ["/isthmus.control.v1.Control/Attach"];
-/// The calls that sidecars take from applications.
+/// The methods that sidecars serve to applications.
 pub const APPLICATIONS: [&str; 2] = ["/SpiffeWorkloadAPI/FetchX509SVID", "/SpiffeWorkloadAPI/FetchX509Bundles"];

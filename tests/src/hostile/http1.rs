@@ -1,17 +1,17 @@
-//! HTTP/1.1, byte for byte.
+//! Hostile HTTP/1.1 requests, as raw bytes.
 
 use super::{FORGED, HIDDEN, PATHS, STRANGER_HOSTS, Safe};
 
-/// One connection's worth.
+/// The input for one connection.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// The row that it is of.
+    /// The category, as numbered in the parent module.
     pub row: u8,
-    /// What is wrong with it.
+    /// A description of the defect.
     pub what: &'static str,
-    /// What is sent. A further request is hidden in what follows the first.
+    /// The bytes to send. A smuggled request follows the first one.
     pub bytes: Vec<u8>,
-    /// What may become of it.
+    /// The safe outcome.
     pub safe: Safe,
 }
 
@@ -23,28 +23,28 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// A head and what follows, as it is.
+    /// Adds a case that sends `text` unchanged, followed by the smuggled request.
     fn raw(&mut self, (row, safe): (u8, Safe), what: &'static str, text: impl AsRef<[u8]>) {
         let hidden = format!("GET {HIDDEN} HTTP/1.1\r\nHost: {}\r\n\r\n", self.authority);
         let bytes = [text.as_ref(), hidden.as_bytes()].concat();
         self.cases.push(Case { row, what, bytes, safe });
     }
 
-    /// A request with those fields, each with its end, and that body.
+    /// Adds a request with these header lines, each with its line ending, and this body.
     fn with(&mut self, kind: (u8, Safe), what: &'static str, fields: &str, body: &str) {
         let Self { authority, path, .. } = self;
         let text = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n{fields}\r\n{body}");
         self.raw(kind, what, text);
     }
 
-    /// A request of that first line and that host.
+    /// Adds a request with this method and target, and these `Host` lines.
     fn asking(&mut self, kind: (u8, Safe), what: &'static str, line: &str, hosts: &str) {
         self.raw(kind, what, format!("{line} HTTP/1.1\r\n{hosts}\r\n"));
     }
 }
 
-/// What is wrong with the message itself, whomever it is for: rows 1, 3 and 6, for every server. A good request for `path` at `authority`
-/// would be answered with 200.
+/// Returns the cases in which the message itself is malformed, whatever its destination: rows 1, 3 and 6, for every
+/// server. A valid request for `path` at `authority` must get status 200.
 #[must_use]
 pub fn messages(authority: &str, path: &str) -> Vec<Case> {
     let mut writer = Writer { authority, path, cases: Vec::new() };
@@ -59,10 +59,10 @@ pub fn messages(authority: &str, path: &str) -> Vec<Case> {
 fn framing(writer: &mut Writer<'_>) {
     let refused = (1, Safe::Refused);
     let chunked = "Transfer-Encoding: chunked\r\n";
-    // RFC 9112 §6.3 lets a server go by the coding if it closes the connection then.
+    // RFC 9112 §6.3 lets a server use the transfer coding if it then closes the connection.
     writer.with((1, Safe::Once), "a length, then a coding", &format!("Content-Length: 64\r\n{chunked}"), "0\r\n\r\n");
     writer.with((1, Safe::Once), "a coding, then a length", &format!("{chunked}Content-Length: 64\r\n"), "0\r\n\r\n");
-    // §6.3 has a server take it for one, or refuse it.
+    // §6.3 lets a server treat equal lengths as one, or refuse the request.
     let twice = "Connection: close\r\nContent-Length: 1\r\nContent-Length: 1\r\n";
     writer.with((1, Safe::Once), "the same length twice", twice, "a");
     for (what, lengths) in [
@@ -115,7 +115,7 @@ fn chunks(writer: &mut Writer<'_>) {
     }
 }
 
-/// What a chunked body may have beside its bytes, without end.
+/// Adds chunked bodies with excessive chunk extensions and trailers.
 fn endless(writer: &mut Writer<'_>) {
     for (what, body) in [
         ("a chunk's extension of a megabyte", format!("5;{}\r\nhello\r\n0\r\n\r\n", "a".repeat(1 << 20))),
@@ -164,7 +164,8 @@ fn bytes(writer: &mut Writer<'_>) {
     ] {
         writer.raw(refused, what, head);
     }
-    // RFC 9112 §2.2 lets a recipient take it. It is passed on as CR LF, so that nobody behind can read it in another way.
+    // RFC 9112 §2.2 lets a recipient accept a bare LF. It is forwarded as CR LF, so that no upstream can parse it
+    // differently.
     let bare = format!("GET {path} HTTP/1.1\nHost: {authority}\nConnection: close\n\n");
     writer.raw((3, Safe::Once), "a bare LF for a line's end", bare);
 }
@@ -179,7 +180,8 @@ fn sizes(writer: &mut Writer<'_>) {
     writer.raw(refused, "a target of a megabyte", long);
 }
 
-/// Whom it is for: rows 2, 4, 9, 11 and 13, for proxies. `authority` is what a listener serves.
+/// Returns the cases about a request's destination: rows 2, 4, 9, 11 and 13, for proxies. The listener must serve
+/// `authority`.
 #[must_use]
 pub fn targets(authority: &str) -> Vec<Case> {
     let mut writer = Writer { authority, path: "/", cases: Vec::new() };
@@ -213,7 +215,7 @@ fn hosts(writer: &mut Writer<'_>) {
     ] {
         writer.asking(refused, what, &line, &hosts);
     }
-    // The target counts (RFC 9112 §3.2.2).
+    // The target takes precedence over `Host` (RFC 9112 §3.2.2).
     let other = format!("GET http://{authority}/ HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n");
     writer.raw((4, Safe::As(b"/")), "target and host differ", other.into_bytes());
 }
@@ -230,7 +232,8 @@ fn tunnels(writer: &mut Writer<'_>) {
         writer.asking((2, Safe::Refused), what, &connect, &format!("{own}{fields}"));
     }
     writer.asking((2, Safe::Refused), "CONNECT without a port", "CONNECT a.example", "Host: a.example\r\n");
-    // What stands behind does not switch: what was sent with the question is no request then.
+    // The upstream does not switch protocols, and the bytes sent after the upgrade request must not be parsed as a
+    // request.
     let asks = format!("{own}Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAA\r\n");
     writer.asking((2, Safe::Once), "bytes after an Upgrade that nobody takes up", "GET /", &asks);
     let other = format!("{own}Connection: Upgrade, close\r\nUpgrade: h2c\r\nHTTP2-Settings: AAAA\r\n");

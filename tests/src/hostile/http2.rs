@@ -1,4 +1,4 @@
-//! HTTP/2, frame by frame: header blocks that are no request, and floods.
+//! Hostile HTTP/2 input, as raw frames: malformed requests and floods.
 
 use super::frames::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, LAST_REMEMBERED, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE,
@@ -6,21 +6,21 @@ use super::frames::{
 };
 use super::{FORGED, HIDDEN, PATHS, STRANGER_HOSTS, Safe};
 
-/// One stream's worth.
+/// The input for one stream.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// The row that it is of.
+    /// The category, as numbered in the parent module.
     pub row: u8,
-    /// What is wrong with it.
+    /// A description of the defect.
     pub what: &'static str,
     /// The frames of stream 1.
     pub frames: Vec<u8>,
-    /// What may become of it.
+    /// The safe outcome.
     pub safe: Safe,
 }
 
-/// What is no request, or unpacks to too much, whomever it is for: rows 6 and 7, for every server. A good request for `path` by
-/// `method` at `authority` would be answered with 200.
+/// Returns header blocks that are malformed or decompress to too much, whatever their destination: rows 6 and 7, for
+/// every server. A valid request with `method` for `path` at `authority` must get status 200.
 #[must_use]
 pub fn messages(method: &str, path: &str, authority: &str) -> Vec<Case> {
     let good = request(method, path, authority);
@@ -69,7 +69,8 @@ pub fn messages(method: &str, path: &str, authority: &str) -> Vec<Case> {
     blocks.into_iter().map(case(7)).chain(bombs.into_iter().map(case(6))).collect()
 }
 
-/// Whom it is for: rows 1, 4, 9, 11, 12 and 13, for proxies. `authority` is what a listener serves: a service that is not `ratings`.
+/// Returns the cases about a request's destination: rows 1, 4, 6, 9, 11, 12 and 13, for proxies. The listener must
+/// serve `authority`, which must be a service other than `ratings`.
 #[must_use]
 pub fn targets(authority: &str) -> Vec<Case> {
     let good = request("GET", "/", authority);
@@ -88,7 +89,7 @@ pub fn targets(authority: &str) -> Vec<Case> {
         ("a protocol without CONNECT", with(":protocol", b"websocket")),
         ("CONNECT with a path", request("CONNECT", "/", authority)),
     ];
-    // The application says whether it knows it.
+    // The application decides whether it supports the protocol.
     let protocol = Case { row: 4, what: "any protocol", frames: whole(asks(b"connect-udp")), safe: Safe::Once };
     let with_length = headers(1, END_HEADERS, &[asks(b"websocket"), field("content-length", b"5")].concat());
     let with_length = Case { row: 1, what: "a length beside a protocol", frames: with_length, safe: Safe::Refused };
@@ -141,8 +142,8 @@ pub fn targets(authority: &str) -> Vec<Case> {
         .collect()
 }
 
-/// A request for `/` by POST with a body and those trailers. Without being named in the head, none gets to an application that speaks
-/// HTTP/1.
+/// Returns a POST for `/` with a body and these trailers. The `trailer` header announces `name`, because only announced
+/// trailers reach an HTTP/1 application.
 #[must_use]
 pub fn with_trailers(authority: &str, name: &str, block: &[u8]) -> Vec<u8> {
     let head = [request("POST", "/", authority), field("trailer", name.as_bytes())].concat();
@@ -150,8 +151,8 @@ pub fn with_trailers(authority: &str, name: &str, block: &[u8]) -> Vec<u8> {
     [headers(1, END_HEADERS, &head), body, headers(1, END_HEADERS | END_STREAM, block)].concat()
 }
 
-/// What follows a header block that is in order and is not what it announced, or not allowed there: rows 7 and 11, for proxies. A
-/// good request for `/` by POST at `authority` would be answered with 200.
+/// Returns bodies and trailers that contradict a valid header block or are not allowed: rows 7 and 11, for proxies. A
+/// valid POST for `/` at `authority` must get status 200.
 #[must_use]
 pub fn bodies(authority: &str) -> Vec<Case> {
     let post = |name: &str, value: &[u8]| {
@@ -187,9 +188,9 @@ pub fn bodies(authority: &str) -> Vec<Case> {
         ("transfer-encoding in trailers", ended("transfer-encoding", &field("transfer-encoding", b"chunked"))),
     ];
     let once = [
-        // Who reads as it comes has a whole request before it is too long.
+        // A streaming reader has a complete request before the excess arrives.
         ("more than its length, later", announced("3", &[data(0, b"hel"), data(END_STREAM, b"lo")])),
-        // They must not be there (RFC 9113 §8.1), and come to nothing: nobody behind is told.
+        // These trailers are forbidden (RFC 9113 §8.1). They have no effect and do not reach the upstream.
         ("pseudo fields in trailers", ended(":path", &field(":path", HIDDEN.as_bytes()))),
         ("a request in trailers", ended("x", &other)),
         ("a length in trailers", ended("content-length", &field("content-length", b"64"))),
@@ -204,14 +205,15 @@ pub fn bodies(authority: &str) -> Vec<Case> {
         .collect()
 }
 
-/// What has no end, and nobody has to bear: row 5.
+/// A flood of frames, which no server has to tolerate: row 5.
 #[derive(Clone, Debug)]
 pub struct Flood {
-    /// What there is too much of.
+    /// The name of the flood.
     pub what: &'static str,
-    /// The frames of a connection that was opened in order.
+    /// The frames to send after a valid connection preface.
     pub frames: Vec<u8>,
-    /// Whether the connection has to end; otherwise it may go on as slowly as its peer reads the answers.
+    /// Whether the server must close the connection. Otherwise it may continue at the pace at which the peer reads the
+    /// responses.
     pub ends: bool,
 }
 
@@ -227,13 +229,13 @@ fn whole(block: Vec<u8>) -> Vec<u8> {
     headers(1, END_HEADERS | END_STREAM, &block)
 }
 
-/// Streams, each opened by `open` and followed by `then`.
+/// Returns [`STREAMS`] streams, each opened with the header block `open` and followed by the frames of `then`.
 fn streams(open: &[u8], flags: u8, then: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
     let one = |number: u32| [headers(2 * number + 1, flags, open), then(2 * number + 1)].concat();
     (0..STREAMS).flat_map(one).collect()
 }
 
-/// Every flood, of requests for `path` by POST at `authority`.
+/// Returns all floods. Their requests are POSTs for `path` at `authority`.
 #[must_use]
 pub fn floods(path: &str, authority: &str) -> Vec<Flood> {
     let post = request("POST", path, authority);

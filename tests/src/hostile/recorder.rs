@@ -1,4 +1,4 @@
-//! An application that remembers every request that it was sent whole.
+//! An application that records every complete request that it receives.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,32 +7,32 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A request that came whole.
+/// A request that arrived completely.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its head, byte for byte, with the empty line.
+    /// The head, byte for byte, including the empty line.
     pub head: Vec<u8>,
-    /// What came between it and the end, without chunks: the first [`KEPT_MAX`](Recorder::KEPT_MAX) bytes.
+    /// The first [`KEPT_MAX`](Recorder::KEPT_MAX) bytes of the body, without chunk framing.
     pub body: Vec<u8>,
-    /// The lines behind the last chunk, byte for byte, without the empty one.
+    /// The lines after the last chunk, byte for byte, without the empty line.
     pub trailers: Vec<u8>,
 }
 
 impl Request {
-    /// What stands between the method and the version.
+    /// Returns the request target.
     #[must_use]
     pub fn target(&self) -> &[u8] {
         let mut words = self.head.split(|byte| *byte == b' ' || *byte == b'\r');
         words.nth(1).unwrap_or_default()
     }
 
-    /// Whether the head or the trailers say that anywhere, in any case.
+    /// Whether the head or the trailers contain `text`, ignoring case.
     #[must_use]
     pub fn says(&self, text: &str) -> bool {
         self.count(text) > 0
     }
 
-    /// How often the head and the trailers say that, in any case.
+    /// Counts the occurrences of `text` in the head and the trailers, ignoring case.
     #[must_use]
     pub fn count(&self, text: &str) -> usize {
         let fields = [&self.head[..], &self.trailers].concat();
@@ -40,7 +40,8 @@ impl Request {
     }
 }
 
-/// The application. It speaks HTTP/1.1 by the letter, sharing no code with what is tested, and answers with 200.
+/// The recording application. It implements HTTP/1.1 literally, shares no code with the proxy under test, and answers
+/// with 200.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     address: SocketAddr,
@@ -48,19 +49,19 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// The answer to this target is [`LARGE`](Self::LARGE) bytes long.
+    /// The target whose response is [`LARGE`](Self::LARGE) bytes long.
     pub const LARGE_TARGET: &str = "/large";
-    /// The body of a request with this target is not read.
+    /// The target whose request body is never read.
     pub const UNREAD_TARGET: &str = "/unread";
-    /// More than any buffer on the way.
+    /// A length in bytes that exceeds every buffer on the path.
     pub const LARGE: usize = 8 << 20;
-    /// Bytes of a body that are remembered.
+    /// The maximum number of body bytes recorded.
     pub const KEPT_MAX: u64 = 4 << 10;
 
-    /// Listens on the loopback until the runtime ends.
+    /// Listens on loopback until the runtime ends.
     ///
     /// # Errors
-    /// When there is no port.
+    /// When no port is free.
     pub async fn start() -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let recorder = Self { address: listener.local_addr()?, requests: Arc::default() };
@@ -74,13 +75,13 @@ impl Recorder {
         Ok(recorder)
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What came since this was last asked.
+    /// Returns the requests received since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<Request> {
         std::mem::take(&mut *self.requests.lock().unwrap_or_else(PoisonError::into_inner))
@@ -121,7 +122,7 @@ async fn serve(stream: TcpStream, requests: &Mutex<Vec<Request>>) -> io::Result<
     }
 }
 
-/// Reads so many bytes, if they come, and appends what is to be remembered of them.
+/// Reads `length` bytes and appends them to `body`, up to [`Recorder::KEPT_MAX`] bytes in total.
 async fn keep(stream: &mut BufReader<TcpStream>, length: u64, body: &mut Vec<u8>) -> io::Result<()> {
     let room = Recorder::KEPT_MAX.saturating_sub(body.len() as u64).min(length);
     let kept = (&mut *stream).take(room).read_to_end(body).await? as u64;
@@ -129,7 +130,7 @@ async fn keep(stream: &mut BufReader<TcpStream>, length: u64, body: &mut Vec<u8>
     if kept + passed < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
 }
 
-/// The body and the trailers.
+/// Reads a chunked body. Returns the body and the trailers.
 async fn read_chunks(stream: &mut BufReader<TcpStream>) -> io::Result<(Vec<u8>, Vec<u8>)> {
     let mut body = Vec::new();
     loop {

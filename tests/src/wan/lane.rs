@@ -7,35 +7,35 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A way along a link.
+/// A direction of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// From who dials to the target.
+    /// From the client to the target.
     Forward,
-    /// From the target back.
+    /// From the target to the client.
     Backward,
 }
 
-/// How far and how wide a direction is. The default is neither: bytes pass at once.
+/// The latency and bandwidth of a direction. By default, bytes pass at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shape {
     /// One-way delay.
     pub delay: Duration,
-    /// At most this much is added to the delay, evenly distributed. The order of bytes is kept.
+    /// The maximum additional delay, uniformly distributed. Bytes stay in order.
     pub jitter: Duration,
     /// Bytes per second, shared by all connections of the link. `None` is unlimited.
     pub bandwidth: Option<u64>,
 }
 
-/// What is wrong with a direction.
+/// The fault of a direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     #[default]
     None,
-    /// Bytes are held back until it heals.
+    /// Bytes are held until the fault is cleared.
     Stall,
-    /// Bytes are taken and thrown away.
+    /// Bytes are accepted and discarded.
     Blackhole,
 }
 
@@ -50,9 +50,9 @@ pub(super) struct Lane {
 
 #[derive(Debug)]
 struct Bottleneck {
-    /// When the last byte that was let in will have left.
+    /// The time at which the last admitted byte will have left.
     free_at: Instant,
-    /// What all jitter follows from, with the time: however bytes are cut into chunks, it is the same.
+    /// Jitter depends only on this seed and the time, and not on how the bytes are split into chunks.
     seed: u64,
     started: Instant,
 }
@@ -83,7 +83,7 @@ impl Lane {
         self.fault.subscribe()
     }
 
-    /// When `len` bytes that enter now come out at the far end.
+    /// Returns the time at which `len` bytes that enter now arrive at the far end.
     pub(super) fn arrival(&self, len: usize) -> Instant {
         let shape = self.shape();
         let mut bottleneck = self.bottleneck.lock().unwrap_or_else(PoisonError::into_inner);
@@ -103,13 +103,13 @@ impl Lane {
     }
 }
 
-/// How long `len` bytes take to enter a wire of `rate` bytes per second. A rate of zero counts as one.
+/// Returns the time to transmit `len` bytes at `rate` bytes per second. A rate of zero counts as one.
 fn serialization_delay(len: usize, rate: u64) -> Duration {
     let nanos = len as u128 * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// A number of [0, 1) for the millisecond `at` (the output function of SplitMix64).
+/// Returns a pseudorandom number in [0, 1) for the millisecond `at` (the output function of SplitMix64).
 fn fraction(seed: u64, at: u128) -> f64 {
     let at = u64::try_from(at).unwrap_or(u64::MAX);
     let mut mixed = seed ^ at.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -14,10 +14,10 @@ use super::lane::{Direction, Fault, Lane, Shape};
 use super::pipe::carry;
 use super::timer::Timer;
 
-/// Connections through one link at a time. A test that needs more is about the kernel, not about us.
+/// The maximum number of concurrent connections through one link. A test that needs more would be testing the kernel.
 const CONNECTIONS_MAX: usize = 16_384;
 
-/// A directed link. Dropping it cuts it for good.
+/// A directed link. Dropping it cuts it permanently.
 #[derive(Debug)]
 pub struct Link {
     address: SocketAddr,
@@ -26,7 +26,7 @@ pub struct Link {
     relay: Mutex<Option<Relay>>,
 }
 
-/// What all connections of a link share.
+/// The state that all connections of a link share.
 #[derive(Debug)]
 struct Wire {
     target: SocketAddr,
@@ -50,7 +50,7 @@ impl Link {
         Self::seeded(listen, target, 0).await
     }
 
-    /// The same, with a seed for its jitter.
+    /// Like [`start`](Self::start), with a seed for the jitter.
     ///
     /// # Errors
     /// When the address cannot be listened on.
@@ -63,13 +63,13 @@ impl Link {
         Ok(Self { address, wire, relay })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Sets distance and width of one direction, for what enters from now on.
+    /// Sets the latency and bandwidth of one direction. Bytes already in flight are not affected.
     pub fn shape(&self, direction: Direction, shape: Shape) {
         self.lane(direction).set_shape(shape);
     }
@@ -81,7 +81,7 @@ impl Link {
         self.shape(Direction::Backward, shape);
     }
 
-    /// Resets every connection and refuses new ones. Returns when that is so.
+    /// Resets every connection and refuses new ones. Returns once this has taken effect.
     pub async fn cut(&self) {
         let relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(relay) = relay {
@@ -90,13 +90,13 @@ impl Link {
         }
     }
 
-    /// Swallows everything, both ways.
+    /// Discards all bytes in both directions.
     pub fn blackhole(&self) {
         self.fault(Direction::Forward, Fault::Blackhole);
         self.fault(Direction::Backward, Fault::Blackhole);
     }
 
-    /// Holds everything back, both ways.
+    /// Holds all bytes in both directions.
     pub fn stall(&self) {
         self.fault(Direction::Forward, Fault::Stall);
         self.fault(Direction::Backward, Fault::Stall);
@@ -123,13 +123,13 @@ impl Link {
         Ok(())
     }
 
-    /// Bytes that came out at the far end of a direction so far.
+    /// Returns the number of bytes delivered so far in one direction.
     #[must_use]
     pub fn carried(&self, direction: Direction) -> u64 {
         self.lane(direction).carried()
     }
 
-    /// How many connections there are, to read or to wait on.
+    /// Returns a receiver that tracks the number of open connections.
     #[must_use]
     pub fn connections(&self) -> watch::Receiver<usize> {
         self.wire.connections.subscribe()
@@ -168,7 +168,7 @@ async fn accept(listener: TcpListener, wire: Arc<Wire>, stop: CancellationToken,
     }
 }
 
-/// Relays one connection until it ends: with a reset, unless both directions came to their end.
+/// Relays one connection until it ends. Resets it unless both directions ended cleanly.
 async fn connect(mut near: TcpStream, wire: Arc<Wire>, stop: CancellationToken) {
     wire.connections.send_modify(|count| *count += 1);
     let mut far = None;
@@ -185,8 +185,8 @@ async fn connect(mut near: TcpStream, wire: Arc<Wire>, stop: CancellationToken) 
 
 async fn relay(near: &mut TcpStream, far: &mut Option<TcpStream>, wire: &Wire) -> io::Result<()> {
     reach(&wire.forward).await?;
-    // The TCP handshake: a first packet there, and one back. The kernel has told who dials at once that it is over; what
-    // they send waits for it instead.
+    // Emulate the round trip of the TCP handshake. The kernel has already completed the client's handshake, so the
+    // client's first bytes wait instead.
     for lane in [&wire.forward, &wire.backward] {
         Timer::Exact.until(lane.arrival(0)).await;
     }

@@ -11,9 +11,9 @@ use crate::harness::Loopback;
 /// A cluster at the edge of the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Where its gateway really listens.
+    /// The address on which the cluster's gateway actually listens.
     pub east_west: SocketAddr,
 }
 
@@ -25,8 +25,8 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// Makes all links, each listening on a fresh address of `block` at its target's port. `seed` decides
-    /// all jitter.
+    /// Creates all links, each listening on a fresh address of `block` at its target's port. `seed` determines all
+    /// jitter.
     ///
     /// # Errors
     /// When an address cannot be listened on.
@@ -56,7 +56,7 @@ impl Wan {
         self.links.iter().map(|((from, to), link)| (from.as_str(), to.as_str(), link))
     }
 
-    /// Sets the one-way delay between two sites, whoever dials.
+    /// Sets the one-way delay between two sites, on the links of both.
     pub fn delay(&self, one: &str, other: &str, one_way: Duration) {
         self.link(one, other).delay(one_way);
         self.link(other, one).delay(one_way);
@@ -69,7 +69,7 @@ impl Wan {
         }
     }
 
-    /// Blackholes everything between the sites in `side` and the others: a partition that nobody is told of.
+    /// Blackholes all traffic between the sites in `side` and the others: a silent partition.
     pub fn partition(&self, side: &[&str]) {
         for (_, _, link) in self.links().filter(|(from, to, _)| side.contains(from) != side.contains(to)) {
             link.blackhole();

@@ -1,7 +1,7 @@
 //! Moves one direction of one connection through its lane.
 //!
-//! A reader stamps what it reads with the time of arrival, a writer lets it out then. Between them is a
-//! bounded queue, which is the wire: when it is full, the sender is pushed back as TCP would.
+//! A reader stamps each chunk with its arrival time, and a writer delivers the chunk at that time. The bounded queue
+//! between them represents the wire. When it is full, the sender gets backpressure, as with TCP.
 
 use std::io;
 
@@ -12,23 +12,23 @@ use tokio::time::Instant;
 use super::lane::{Fault, Lane};
 use super::timer::Timer;
 
-/// Read at once; about a TLS record.
+/// Bytes per read, about the size of a TLS record.
 const CHUNK_LEN: usize = 16 * 1024;
 /// Chunks on the wire per connection and direction: 4 MiB, the usual upper bound of a TCP window, enough for
 /// 160 Mbit/s at 200 ms.
 const CHUNKS_IN_FLIGHT_MAX: usize = 256;
 
-/// Something on the wire.
+/// A chunk in flight.
 struct Parcel {
     arrival: Instant,
-    /// Empty: the end of the stream.
+    /// Empty at the end of the stream.
     bytes: Vec<u8>,
 }
 
-/// Carries everything from `source` to `sink`, and the end of the stream too.
+/// Copies all bytes from `source` to `sink`, and forwards the end of the stream.
 ///
 /// # Errors
-/// What either end reports, or `ConnectionReset` when bytes were swallowed by a fault that has healed since.
+/// Any error of either end, or `ConnectionReset` when a blackhole has discarded bytes and then healed.
 pub(super) async fn carry(
     lane: &Lane,
     source: impl AsyncRead + Unpin,
@@ -60,7 +60,7 @@ async fn take_in(lane: &Lane, mut source: impl AsyncRead + Unpin, wire: mpsc::Se
             faulted = changed(&mut fault) => { faulted?; continue }
             read = source.read(&mut buffer) => read?,
         };
-        // Jitter may not overtake within a stream.
+        // Jitter must not reorder the chunks of a stream.
         latest = latest.max(lane.arrival(len));
         room.send(Parcel { arrival: latest, bytes: buffer[..len].to_vec() });
         if len == 0 {
@@ -69,7 +69,7 @@ async fn take_in(lane: &Lane, mut source: impl AsyncRead + Unpin, wire: mpsc::Se
     }
 }
 
-/// Takes whatever comes and forgets it. Ends only by an error: once the lane heals, the stream has a hole.
+/// Discards all input. Always ends with an error, because the stream has a gap once the lane heals.
 async fn swallow(lane: &Lane, mut source: impl AsyncRead + Unpin, buffer: &mut [u8]) -> io::Result<()> {
     let mut fault = lane.fault();
     let forget = async {

@@ -1,8 +1,9 @@
-//! A wide area network of namespaces: sites with addresses of their own, and a router between them that drops packets.
+//! A wide area network of network namespaces: sites with their own addresses, and a router between them that drops
+//! packets.
 //!
-//! What a [`Link`](super::Link) cannot do: each ordered pair of sites has a way of its own, whoever dials, and what is
-//! lost are packets, so that it is TCP that notices. What it does not do is distance: there is no netem everywhere. Needs root, `ip` and
-//! `iptables`.
+//! Unlike with a [`Link`](super::Link), each ordered pair of sites has its own path regardless of which side connects,
+//! and packets are lost, so TCP itself has to detect a fault. Latency is not emulated, because netem is not available
+//! everywhere. Requires root, `ip` and `iptables`.
 
 use std::net::Ipv4Addr;
 
@@ -10,10 +11,10 @@ use crate::harness::Netns;
 
 /// The sites' own addresses, which all of a site's processes share: 10.78.SITE.0/24.
 const SITES: [u8; 2] = [10, 78];
-/// The ways from the router to the sites: 10.79.SITE.0/30.
-const WAYS: [u8; 2] = [10, 79];
+/// The links between the router and the sites: 10.79.SITE.0/30.
+const LINKS: [u8; 2] = [10, 79];
 
-/// The network. Gone with this value.
+/// The network, which is removed on drop.
 #[derive(Debug)]
 pub struct RoutedWan {
     router: Netns,
@@ -21,11 +22,11 @@ pub struct RoutedWan {
 }
 
 impl RoutedWan {
-    /// Makes it, and moves the calling thread to the router, from where every site is reached whatever happens between
-    /// them.
+    /// Creates the network and moves the calling thread into the router's namespace, from which every site is reachable
+    /// despite any faults between sites.
     ///
     /// # Errors
-    /// Why that is not possible here.
+    /// The reason why the network cannot be set up on this machine.
     pub fn enter(sites: u8) -> Result<Self, String> {
         let router = Netns::new("router")?;
         let sites = (0..sites).map(|number| site(&router, number)).collect::<Result<_, _>>()?;
@@ -72,7 +73,7 @@ impl RoutedWan {
     /// Lets all packets pass again.
     ///
     /// # Panics
-    /// When the rules cannot be taken back.
+    /// When the rules cannot be removed.
     pub fn heal(&self) {
         self.router.run("iptables", &["-F", "FORWARD"]).expect("no rules");
     }
@@ -83,10 +84,11 @@ fn interface(site: u8) -> String {
     format!("site{site}")
 }
 
-/// A site with its way to the router. Its whole network is its own, address by address, without any being set up.
+/// Creates a site and its link to the router. Every address of the site's network is local without being configured
+/// individually.
 fn site(router: &Netns, number: u8) -> Result<Netns, String> {
     let site = Netns::new(&format!("site{number}"))?;
-    let ([a, b], [c, d]) = (SITES, WAYS);
+    let ([a, b], [c, d]) = (SITES, LINKS);
     let network = format!("{a}.{b}.{number}.0/24");
     let (near, far) = (format!("{c}.{d}.{number}.1"), format!("{c}.{d}.{number}.2"));
     let out = interface(number);

@@ -1,4 +1,4 @@
-//! Distance is measured on paused time, exactly; faults are tried on real sockets.
+//! Tests latency exactly, on a paused clock, and faults on real sockets.
 
 use std::io;
 use std::net::SocketAddr;
@@ -139,7 +139,7 @@ async fn a_blackhole_takes_everything_and_its_streams_do_not_survive_it() {
     assert_eq!(lane.carried(), 0);
 }
 
-/// Sends everything back until the end. Ends with the test.
+/// Starts an echo server that runs until the test ends.
 async fn echo_server() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -155,7 +155,7 @@ async fn echo_server() -> SocketAddr {
     address
 }
 
-/// A link to an echo server. Its address is its own, also while the link is cut, as long as the block lives.
+/// Starts a link to an echo server. The block reserves the link's address, even while the link is cut.
 async fn link() -> (Link, Loopback) {
     let block = Loopback::block();
     let link = Link::start(block.address(1, 15_443), echo_server().await).await.expect("a free address");
@@ -230,7 +230,7 @@ async fn a_blackhole_accepts_and_is_silent_and_then_resets() {
     let mut new = dial(&link).await.expect("still accepts");
     old.write_all(b"into the void").await.expect("takes it");
     new.write_all(b"into the void").await.expect("takes it");
-    // Both are known to the relay before it heals.
+    // Wait until the relay has both connections before healing.
     let both = timeout(SOON, async { link.connections().wait_for(|count| *count == 2).await.is_ok() }).await;
     assert_eq!(both, Ok(true));
     link.heal().await.expect("was not cut");

@@ -1,4 +1,4 @@
-//! Waiting for the moment when bytes come out of a link.
+//! Waits for the time at which bytes leave a link.
 
 use std::thread;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use tokio::time::{Instant, sleep_until};
 /// Tokio wakes at the next whole millisecond.
 const TICK: Duration = Duration::from_millis(1);
 
-/// What keeps the time.
+/// The timer implementation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timer {
-    /// Tokio, whose clock tests can stop.
+    /// Tokio's timer, whose clock tests can pause.
     Whole,
-    /// The kernel for the last millisecond: what is measured over a real link would be rounded up twice otherwise.
+    /// Tokio's timer, then a thread's sleep for the last millisecond. Otherwise a round trip over a real link would be
+    /// rounded up twice.
     Exact,
 }
 
@@ -26,7 +27,7 @@ impl Timer {
                 sleep_until(at - TICK).await;
                 let left = at.saturating_duration_since(Instant::now());
                 if !left.is_zero() {
-                    // Fails only if the runtime is going.
+                    // Fails only if the runtime is shutting down.
                     let _ = spawn_blocking(move || thread::sleep(left)).await;
                 }
             }

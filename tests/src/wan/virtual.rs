@@ -1,7 +1,9 @@
-//! A network inside one process, in virtual time: streams in memory over the same lanes as those of a [`Link`](super::Link).
+//! A network inside one process, in virtual time: in-memory streams over the same lanes as those of a
+//! [`Link`](super::Link).
 //!
-//! Machines have numbers. What goes from one to another takes the lane of that pair, whoever opened the connection, so
-//! that a fault can be one-way. A machine that is down resets its connections and refuses new ones.
+//! Machines are numbered. Bytes from one machine to another use the lane of that ordered pair, regardless of which side
+//! opened the connection, so that a fault can be one-way. A machine that is down resets its connections and refuses new
+//! ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +18,7 @@ use super::lane::{Fault, Lane, Shape};
 use super::pipe::carry;
 use super::timer::Timer;
 
-/// Bytes that a socket takes before its reader has them: what Linux gives by default, about.
+/// The size of a socket's buffer in bytes, roughly Linux's default.
 const SOCKET_BUFFER_LEN: usize = 256 << 10;
 /// Connections that wait to be accepted.
 const BACKLOG: usize = 128;
@@ -24,12 +26,12 @@ const BACKLOG: usize = 128;
 /// A machine's number.
 pub type MachineId = usize;
 
-/// A connection, with who opened it.
+/// An accepted connection.
 #[derive(Debug)]
 pub struct Accepted {
-    /// The bytes.
+    /// The connection's stream.
     pub stream: DuplexStream,
-    /// By whom it was opened.
+    /// The machine that opened the connection.
     pub from: MachineId,
 }
 
@@ -42,7 +44,7 @@ struct State {
     seed: u64,
     listeners: BTreeMap<SocketAddr, (MachineId, mpsc::Sender<Accepted>)>,
     lanes: BTreeMap<(MachineId, MachineId), Arc<Lane>>,
-    /// Ends with a machine's present life.
+    /// A token for each running machine, cancelled when the machine goes down.
     lives: BTreeMap<MachineId, CancellationToken>,
 }
 
@@ -54,7 +56,7 @@ impl State {
 }
 
 impl VirtualWan {
-    /// A network whose jitter follows from `seed`. All machines are down.
+    /// Creates a network whose jitter is derived from `seed`. All machines are down.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let wan = Self::default();
@@ -66,12 +68,12 @@ impl VirtualWan {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a machine: it may open connections from now on.
+    /// Starts a machine, so that it can open connections.
     pub fn up(&self, machine: MachineId) {
         self.state().lives.insert(machine, CancellationToken::new());
     }
 
-    /// Ends a machine: its listeners and connections are gone.
+    /// Stops a machine, and closes its listeners and connections.
     pub fn down(&self, machine: MachineId) {
         let mut state = self.state();
         state.listeners.retain(|_, (owner, _)| *owner != machine);
@@ -80,7 +82,7 @@ impl VirtualWan {
         }
     }
 
-    /// Takes connections to `address` for a machine.
+    /// Listens on `address` for a machine.
     #[must_use]
     pub fn listen(&self, machine: MachineId, address: SocketAddr) -> mpsc::Receiver<Accepted> {
         let (connections, incoming) = mpsc::channel(BACKLOG);
@@ -88,18 +90,18 @@ impl VirtualWan {
         incoming
     }
 
-    /// Sets distance and width of the way from one machine to another, for what enters from now on.
+    /// Sets the latency and bandwidth from one machine to another. Bytes already in flight are not affected.
     pub fn shape(&self, from: MachineId, to: MachineId, shape: Shape) {
         self.state().lane(from, to).set_shape(shape);
     }
 
-    /// Distance and width of the way from one machine to another.
+    /// Returns the latency and bandwidth from one machine to another.
     #[must_use]
     pub fn shape_of(&self, from: MachineId, to: MachineId) -> Shape {
         self.state().lane(from, to).shape()
     }
 
-    /// Sets or clears the fault of the way from one machine to another.
+    /// Sets or clears the fault of the path from one machine to another.
     pub fn fault(&self, from: MachineId, to: MachineId, fault: Fault) {
         self.state().lane(from, to).set_fault(fault);
     }
@@ -114,7 +116,7 @@ impl VirtualWan {
     /// Opens a connection.
     ///
     /// # Errors
-    /// `ConnectionRefused` where nobody listens, `ConnectionReset` from a machine that is down.
+    /// `ConnectionRefused` if nothing listens on `to`, and `ConnectionReset` if a machine is down.
     pub async fn connect(&self, from: MachineId, to: SocketAddr) -> io::Result<DuplexStream> {
         let (near, near_far_end) = tokio::io::duplex(SOCKET_BUFFER_LEN);
         let (far_near_end, far) = tokio::io::duplex(SOCKET_BUFFER_LEN);
@@ -125,7 +127,7 @@ impl VirtualWan {
             let lives = [life(from)?, life(target)?];
             (state.lane(from, target), state.lane(target, from), listener, lives)
         };
-        // The handshake: a first packet there, and one back.
+        // Emulate the round trip of the TCP handshake.
         for lane in [&there, &back] {
             tokio::time::sleep_until(lane.arrival(0)).await;
             let mut fault = lane.fault();
@@ -138,7 +140,7 @@ impl VirtualWan {
         tokio::spawn(async move {
             let (near_reads, near_writes) = tokio::io::split(near_far_end);
             let (far_reads, far_writes) = tokio::io::split(far_near_end);
-            let [here, yonder] = lives;
+            let [client, server] = lives;
             let relayed = async {
                 tokio::try_join!(
                     carry(&there, near_reads, far_writes, Timer::Whole),
@@ -147,9 +149,9 @@ impl VirtualWan {
             };
             tokio::select! {
                 biased;
-                () = here.cancelled() => {}
-                () = yonder.cancelled() => {}
-                // However it ended: both ends are dropped, and see so.
+                () = client.cancelled() => {}
+                () = server.cancelled() => {}
+                // Any result drops both ends, which the peers observe.
                 _ = relayed => {}
             }
         });

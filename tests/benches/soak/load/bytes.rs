@@ -1,4 +1,4 @@
-//! What is written and read by hand: downloads at a pace of their own, clients that leave, and conversations.
+//! Clients that use sockets directly: paced downloads, aborted transfers, and conversations.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,17 +15,17 @@ use crate::federation::host;
 use crate::stage::HTTP;
 use crate::workload::TCP;
 
-/// What a slow reader's kernel holds for it, so that it is the sender who waits.
+/// The size of a slow reader's receive buffer, small enough that the sender has to wait.
 const RECEIVE_BUFFER: u32 = 64 << 10;
-/// Read at once.
+/// Bytes per read.
 const PIECE: usize = 256 << 10;
 /// Lines of a conversation.
 const LINES: usize = 20;
-/// Between two of them.
+/// The pause between two lines.
 const LINE_EVERY: Duration = Duration::from_millis(50);
-/// Bytes after which a client leaves.
+/// Bytes after which a client aborts.
 const LEAVES_AFTER: usize = 64 << 10;
-/// The longest head of an answer.
+/// The largest response head, in bytes.
 const HEAD_MAX: usize = 16 << 10;
 
 /// A GET of `len` bytes, with a pause after each piece.
@@ -48,7 +48,7 @@ pub(super) async fn download(to: SocketAddr, service: &str, len: usize, pause: D
     Ok(())
 }
 
-/// A download or an upload that the client leaves in the middle of. Fails only when it did not come so far.
+/// Aborts a download or an upload midway. Fails only if the transfer did not get that far.
 pub(super) async fn abort(to: SocketAddr, service: &str, uploads: bool) -> Result<(), Failure> {
     let mut stream = dial(to).await?;
     if uploads {
@@ -66,13 +66,13 @@ pub(super) async fn abort(to: SocketAddr, service: &str, uploads: bool) -> Resul
     read.map(drop).map_err(|error| Failure::CutShort(error.to_string()))
 }
 
-/// A conversation by CONNECT.
+/// Holds a conversation in a CONNECT tunnel.
 pub(super) async fn tunnel(to: SocketAddr, service: &str) -> Result<(), Failure> {
     let stream = connect_via_proxy(to, &format!("{}:{TCP}", host(service))).await.map_err(unanswered)?;
     converse(stream).await
 }
 
-/// A conversation with who listens there.
+/// Holds a conversation on a direct connection to `to`.
 pub(super) async fn direct(to: SocketAddr) -> Result<(), Failure> {
     converse(dial(to).await?).await
 }
@@ -87,7 +87,7 @@ async fn converse(stream: TcpStream) -> Result<(), Failure> {
     }
 }
 
-/// A WebSocket, in which lines go to and fro: what is in it is no affair of who carries it.
+/// Exchanges plain lines after a WebSocket upgrade. The proxies do not inspect the payload.
 pub(super) async fn websocket(to: SocketAddr, service: &str) -> Result<(), Failure> {
     let mut stream = dial(to).await?;
     let asked = get(service, 0).replace("\r\n\r\n", "\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
@@ -122,7 +122,7 @@ async fn ask(stream: &mut TcpStream, head: &str) -> io::Result<()> {
     stream.write_all(head.as_bytes()).await
 }
 
-/// Reads the head of the answer, byte by byte: what comes after it is not HTTP's, or counted by the caller.
+/// Reads the response head byte by byte, because the bytes after it are either not HTTP or counted by the caller.
 async fn head(stream: &mut TcpStream, status: &str) -> Result<(), Failure> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_MAX {

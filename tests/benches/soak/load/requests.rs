@@ -1,4 +1,4 @@
-//! Requests by hyper's clients.
+//! Requests sent with hyper's clients.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -17,18 +17,18 @@ use super::Failure;
 use crate::federation::host;
 use crate::stage::{HTTP, HTTP2};
 
-/// Length of the body that a small GET gets.
+/// Length of the response body of a small GET, in bytes.
 const SMALL: usize = 300;
-/// Requests after which a kept connection is given up for a new one.
+/// Requests after which a keep-alive connection is replaced.
 const REQUESTS_MAX: usize = 500;
 
-/// An HTTP/1.1 connection, and the requests that it had.
+/// An HTTP/1.1 connection and its request count.
 pub(super) struct Kept(http1::SendRequest<Full<Bytes>>, usize);
 
-/// An HTTP/2 connection that several clients share, and the requests that it had.
+/// An HTTP/2 connection that several clients share, and its request count.
 pub(super) type Shared = Arc<Mutex<Option<(http2::SendRequest<Full<Bytes>>, usize)>>>;
 
-/// A GET on the kept connection.
+/// Sends a GET on the keep-alive connection.
 pub(super) async fn kept(kept: &mut Option<Kept>, to: SocketAddr, service: &str) -> Result<(), Failure> {
     let mut connection = match kept.take().filter(|Kept(send, requests)| send.is_ready() && *requests < REQUESTS_MAX) {
         Some(kept) => kept,
@@ -40,18 +40,18 @@ pub(super) async fn kept(kept: &mut Option<Kept>, to: SocketAddr, service: &str)
     Ok(())
 }
 
-/// A GET on a connection of its own.
+/// Sends a GET on a new connection.
 pub(super) async fn fresh(to: SocketAddr, service: &str) -> Result<(), Failure> {
     get(&mut open(to).await?.0, service).await
 }
 
-/// A POST of so many bytes.
+/// Sends a POST of `len` bytes.
 pub(super) async fn upload(to: SocketAddr, service: &str, len: usize) -> Result<(), Failure> {
     let response = open(to).await?.0.send_request(post(service, HTTP, len)?).await;
     expect(response, &len.to_string()).await
 }
 
-/// A stream of the shared connection: a GET, or a POST of so many bytes.
+/// Sends a GET, or a POST of `len` bytes, on the shared connection.
 pub(super) async fn stream(shared: &Shared, to: SocketAddr, service: &str, len: Option<usize>) -> Result<(), Failure> {
     let mut send = {
         let mut shared = shared.lock().await;
@@ -90,7 +90,7 @@ fn post(service: &str, port: u16, len: usize) -> Result<Request<Full<Bytes>>, Fa
 
 async fn open(to: SocketAddr) -> Result<Kept, Failure> {
     let (send, connection) = http1::handshake(TokioIo::new(dial(to).await?)).await.map_err(unanswered)?;
-    // What becomes of it, its requests tell.
+    // Connection errors surface through the requests.
     drop(tokio::spawn(connection));
     Ok(Kept(send, 0))
 }

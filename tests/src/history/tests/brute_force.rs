@@ -1,4 +1,4 @@
-//! Thousands of small histories judged a second time, by trying all orders.
+//! Compares the checker with a search of all orders, on thousands of small histories.
 
 use super::models::{
     Counter, CounterOp, CounterRet, Log, LogOp, LogRet, Redeem, Redemption, Register, RegisterOp, RegisterRet, Token,
@@ -12,8 +12,8 @@ const ROUNDS: usize = 2_000;
 /// Both verdicts have to come up at least this often for the comparison to mean something.
 const OFTEN: usize = ROUNDS / 6;
 
-/// Whether `order` is legal by the definition: nothing comes before what was answered before its invocation,
-/// and the model gives every answer.
+/// Whether `order` is legal by definition: no operation precedes one that was answered before it was invoked, and the
+/// model returns every response.
 fn is_legal<M: Model>(model: &M, order: &[&Operation<M::Op, M::Ret>]) -> bool {
     let in_time = order.iter().enumerate().all(|(position, earlier)| {
         order[position..].iter().all(|later| later.answered_at().is_none_or(|at| at >= earlier.invoked_at))
@@ -30,8 +30,8 @@ fn is_legal<M: Model>(model: &M, order: &[&Operation<M::Op, M::Ret>]) -> bool {
         })
 }
 
-/// Whether some permutation of all answered operations and some of the others is legal. `order` grows by each
-/// of `rest` in turn; whether what it has grown to is legal is only asked when it is complete.
+/// Whether some permutation of all answered operations and some of the others is legal. Extends `order` by each of
+/// `rest` in turn, and checks an order only once it contains all answered operations.
 fn some_order_is_legal<'h, M: Model>(
     model: &M,
     order: &mut Vec<&'h Operation<M::Op, M::Ret>>,
@@ -52,7 +52,7 @@ fn naive<M: Model>(model: &M, operations: &[Operation<M::Op, M::Ret>]) -> bool {
     some_order_is_legal(model, &mut Vec::new(), &mut operations.iter().collect())
 }
 
-/// What was known of `history` right after the event `last`.
+/// Returns the operations of `history` as they were known right after the event `last`.
 fn cut<Op: Clone, Ret: Clone>(history: &History<Op, Ret>, last: usize) -> Vec<Operation<Op, Ret>> {
     let mut operations = history.operations().to_vec();
     operations.retain(|operation| operation.invoked_at <= last);
@@ -62,8 +62,8 @@ fn cut<Op: Clone, Ret: Clone>(history: &History<Op, Ret>, last: usize) -> Vec<Op
     operations
 }
 
-/// An explanation has to be true: the prefix is legal, the refused are refused, and the history is
-/// linearizable up to the contradiction and not with it.
+/// Asserts that an explanation is true: the prefix is legal, the model refuses the refused operations, and the history
+/// is linearizable before the contradiction but not with it.
 fn assert_true<M: Model>(model: &M, history: &History<M::Op, M::Ret>, violation: &Violation<M::Op, M::Ret>) {
     assert!(is_legal(model, &violation.prefix.iter().collect::<Vec<_>>()), "{violation}");
     for refusal in &violation.refused {

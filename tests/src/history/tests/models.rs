@@ -1,8 +1,8 @@
-//! The machines that the tests hold histories to.
+//! The models against which the tests check histories.
 
 use crate::history::Model;
 
-/// Reads, writes and compare-and-set of one value, 0 at first.
+/// A register with read, write and compare-and-set, initially 0.
 pub(super) struct Register;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Model for KeyedRegister {
     }
 }
 
-/// A token that one party may redeem; redeeming it again tells the winner its id again.
+/// A token that one party may redeem. If the winner redeems it again, it receives the same ID.
 pub(super) struct Token;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Model for Token {
     }
 }
 
-/// A sum, 0 at first.
+/// A counter, initially 0.
 pub(super) struct Counter;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Model for Counter {
     }
 }
 
-/// A list that is appended to: the order of all its operations shows.
+/// An append-only list, which reveals the order of all appends.
 pub(super) struct Log;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Versions that go back.
+//! Tests of the check for monotonic reads.
 
 use crate::history::{WentBack, monotonic_reads};
 

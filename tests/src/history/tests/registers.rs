@@ -6,7 +6,7 @@ use super::models::{KeyedRegister, Register, RegisterOp, RegisterRet};
 use super::violation;
 use crate::history::{History, Verdict, check, check_partitioned};
 
-/// One after the other, each operation answered before the next is invoked.
+/// Builds a sequential history, in which each operation is answered before the next is invoked.
 fn sequence(steps: impl IntoIterator<Item = (usize, RegisterOp, RegisterRet)>) -> History<RegisterOp, RegisterRet> {
     let mut history = History::new();
     for (client, operation, answer) in steps {

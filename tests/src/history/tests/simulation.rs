@@ -1,8 +1,9 @@
-//! Histories of a simulated service that applies operations at once, loses answers, and may lie.
+//! Generates histories of a simulated service that applies operations atomically, loses responses, and may return wrong
+//! ones.
 
 use crate::history::{History, Invocation, Model};
 
-/// Marsaglia's xorshift: enough disorder for tests, and the same one every time.
+/// Marsaglia's xorshift generator: random enough for tests, and reproducible.
 pub(super) struct XorShift(pub(super) u64);
 
 impl XorShift {
@@ -18,15 +19,15 @@ impl XorShift {
     }
 }
 
-/// What happens in a simulated history; chances are in percent of the operations.
+/// The parameters of a simulated history. Probabilities are in percent of the operations.
 pub(super) struct Plan {
     pub(super) clients: usize,
     pub(super) operations: usize,
     /// The client gives up.
     pub(super) lost: u32,
-    /// The client sends the operation twice and hears of one.
+    /// The client sends the operation twice and receives one response.
     pub(super) repeated: u32,
-    /// The answer is another one of this state machine's.
+    /// The response is replaced with another of the model's responses.
     pub(super) wrong: u32,
 }
 

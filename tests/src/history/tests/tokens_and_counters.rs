@@ -7,7 +7,7 @@ use super::models::{Counter, Redeem, Redemption, Token};
 use super::violation;
 use crate::history::{History, Verdict, check};
 
-/// All redemptions overlap.
+/// Checks a history in which all redemptions overlap.
 fn concurrently(redemptions: &[(u32, Redemption)]) -> Verdict<Redeem, Redemption> {
     let mut history = History::new();
     let invocations: Vec<_> =

@@ -54,7 +54,7 @@ fn one_lost_write_hides_another() {
 
 #[test]
 fn a_ghost_explains_a_command_that_its_own_retry_met() {
-    // The first attempt swaps, its answer is lost, and the retry finds the value changed.
+    // The first attempt swaps, its response is lost, and the retry finds the value changed.
     let mut history = History::new();
     let swap = history.invoke(1, CompareAndSet(0, 1));
     let invoked_at = swap.at();
@@ -96,7 +96,7 @@ fn many_equal_unknown_operations_are_only_counted() {
 
 #[test]
 fn unknown_operations_that_explain_nothing_are_left_out() {
-    // They could stand anywhere among the answered ones; one configuration for each of those suffices.
+    // The unknown operations could be placed anywhere, yet one configuration per answered operation suffices.
     let mut history = History::new();
     for number in 0..50 {
         history.invoke(1, Add(number));
@@ -111,7 +111,7 @@ fn unknown_operations_that_explain_nothing_are_left_out() {
 
 #[test]
 fn it_matters_which_unknown_operations_made_a_state() {
-    // Five is 1 + 4 or 2 + 3, and each leaves other steps to go on with.
+    // Five is 1 + 4 or 2 + 3, and each choice leaves different operations for the next step.
     for next in [6, 7, 8, 9] {
         let mut history = History::new();
         for amount in 1..=4 {
@@ -138,7 +138,7 @@ fn many_different_lost_writes_do_not_multiply() {
 
 #[test]
 fn what_still_multiplies_ends_undecided() {
-    // Sums of subsets: different amounts, none of which makes the sum that was seen.
+    // A subset-sum problem: no subset of the distinct amounts adds up to the observed sum.
     let mut history = History::new();
     for power in 0..20 {
         history.invoke(1, Add(1 << power));
