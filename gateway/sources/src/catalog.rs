@@ -1,7 +1,7 @@
-//! Objects joined into the catalog. Pure.
+//! Joins objects into the catalog. Pure.
 //!
-//! A service's endpoints are the instances of every EndpointSlice with its name on the label
-//! `kubernetes.io/service-name`; ports meet by name. A service is exported while a ServiceExport of its name
+//! A service's endpoints are the instances of every EndpointSlice that has its name in the label
+//! `kubernetes.io/service-name`; ports are matched by name. A service is exported while a ServiceExport of its name
 //! exists, whichever of the two came first.
 
 mod callers;
@@ -41,28 +41,28 @@ use crate::object::{ExportRecord, Instance, Kind, Object, ObjectKey, Readiness, 
 
 const ENTRIES: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
 
-/// Something that only shows when objects are seen together.
+/// An error that only shows when several objects are considered together.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReferenceError {
     pub(crate) key: ObjectKey,
     pub(crate) reason: String,
 }
 
-/// A pod as far as its endpoints need it.
+/// The properties of a pod that its endpoints need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pod {
     pub(crate) service_account: Label,
     /// The sidecar's inbound port.
     pub(crate) sidecar_port: Option<u16>,
-    /// Its labels, by which it belongs to subsets.
+    /// The pod's labels, which determine its subsets.
     pub(crate) labels: Arc<BTreeMap<String, String>>,
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-/// Pods by namespace and name. Manifests have none: their EndpointSlices say by annotations what a pod would.
+/// Pods by namespace and name. Manifests have no pods: annotations on their EndpointSlices carry this information.
 pub(crate) type Pods = BTreeMap<(Label, String), Pod>;
 
-/// Joins objects from nothing.
+/// Builds a catalog from scratch.
 #[cfg(test)]
 pub(crate) fn build<'a>(
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
@@ -79,7 +79,7 @@ pub(crate) fn build<'a>(
     (catalog, errors)
 }
 
-/// The service that an object is a part of.
+/// Returns the service that an object belongs to.
 pub(crate) fn service_of(key: &ObjectKey, object: &Object) -> Option<ServiceName> {
     let name = match object {
         Object::Service(_) | Object::Endpoints(_) | Object::ServiceExport(_) => key.name.parse().ok(),
@@ -89,7 +89,7 @@ pub(crate) fn service_of(key: &ObjectKey, object: &Object) -> Option<ServiceName
     Some(ServiceName { namespace: key.namespace.clone(), name: name? })
 }
 
-/// Replaces the routes, external hosts and policies of a catalog, whose services are known.
+/// Replaces the routes, external hosts and policies of a catalog whose services are already joined.
 pub(crate) fn add_rules<'a>(
     catalog: &mut LocalCatalog,
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
@@ -146,7 +146,8 @@ pub(crate) fn add_rules<'a>(
     catalog.plugins = policies.resolve_plugins(errors);
 }
 
-/// The ServiceEntries that are used. A host with TLS settings of its own is an entry too, so that it is never called without them.
+/// Returns the ServiceEntries that fit the limit. A host with its own TLS settings is an entry too, so that it is never
+/// called without them.
 fn within_limit(
     entries: OrdMap<NamespacedName, Arc<ExternalHost>>,
     errors: &mut Vec<ReferenceError>,
@@ -162,8 +163,8 @@ fn within_limit(
     within
 }
 
-/// Resolves conflicts between kinds of routes, adds the policies of gateways, and reports routes without effect. Routes have to be attached to
-/// their gateways before.
+/// Resolves conflicts between route kinds, adds the policies of gateways, and reports routes without effect. Routes
+/// must already be attached to their gateways.
 pub(crate) fn settle<'a>(
     catalog: &mut LocalCatalog,
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
@@ -180,17 +181,17 @@ pub(crate) fn settle<'a>(
     }
     route_policies::add_to_gateways(catalog, limits, errors);
     route_policies::add_to_gateways(catalog, processors, errors);
-    errors.extend(routes_in_vain(catalog));
+    errors.extend(ineffective_routes(catalog));
 }
 
-/// Routes that are for a service, and of no effect there.
-fn routes_in_vain(catalog: &LocalCatalog) -> Vec<ReferenceError> {
+/// Returns an error for each route that targets a service but has no effect on it.
+fn ineffective_routes(catalog: &LocalCatalog) -> Vec<ReferenceError> {
     let mismatch = |name: &RouteName, reason| ReferenceError { key: ObjectKey::of_route(name), reason };
     let mut mismatches = Vec::new();
     for (name, route) in &catalog.routes {
         for parent in &route.parents {
             let Parent::Service { service, port: Some(port) } = parent else { continue };
-            // Of a service that only other clusters have, nothing is known here.
+            // Nothing is known here about a service that exists only in other clusters.
             let Some(local) = catalog.services.get(service) else { continue };
             let is_for_connections = name.kind.is_for_connections();
             let ports = catalog.ports_of(service, local);
@@ -221,7 +222,7 @@ fn routes_in_vain(catalog: &LocalCatalog) -> Vec<ReferenceError> {
 struct ServiceObjects<'a> {
     service: Option<&'a ServiceRecord>,
     slices: Vec<(&'a ObjectKey, &'a SliceRecord)>,
-    /// The subsets of legacy Endpoints. Kubernetes writes both; they count only where there is no slice.
+    /// The subsets of legacy Endpoints. Kubernetes writes both kinds; these count only if there is no slice.
     legacy: Vec<(&'a ObjectKey, &'a SliceRecord)>,
     export: Option<(&'a ObjectKey, &'a ExportRecord)>,
 }
@@ -251,7 +252,7 @@ impl ServiceObjects<'_> {
         }
     }
 
-    /// The service, if there is a Service object.
+    /// Builds the service. Returns `None` if there is no Service object.
     fn join(
         &self,
         name: &ServiceName,
@@ -300,7 +301,7 @@ impl ServiceObjects<'_> {
         })
     }
 
-    /// `None` for the default.
+    /// Returns the service's settings, or `None` if they are the default.
     fn settings(&self, record: &ServiceRecord) -> Option<Arc<ServiceSettings>> {
         let mut settings = record.settings.clone();
         if let Some((_, export)) = self.export {
@@ -310,8 +311,8 @@ impl ServiceObjects<'_> {
     }
 }
 
-/// Service port → port on the endpoints of `slice`. Ports meet by name, the unnamed with the unnamed; one
-/// without a number in the slice has the service's own.
+/// Maps each service port to its port on the endpoints of `slice`. Ports are matched by name, unnamed with unnamed. A
+/// port without a number in the slice uses the service's number.
 fn match_ports(ports: &[ServicePort], slice: &SliceRecord) -> BTreeMap<u16, u16> {
     let matched = ports.iter().filter_map(|port| {
         let number = slice.ports.get(&port.name)?;
@@ -320,7 +321,7 @@ fn match_ports(ports: &[ServicePort], slice: &SliceRecord) -> BTreeMap<u16, u16>
     matched.collect()
 }
 
-/// What makes two mentions of an address the same workload.
+/// The key by which two entries for one address count as the same workload.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Identity {
     address: IpAddr,
@@ -328,11 +329,11 @@ struct Identity {
     service_account: Label,
 }
 
-/// Endpoints as they are collected from several slices. Kubernetes lets an endpoint be in more than one slice,
-/// also for a moment while slices are rearranged.
+/// The endpoints collected from several slices. Kubernetes allows an endpoint in more than one slice, for example while
+/// slices are rearranged.
 #[derive(Default)]
 struct Instances {
-    /// Whether their namespace may list any address as its own.
+    /// Whether the namespace may list any address as its own.
     is_trusted: bool,
     known: BTreeMap<Identity, Vec<(Endpoint, Readiness)>>,
     /// The addresses of each pod.
@@ -363,7 +364,7 @@ impl Instances {
             let workload = WorkloadName { namespace: namespace.clone(), service_account: service_account.clone() };
             let identity = Identity { address: *address, sidecar_port, service_account };
             let known = self.known.entry(identity).or_default();
-            // Another port for the same service port is another process at the same address.
+            // A different target port for the same service port means another process at the same address.
             let agrees =
                 |(port, target): (&u16, &u16), known: &Endpoint| known.ports.get(port).is_none_or(|t| t == target);
             match known.iter_mut().find(|(known, _)| ports.iter().all(|pair| agrees(pair, known))) {
@@ -394,13 +395,13 @@ impl Instances {
         }
     }
 
-    /// The further addresses of each pod, with its first one.
+    /// Maps each additional address of a pod to the pod's first address.
     fn dual_stack(&self) -> BTreeMap<IpAddr, IpAddr> {
         let several = self.pods.values().filter_map(|addresses| Some((addresses.first()?, addresses.iter().skip(1))));
         several.flat_map(|(first, others)| others.map(|other| (*other, *first))).collect()
     }
 
-    /// The endpoints, sorted. When none is ready, those that drain take what comes (KEP-1669).
+    /// Returns the endpoints, sorted. If none is ready, draining endpoints receive the traffic (KEP-1669).
     fn into_endpoints(self) -> Vec<Endpoint> {
         let all: Vec<(Endpoint, Readiness)> = self.known.into_values().flatten().collect();
         let any_ready = all.iter().any(|(_, readiness)| *readiness == Readiness::Ready);
@@ -412,17 +413,17 @@ impl Instances {
     }
 }
 
-/// Those labels of a pod that other clusters may know. Pods with the same ones share them.
+/// Returns the pod labels that other clusters may see. Pods with equal labels share one allocation.
 fn variant(
     shared: &mut BTreeMap<Labels, Arc<Labels>>,
     service: &ServiceRecord,
     labels: &Labels,
 ) -> Option<Arc<Labels>> {
     let is_short = |text: &str| text.len() <= LABEL_TEXT_LEN_MAX;
-    let told = service.subset_labels.iter().filter_map(|name| labels.get_key_value(name));
-    let told = told.filter(|(_, value)| is_short(value)).map(|(name, value)| (name.clone(), value.clone()));
-    let told: Labels = told.collect();
-    (!told.is_empty()).then(|| shared.entry(told.clone()).or_insert_with(|| Arc::new(told)).clone())
+    let public = service.subset_labels.iter().filter_map(|name| labels.get_key_value(name));
+    let public = public.filter(|(_, value)| is_short(value)).map(|(name, value)| (name.clone(), value.clone()));
+    let public: Labels = public.collect();
+    (!public.is_empty()).then(|| shared.entry(public.clone()).or_insert_with(|| Arc::new(public)).clone())
 }
 
 #[cfg(test)]

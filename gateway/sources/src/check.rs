@@ -1,4 +1,4 @@
-//! Manifests before they are applied: what is wrong with them, and which other objects they need.
+//! Checks manifests before they are applied: finds their problems and the other objects that they need.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,9 +12,10 @@ use crate::object::{DEFAULT_NAMESPACE, ReadOptions};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
 use crate::{scan, walk};
 
-/// References that are kept. Who has more checks directory by directory.
+/// The most references that a check collects. Larger trees must be checked one directory at a time.
 const REFERENCES_MAX: usize = 10_000;
-/// Lists of references in the Gateway API and in Istio's objects, with the group and kind that an entry has if it names none.
+/// The fields that list references in Gateway API and Istio objects, each with the default group and kind of its
+/// entries.
 const FIELDS: [(&str, &str, &str); 4] = [
     ("backendRefs", "", "Service"),
     ("certificateRefs", "", "Secret"),
@@ -22,16 +23,16 @@ const FIELDS: [(&str, &str, &str); 4] = [
     ("targetRefs", "", ""),
 ];
 
-/// An object as others refer to it.
+/// The identity of an object, as used in references.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// Its API group; empty for the core group.
+    /// The API group; empty for the core group.
     pub group: String,
-    /// Its kind.
+    /// The object's kind.
     pub kind: String,
-    /// Its namespace.
+    /// The object's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
 }
 
@@ -41,29 +42,29 @@ impl fmt::Display for Target {
     }
 }
 
-/// An object of a file that needs another one.
+/// A reference from an object in a file to another object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
-    /// Where it stands: file and line.
+    /// The location of the referring object: file and line.
     pub place: String,
-    /// The object that refers.
+    /// The referring object.
     pub from: Target,
-    /// The object that it needs.
+    /// The referenced object.
     pub to: Target,
-    /// The port of the Service that it needs.
+    /// The referenced port, if the target is a Service.
     pub port: Option<u64>,
 }
 
-/// What came of a check.
+/// The result of a check.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// What is wrong.
+    /// The problems found.
     pub problems: Vec<Problem>,
     /// References to objects that are in none of the files.
     pub references: Vec<Reference>,
 }
 
-/// Reads a manifest file, or all below a directory, as a gateway would.
+/// Reads a manifest file, or all manifests under a directory, as a gateway would.
 ///
 /// # Errors
 /// When the directory cannot be read.
@@ -104,7 +105,7 @@ fn target(manifest: &Value) -> Option<Target> {
     })
 }
 
-/// The objects that `from` needs.
+/// Returns the references of `from` to other objects.
 fn needed(place: &str, from: &Target, manifest: &Value) -> Vec<Reference> {
     let reference = |to, port| Reference { place: place.to_owned(), from: from.clone(), to, port };
     if from.kind == "ServiceExport" {
@@ -116,7 +117,7 @@ fn needed(place: &str, from: &Target, manifest: &Value) -> Vec<Reference> {
         let (group, kind, name) = (text("group", group), text("kind", kind), text("name", ""));
         if !kind.is_empty() && !name.is_empty() {
             let to = Target { group, kind, namespace: text("namespace", &from.namespace), name };
-            // A Gateway's are those of its listeners.
+            // The port in a reference to a Gateway is a listener's port, not a Service's.
             let port = entry["port"].as_u64().filter(|_| to.kind.starts_with("Service"));
             found.push(reference(to, port));
         }
@@ -124,7 +125,7 @@ fn needed(place: &str, from: &Target, manifest: &Value) -> Vec<Reference> {
     found
 }
 
-/// Shows all entries of the lists in [`FIELDS`], at any depth. The depth of a document is limited.
+/// Calls `see` for every entry of the lists in [`FIELDS`], at any depth. The depth of a document is limited.
 fn collect(value: &Value, see: &mut dyn FnMut((&str, &str), &Value)) {
     match value {
         Value::Array(items) => items.iter().for_each(|item| collect(item, see)),
@@ -148,7 +149,8 @@ mod tests {
 
     use super::*;
 
-    /// What the manual says of examples that Istio, the Gateway API and the MCS API publish. They are not part of this repository.
+    /// Checks the manual's claims about the examples that Istio, the Gateway API and the MCS API publish. The examples
+    /// are not part of this repository.
     #[test]
     fn examples_of_other_projects_are_followed_as_documented() {
         let Some(bookinfo) = std::env::var_os("ISTHMUS_TEST_BOOKINFO") else { return };
@@ -156,7 +158,7 @@ mod tests {
         let manual = include_str!("../../../docs/istio.md");
         let (_, table) = manual.split_once("## Examples of other projects").expect("a section");
         let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once(" | "));
-        // What is between backticks.
+        // The terms between backticks.
         let terms = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
         let documented = rows.flat_map(|(files, fields)| {
             let files = files.trim_start_matches('`').replace('`', "");
@@ -201,14 +203,14 @@ metadata: {name: ratings}
         let options = ReadOptions { has_gateways: true, ..ReadOptions::default() };
         let Checked { problems, references } = check(directory.path(), &options).expect("read");
         assert_eq!(problems, []);
-        let told: Vec<String> = references
+        let reported: Vec<String> = references
             .iter()
             .map(|reference| {
                 format!("{} {} needs {} {:?}", reference.place, reference.from, reference.to, reference.port)
             })
             .collect();
         assert_eq!(
-            told,
+            reported,
             [
                 "shop.yaml:9 HTTPRoute shop/canary needs Gateway shop/public None",
                 "shop.yaml:9 HTTPRoute shop/canary needs Service shop/details Some(9080)",

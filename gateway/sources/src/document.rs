@@ -1,9 +1,9 @@
-//! From the bytes of one file to objects with line numbers.
+//! Parses the bytes of one file into objects with line numbers.
 //!
-//! The file is cut at its document markers before anything is parsed, so that a broken document costs only
-//! itself and lines count from the top of the file. The cut is exact: YAML allows `---` or `...` at the start
-//! of a line nowhere else, not even within a quoted or block scalar (YAML 1.2.2 §9.1.2). JSON is YAML and has
-//! one document. `%` directives are passed over: no manifest needs them.
+//! The file is split at its document markers before parsing, so that a broken document does not affect the others and
+//! lines count from the top of the file. The split is exact: YAML allows `---` or `...` at the start of a line nowhere
+//! else, not even within a quoted or block scalar (YAML 1.2.2 §9.1.2). JSON is YAML and has one document. `%`
+//! directives are ignored: no manifest needs them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,33 +23,33 @@ use crate::object::{
 };
 use crate::problem::{Problem, Problems, Severity};
 
-/// Documents, and items of lists, in one file. A file of the greatest size holds about as many of real length.
+/// The most documents and list items in one file. A file of the maximum size holds about this many of realistic length.
 pub(crate) const DOCUMENTS_PER_FILE_MAX: usize = 2_000;
-/// Problems kept of one file: who has mended these sees the next.
+/// The most problems kept per file. Further problems appear once these are fixed.
 pub(crate) const PROBLEMS_PER_FILE_MAX: usize = 20;
-/// Parser events of one document: over what a full EndpointSlice takes (about 20 for each of 1,000 endpoints).
+/// The most parser events per document: more than a full EndpointSlice needs (about 20 for each of 1,000 endpoints).
 const YAML_EVENTS_MAX: usize = 200_000;
-/// Nesting of collections: Kubernetes objects nest about ten deep. Also bounds the parser's stack.
+/// The maximum nesting of collections: Kubernetes objects nest about ten deep. Also bounds the parser's stack.
 const YAML_DEPTH_MAX: usize = 32;
-/// Aliases in one document: anchors are a convenience for a handful of repetitions.
+/// The most aliases per document: anchors are a convenience for a handful of repetitions.
 const YAML_ALIASES_MAX: usize = 500;
-/// Events that aliases may unfold to, so that nested aliases cannot multiply ("billion laughs").
+/// The most events that aliases may expand to, so that nested aliases cannot multiply ("billion laughs").
 const YAML_ALIAS_EVENTS_MAX: usize = 20_000;
 
-/// What a file says.
+/// The result of parsing a file.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
-    /// The objects that may be taken, in the order of the file.
+    /// The valid objects, in file order.
     pub(crate) accepted: Vec<Accepted>,
-    /// Objects that the file names, but describes wrongly, with what applies in their place.
+    /// The invalid objects, each with the fallback that applies in its place.
     pub(crate) broken: BTreeMap<ObjectKey, Option<Object>>,
-    /// Whether something in the file could not even be told apart into objects.
+    /// Whether part of the file could not be attributed to any object.
     pub(crate) unreadable: bool,
-    /// What is wrong with it.
+    /// The file's errors and warnings.
     pub(crate) problems: Problems,
 }
 
-/// An object and where it stands.
+/// A valid object and its line in the file.
 #[derive(Debug)]
 pub(crate) struct Accepted {
     pub(crate) key: ObjectKey,
@@ -58,28 +58,28 @@ pub(crate) struct Accepted {
 }
 
 impl Reading {
-    /// The reading of a file that cannot be read at all.
+    /// Returns the result for a file that cannot be read at all.
     pub(crate) fn unreadable(file: &str, reason: &str) -> Self {
         let mut reading = Self { unreadable: true, ..Self::default() };
         reading.problems.push(PROBLEMS_PER_FILE_MAX, Problem::of_file(file, reason));
         reading
     }
 
-    /// Whether part of the file is not understood.
+    /// Whether part of the file is unreadable or invalid.
     pub(crate) fn is_broken(&self) -> bool {
         self.unreadable || !self.broken.is_empty()
     }
 }
 
-/// Reads a file. Never fails: what is wrong is in the [`Reading`].
+/// Parses a file. Never fails: problems are listed in the [`Reading`].
 pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> Reading {
     read_each(file, bytes, rules, None)
 }
 
-/// Gets each manifest, of whatever kind, with the line of its name.
+/// A callback that receives each manifest, of any kind, with the line of its name.
 type See<'a> = &'a mut dyn FnMut(u32, &Value);
 
-/// The same, and shows what it reads.
+/// Like [`read`], but also passes each manifest to `see`.
 pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions, see: Option<See<'a>>) -> Reading {
     let mut reader = Reader { file, rules, documents: 0, reading: Reading::default(), see };
     let text = match decode(bytes) {
@@ -103,8 +103,8 @@ pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions,
     reader.reading
 }
 
-/// The text of a file, with a newline at the end of each line. YAML ends lines at a carriage return too (YAML 1.2.2 §5.4). The error is the
-/// line of the first byte that is no text.
+/// Decodes a file and normalizes line endings to `\n`. YAML also ends lines at a carriage return (YAML 1.2.2 §5.4). The
+/// error is the line of the first invalid byte.
 fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, u32> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).skip(1).map(|pair| unit([pair[0], pair[1]]));
@@ -125,10 +125,10 @@ fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, u32> {
     if text.contains('\r') { Ok(text.replace("\r\n", "\n").replace('\r', "\n").into()) } else { Ok(text) }
 }
 
-/// One document's text, from its marker on.
+/// The text of one document, starting at its marker.
 #[derive(Debug, PartialEq, Eq)]
 struct Chunk<'a> {
-    /// The line of the file that it starts on.
+    /// The line of the file on which the document starts.
     line: u32,
     text: &'a str,
 }
@@ -153,7 +153,7 @@ fn split(text: &str) -> Vec<Chunk<'_>> {
     chunks
 }
 
-/// `---` or `...` when the line starts with that marker.
+/// Returns `---` or `...` if the line starts with that marker.
 fn marker(line: &str) -> Option<&str> {
     let (head, rest) = line.split_at_checked(3)?;
     let ends = rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']);
@@ -165,7 +165,7 @@ fn count(number: usize) -> u32 {
 }
 
 impl Chunk<'_> {
-    /// Lines with content, each with its number in the file.
+    /// Returns the lines with content, each with its number in the file.
     fn content(&self) -> impl Iterator<Item = (u32, &str)> {
         let numbered =
             self.text.lines().enumerate().map(|(index, line)| (self.line.saturating_add(count(index)), line));
@@ -183,19 +183,19 @@ impl Chunk<'_> {
         self.content().next().map_or(self.line, |(line, _)| line)
     }
 
-    /// The line on which a remark's words stand, else the first.
+    /// Returns the line that contains the text an error refers to, or else the first line.
     fn line_of(&self, remark: &FieldError) -> u32 {
         self.line_naming(remark.about.as_deref().unwrap_or_default())
     }
 
-    /// The first line with these words, else the first of all.
+    /// Returns the first line that contains `words`, or else the document's first line.
     fn line_naming(&self, words: &str) -> u32 {
         let found = self.content().find(|(_, line)| !words.is_empty() && has_word(line, words));
         found.map_or_else(|| self.first_line(), |(line, _)| line)
     }
 }
 
-/// Whether `word` stands in `line` and is not part of a longer word.
+/// Whether `word` occurs in `line` and is not part of a longer word.
 fn has_word(line: &str, word: &str) -> bool {
     let part_of_word = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
     line.match_indices(word).any(|(at, _)| {
@@ -219,7 +219,7 @@ impl Reader<'_> {
         self.reading.problems.push(PROBLEMS_PER_FILE_MAX, problem);
     }
 
-    /// Reads one document. `false` when the file has too many.
+    /// Reads one document. Returns `false` if the file has too many.
     fn document(&mut self, chunk: &Chunk<'_>) -> bool {
         match parse::<Value>(chunk, &options()) {
             Ok(mut manifest) => {
@@ -241,7 +241,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Takes a manifest, or the items of a list. Lists within lists are no Kubernetes object.
+    /// Reads a manifest, or the items of a list. A list within a list is not a Kubernetes object.
     fn manifest(&mut self, chunk: &Chunk<'_>, manifest: &Value, list_allowed: bool) -> bool {
         if manifest.is_null() {
             return true;
@@ -321,9 +321,10 @@ impl Reader<'_> {
     }
 }
 
-/// Where a document of a known kind has a value of the wrong type: only reading the text as that type tells.
+/// Returns the line on which a document of a known kind has a value of the wrong type. Only parsing the text as that
+/// type reveals the line.
 fn locate(chunk: &Chunk<'_>, kind: Kind) -> Option<u32> {
-    // A number where text is wanted is an error in Kubernetes; unquoted it would pass for text here.
+    // Kubernetes rejects a number where a string is expected; by default, this parser would accept it as a string.
     let mut options = options();
     options.no_schema = true;
     let error = match kind {

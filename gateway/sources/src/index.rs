@@ -1,15 +1,15 @@
-//! Which objects hold, given what each file says now and what it said before. Pure.
+//! Decides which objects are in effect, given the current and previous contents of each file. Pure.
 //!
 //! Three rules make it safe to edit the files of a running cluster:
 //!
-//! - An object whose document is broken keeps its last good state. When it cannot be told which object a
-//!   broken document is, every object of the file that is not found elsewhere in it stays. An access policy that never was good
-//!   lets nobody in.
-//! - A file seen for the first time with less in it than before may be half written. It is *settling*: what is
-//!   new in it holds at once, what it lost or broke is believed and reported only when it stays so.
-//! - When two files have the same object, the file whose object is in force keeps it, and the other one is told
-//!   so: a slip in a new file must not change what already works. At the start nothing is in force yet, and the
-//!   first file in name order has it.
+//! - An object whose document is broken keeps its last valid state. If a broken document cannot be attributed to an
+//!   object, every object that is missing from the file stays. An access policy that was never valid denies all
+//!   requests.
+//! - A file that has just lost content may be half written. Such a file is *settling*: its additions apply at once, but
+//!   its removals and errors are applied and reported only if they persist.
+//! - If two files define the same object, the file whose object is in effect keeps it, and the other file gets an
+//!   error: a mistake in a new file must not change a working configuration. At startup nothing is in effect yet, so
+//!   the first file in name order wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,29 +18,29 @@ use crate::document::{Accepted, PROBLEMS_PER_FILE_MAX, Reading};
 use crate::object::{Object, ObjectKey};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
 
-/// Objects in all files. A cluster can export 65,534 services, each of which has at least three objects; few of
-/// the services of a cluster that large are exported.
+/// The most objects in all files together. A cluster can export 65,534 services, each of which has at least three
+/// objects; a cluster that large exports few of its services.
 pub(crate) const OBJECTS_MAX: usize = 200_000;
 
 /// Whether a file may still be changing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// It changed just now: losses may be a write half way.
+    /// The file has just changed: missing objects may be due to a partial write.
     Settling,
-    /// It had its time: what it says is meant.
+    /// The file has had time to settle: its contents are authoritative.
     Final,
 }
 
-/// Objects by file, and those that are used.
+/// The objects of each file, and the definitions that are in effect.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     files: BTreeMap<Arc<str>, FileObjects>,
-    /// How many objects the files have.
+    /// The number of objects in all files.
     count: usize,
     merged: BTreeMap<ObjectKey, Merged>,
     /// Objects whose files have changed since the last merge.
     touched: BTreeSet<ObjectKey>,
-    /// Reports about objects that several files have.
+    /// Errors about objects that several files define.
     conflicts: BTreeMap<ObjectKey, Vec<Problem>>,
 }
 
@@ -50,12 +50,12 @@ struct FileObjects {
     problems: Problems,
 }
 
-/// An object of one file or of several.
+/// An object that one or more files define.
 #[derive(Debug, Default)]
 struct Merged {
-    /// The files that have it, sorted.
+    /// The files that define the object, sorted.
     files: Vec<Arc<str>>,
-    /// The one that is used, as of the last merge.
+    /// The definition in effect, as of the last merge.
     used: Option<Placed>,
 }
 
@@ -63,21 +63,21 @@ struct Merged {
 struct Held {
     object: Arc<Object>,
     line: u32,
-    /// Whether the file still has the object, well or badly described. If not, the object only outlives its
-    /// document while the file settles; whoever else has it then may be where it was moved to, and is not
-    /// reported.
+    /// Whether the file still has a document for the object, valid or not. If not, the object is only retained while
+    /// the file settles. Another file that defines it may be the one it was moved to, and is not reported.
     claimed: bool,
-    /// Whether this is the one that is used, as of the last merge.
+    /// Whether this definition is in effect, as of the last merge.
     in_force: bool,
-    /// Whether it stands for an access policy that never was good. A good one in another file comes first.
-    stands_in: bool,
+    /// Whether this is the fallback for an access policy that was never valid. A valid definition in another file has
+    /// precedence.
+    is_fallback: bool,
 }
 
 impl Held {
-    /// The order in which the holders of one object are asked.
+    /// Returns the rank of this definition among those of the same object. The lowest wins.
     fn precedence(&self) -> Precedence {
         match self {
-            Self { stands_in: true, .. } => Precedence::Leaving,
+            Self { is_fallback: true, .. } => Precedence::Leaving,
             Self { in_force: true, .. } => Precedence::InForce,
             Self { claimed: true, .. } => Precedence::Claimed,
             _ => Precedence::Leaving,
@@ -92,7 +92,7 @@ enum Precedence {
     Leaving,
 }
 
-/// An object that holds, and where it comes from.
+/// An object that is in effect, with its file and line.
 #[derive(Clone, Debug)]
 pub(crate) struct Placed {
     pub(crate) object: Arc<Object>,
@@ -100,12 +100,12 @@ pub(crate) struct Placed {
     pub(crate) line: u32,
 }
 
-/// What an object was at the last merge, and what it is.
+/// An object's version at the last merge, and its current version.
 pub(crate) type Versions = [Option<Arc<Object>>; 2];
 
 impl Index {
-    /// Takes a new reading of a file. Returns whether part of it was put off: the file is to be read again,
-    /// as [`Patience::Final`], after a while.
+    /// Applies a new reading of a file. Returns whether part of it was deferred: the caller must then read the file
+    /// again later, with [`Patience::Final`].
     pub(crate) fn update(&mut self, file: &str, reading: Reading, patience: Patience) -> bool {
         let old = self.files.remove(file).unwrap_or_default();
         self.count -= old.held.len();
@@ -118,7 +118,7 @@ impl Index {
         let mut lost = false;
         for (key, held) in &old.held {
             if let Some(again) = new.held.get_mut(key) {
-                again.in_force = held.in_force && !held.stands_in;
+                again.in_force = held.in_force && !held.is_fallback;
                 if again.object == held.object {
                     again.object = held.object.clone();
                 }
@@ -135,22 +135,22 @@ impl Index {
                 let room = self.count + new.held.len() < OBJECTS_MAX && !new.held.contains_key(&key);
                 if let Some(object) = object.filter(|_| room) {
                     let object = Arc::new(object);
-                    new.held.insert(key, Held { object, line: 1, claimed: true, in_force: false, stands_in: true });
+                    new.held.insert(key, Held { object, line: 1, claimed: true, in_force: false, is_fallback: true });
                 }
             }
         }
-        let put_off = patience == Patience::Settling && (lost || broken);
-        if put_off {
+        let deferred = patience == Patience::Settling && (lost || broken);
+        if deferred {
             new.problems = old.problems;
         }
         self.count += new.held.len();
         let file: Arc<str> = file.into();
         self.touch(&file, &old.held, &new.held);
         self.files.insert(file, new);
-        put_off
+        deferred
     }
 
-    /// Withdraws a file that is gone, and its objects with it.
+    /// Removes a deleted file and its objects.
     pub(crate) fn remove(&mut self, file: &str) {
         if let Some((file, old)) = self.files.remove_entry(file) {
             self.count -= old.held.len();
@@ -158,7 +158,7 @@ impl Index {
         }
     }
 
-    /// Notes which objects a file has now, and which of them are other ones.
+    /// Records which objects a file defines, and marks the ones that changed.
     fn touch(&mut self, file: &Arc<str>, old: &BTreeMap<ObjectKey, Held>, new: &BTreeMap<ObjectKey, Held>) {
         for key in old.keys().filter(|key| !new.contains_key(*key)) {
             if let Some(merged) = self.merged.get_mut(key) {
@@ -175,7 +175,7 @@ impl Index {
         }
     }
 
-    /// Decides which file's object is used, where files have changed. Returns the objects that changed.
+    /// Decides, for each object in a changed file, which file's definition applies. Returns the objects that changed.
     pub(crate) fn merge(&mut self) -> Vec<(ObjectKey, Versions)> {
         let touched = std::mem::take(&mut self.touched);
         let merged = touched.into_iter().filter_map(|key| {
@@ -190,7 +190,7 @@ impl Index {
         let Some(merged) = self.merged.get_mut(key) else { return [None, None] };
         let before = merged.used.take().map(|placed| placed.object);
         let held = |file: &Arc<str>| self.files.get(file)?.held.get(key);
-        // The first of equals, by name.
+        // On equal precedence, the first file by name wins.
         let first = merged.files.iter().min_by_key(|file| held(file).map(Held::precedence)).cloned();
         let Some((file, used)) = first.and_then(|file| Some((file.clone(), held(&file)?.clone()))) else {
             self.merged.remove(key);
@@ -211,18 +211,18 @@ impl Index {
         [before, now]
     }
 
-    /// The objects that are used, as of the last merge.
+    /// Returns the objects in effect, as of the last merge.
     pub(crate) fn objects(&self) -> impl DoubleEndedIterator<Item = (&ObjectKey, &Placed)> + Clone {
         self.merged.iter().filter_map(|(key, merged)| Some((key, merged.used.as_ref()?)))
     }
 
-    /// One of them.
+    /// Returns the object in effect for `key`.
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<(&ObjectKey, &Placed)> {
         let (key, merged) = self.merged.get_key_value(key)?;
         Some((key, merged.used.as_ref()?))
     }
 
-    /// What is wrong with the files.
+    /// Returns the problems of all files.
     pub(crate) fn problems(&self) -> Problems {
         let mut problems = Problems::default();
         self.files.values().for_each(|objects| problems.extend(PROBLEMS_MAX, &objects.problems));
@@ -243,7 +243,7 @@ fn hold(new: &mut FileObjects, file: &str, accepted: Accepted, room: bool) {
         let reason = format!("it is in this file at line {} too, and that one is used", first.line);
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));
     } else if room {
-        new.held.insert(key, Held { object, line, claimed: true, in_force: false, stands_in: false });
+        new.held.insert(key, Held { object, line, claimed: true, in_force: false, is_fallback: false });
     } else {
         let reason = format!("the limit of {OBJECTS_MAX} objects is reached: it is not used");
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));

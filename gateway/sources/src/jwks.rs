@@ -1,18 +1,18 @@
-//! Sets of public keys (JWKS, RFC 7517), as issuers of tokens publish them.
+//! JSON Web Key Sets (JWKS, RFC 7517), as token issuers publish them.
 
 use data_encoding::BASE64URL_NOPAD;
 use isthmus_model::authentication::{Jwk, KEYS_MAX, PublicKey};
 use serde::Deserialize;
 
-/// The longest name of a key, and of its algorithm.
+/// The maximum length of a key's `kid` and `alg`, in bytes.
 const TEXT_LEN_MAX: usize = 1_024;
-/// Bytes of an RSA key's modulus: 2,048 to 8,192 bits, which are those that TLS libraries take.
+/// The length of an RSA modulus in bytes: 2,048 to 8,192 bits, the range that TLS libraries accept.
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
 
-/// Why a text is no set of keys that can be used.
+/// The reason why a text is not a usable key set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeysError {
-    /// Not JSON of that form.
+    /// The text is not a JWKS in JSON.
     #[error("it is not a JSON Web Key Set: {0}")]
     Malformed(String),
     /// No key can be used.
@@ -42,7 +42,8 @@ struct Key {
     y: Option<String>,
 }
 
-/// Reads a set. Keys for encryption, and those of types that are not known, are left out: issuers publish them beside the others.
+/// Parses a key set. Encryption keys and keys of unknown types are skipped, because issuers publish them beside their
+/// signing keys.
 ///
 /// # Errors
 /// [`KeysError`].

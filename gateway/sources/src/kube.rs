@@ -1,7 +1,8 @@
 //! The Kubernetes API as a source: the same objects as in manifests, read by the same parsers.
 //!
-//! `watch` follows each kind, `index` keeps the objects and joins them, and this file publishes the result. What a manifest's EndpointSlice
-//! says by annotations comes from the pods here: their service account, and the label `isthmus.dev/sidecar` with the sidecar's port.
+//! `watch` watches each kind, `index` stores and joins the objects, and this file publishes the result. The service
+//! account and the sidecar's port, which manifests give as EndpointSlice annotations, come from the pods here; the port
+//! is in the label `isthmus.dev/sidecar`.
 
 mod attachment;
 mod authorities;
@@ -38,20 +39,20 @@ use crate::object::{Kind, ReadOptions};
 use crate::scan::Scan;
 use crate::source::{Source, SourceError, SourceState};
 
-/// How long changes are gathered before the catalog is made: a rollout changes many objects at once.
+/// The time for which changes are batched before the catalog is built: a rollout changes many objects at once.
 const GATHER_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a starting gateway waits for the first lists before it uses the saved catalog.
+/// The time that a starting gateway waits for the initial lists before it uses the saved catalog.
 const LIST_WITHIN: Duration = Duration::from_secs(10);
-/// How often a changed catalog is saved.
+/// The interval at which a changed catalog is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 
 impl Source {
-    /// Follows the API server of the surrounding cluster, or of the current context of `KUBECONFIG`. Returns when every kind was listed once,
-    /// because an incomplete catalog would withdraw exports. If that takes longer than 10 seconds, it returns with the catalog that the last
-    /// run saved in `file`.
+    /// Watches the API server of the surrounding cluster, or of the current context of `KUBECONFIG`. Returns once every
+    /// kind has been listed, because an incomplete catalog would withdraw exports. If that takes longer than 10
+    /// seconds, returns with the catalog that the last run saved in `file`.
     ///
     /// # Errors
-    /// [`SourceError::Cluster`] if there is no usable configuration of a cluster.
+    /// [`SourceError::Cluster`] if there is no usable cluster configuration.
     pub async fn kubernetes(options: ReadOptions, file: PathBuf) -> Result<Self, SourceError> {
         let cluster = |error: &dyn std::error::Error| SourceError::Cluster(error.to_string());
         let mut config = Config::infer().await.map_err(|error| cluster(&error))?;
@@ -61,7 +62,7 @@ impl Source {
         let (changes, changed) = mpsc::channel(CHANGES_MAX);
         let index = Index::new(options.trusted.clone());
         let (stop, watcher) = (CancellationToken::new(), Watcher { client, options, changes });
-        // Ends the watches also if this is given up while it waits.
+        // Also stops the watches if this future is dropped while it waits.
         let guard = stop.clone().drop_guard();
         let saved = Saved::new(file);
         let before = saved.load().unwrap_or_default();
@@ -86,7 +87,7 @@ impl Source {
     }
 }
 
-/// Whether a catalog was made of objects of that kind, among others.
+/// Whether objects of this kind contributed to a catalog.
 fn has_any(catalog: &LocalCatalog, kind: Kind) -> bool {
     match kind {
         Kind::ServiceExport => catalog.services.values().any(|service| service.exported),
@@ -115,20 +116,20 @@ fn has_any(catalog: &LocalCatalog, kind: Kind) -> bool {
     }
 }
 
-/// Whether it is of a BackendTLSPolicy, which always names the server. Few DestinationRules do.
+/// Whether a policy comes from a BackendTLSPolicy, which always sets a server name. Few DestinationRules do.
 fn names_server(policy: &TrafficPolicy) -> bool {
     let names = |policy: &TrafficPolicy| policy.tls.as_ref().is_some_and(|tls| tls.server_name.is_some());
     names(policy) || policy.ports.values().any(|port| names(port))
 }
 
-/// The index and the changes that it gets.
+/// The index and the channel that delivers its changes.
 struct Following {
     index: Index,
     changed: mpsc::Receiver<Change>,
-    /// What has not been listed yet.
+    /// The kinds that have not been listed yet.
     awaited: BTreeSet<Watched>,
     saved: Saved,
-    /// The ConfigMaps to read, once the policies that name them were listed.
+    /// The ConfigMaps to read, once the policies that name them have been listed.
     authorities: channel::Sender<Option<BTreeSet<NamespacedName>>>,
 }
 
@@ -146,7 +147,8 @@ impl Following {
         Self { index, changed, awaited, saved, authorities }
     }
 
-    /// What the API server has, or had `before`, when a gateway last ran here.
+    /// Returns the initial state from the API server or, if it does not answer in time, the catalog `before` that the
+    /// last run saved.
     async fn first(&mut self, before: Arc<LocalCatalog>) -> Scan {
         if timeout(LIST_WITHIN, self.list()).await.is_err() {
             if !before.services.is_empty() {
@@ -158,7 +160,7 @@ impl Following {
         self.scan()
     }
 
-    /// Takes changes until everything was listed.
+    /// Applies changes until every kind has been listed.
     async fn list(&mut self) {
         while !self.awaited.is_empty()
             && let Some(change) = self.changed.recv().await
@@ -189,7 +191,7 @@ impl Following {
         }
     }
 
-    /// Takes the next change and those that follow at once. False if there will be none.
+    /// Applies the next change and any that follow immediately. Returns `false` if the channel is closed.
     async fn gather(&mut self) -> bool {
         let Some(change) = self.changed.recv().await else { return false };
         self.take(change);
@@ -200,7 +202,7 @@ impl Following {
         true
     }
 
-    /// Publishes the catalog whenever it changes. Until everything was listed, the saved one stays.
+    /// Publishes the catalog whenever it changes. The saved catalog stays until every kind has been listed.
     async fn publish(mut self, publisher: channel::Sender<Arc<SourceState>>) {
         let mut save = interval(SAVE_EVERY);
         loop {
@@ -235,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    /// A kind that is expected, and not there, keeps a gateway that starts from following changes for a while.
+    /// An expected kind that is missing keeps a starting gateway from applying changes for a while.
     #[test]
     fn reference_grants_are_expected_only_for_backends_of_other_namespaces() {
         for (service, expected) in [("shop/reviews", false), ("books/reviews", true)] {

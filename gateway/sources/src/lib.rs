@@ -1,37 +1,37 @@
-//! Where a cluster's own services come from: a directory of Kubernetes manifests, read live.
+//! The source of a cluster's own services: a directory of Kubernetes manifests, watched for changes.
 //!
-//! The way of a change, and the order to read the files in:
+//! The path of a change, which is also the order in which to read the modules:
 //!
-//! 1. `watch`: the shell. inotify says that something changed; [`Source`] publishes what came of it.
-//! 2. `scan`, over `walk`: which files there are, which of them are new, and what they contain, all bounded.
-//! 3. `document`: the bytes of one file become objects with line numbers, each document for itself.
-//! 4. `object`: what a Service, EndpointSlice or ServiceExport must look like to be taken.
-//! 5. `index`: which objects hold, given what every file says now and said before.
-//! 6. `catalog`: the objects joined into the [`LocalCatalog`](isthmus_model::catalog::LocalCatalog).
+//! 1. `watch`: the shell. inotify signals a change; [`Source`] publishes the result.
+//! 2. `scan`, using `walk`: lists the files, finds the changed ones and reads them, all within limits.
+//! 3. `document`: parses one file into objects with line numbers, each document separately.
+//! 4. `object`: validates a Service, EndpointSlice or ServiceExport.
+//! 5. `index`: decides which objects are in effect, given the current and previous contents of every file.
+//! 6. `catalog`: joins the objects into the [`LocalCatalog`](isthmus_model::catalog::LocalCatalog).
 //!
 //! Steps 3 to 6 are pure. Another source of the same objects starts at step 4.
 //!
-//! # What is read
+//! # Input
 //!
-//! Every `.yaml`, `.yml` and `.json` file below the directory, in any number of YAML documents, `kind: List`
-//! included: `v1` Service, `discovery.k8s.io/v1` EndpointSlice, and `multicluster.x-k8s.io` ServiceExport
-//! (`v1alpha1` and `v1beta1`); for routes and the gateway's edges `gateway.networking.k8s.io` HTTPRoute and
-//! `networking.istio.io` ServiceEntry. Other kinds of plain Kubernetes (Deployment, Namespace, ...) are passed over in
-//! silence, so that a directory of an application's manifests can be used as it is; a kind that is neither is
-//! reported. What a pod would tell stands on its EndpointSlice:
+//! Every `.yaml`, `.yml` and `.json` file under the directory is read, with any number of YAML documents, including
+//! `kind: List`: `v1` Service, `discovery.k8s.io/v1` EndpointSlice, and `multicluster.x-k8s.io` ServiceExport
+//! (`v1alpha1` and `v1beta1`); for routes, ingress and egress, `gateway.networking.k8s.io` HTTPRoute and
+//! `networking.istio.io` ServiceEntry. [`Kind`] has the full list. Other built-in Kubernetes kinds (Deployment,
+//! Namespace, ...) are silently ignored, so that a directory of an application's manifests can be used as it is; an
+//! unknown kind is reported. Annotations on an EndpointSlice supply the properties of its pods:
 //!
 //! | annotation | meaning |
 //! | --- | --- |
 //! | `isthmus.dev/sidecar-port: "15006"` | the endpoints have a sidecar, whose inbound listener is on this port; absent: no sidecar |
 //! | `isthmus.dev/service-account: reviews` | the service account that the endpoints run as; absent: `default` |
 //!
-//! # What broken input does
+//! # Invalid input
 //!
-//! It becomes a [`Problem`] with file, line and reason, and the last good state of the object stays.
-//! A withdrawal is only ever the clean absence of an object: its file deleted, or its document gone from a
-//! file that is whole.
+//! Invalid input becomes a [`Problem`] with file, line and reason, and the object keeps its last valid state. An object
+//! is withdrawn only if it is cleanly absent: its file was deleted, or its document was removed from an otherwise
+//! readable file.
 //!
-//! Deliberately absent: selectors and pods (whoever writes the files writes the EndpointSlices), FQDN
+//! Deliberately unsupported: selectors and pods (the author of the files also writes the EndpointSlices), FQDN
 //! endpoints, and ports that are not TCP.
 
 mod catalog;

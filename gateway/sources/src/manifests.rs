@@ -1,6 +1,7 @@
-//! The catalog that manifests make. Pure.
+//! Builds the catalog from manifests. Pure.
 //!
-//! After a change, only the services whose objects changed are joined again. If there are routes or policies, these are resolved anew.
+//! After a change, only the services whose objects changed are joined again. Routes and policies, if there are any, are
+//! resolved again.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::document::Reading;
 use crate::index::{Index, Patience};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
-/// Manifests by file, and what they come to.
+/// The manifests by file, and the catalog built from them.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     index: Index,
@@ -22,17 +23,17 @@ pub(crate) struct Manifests {
 }
 
 impl Manifests {
-    /// Takes a new reading of a file. Returns whether part of it was put off ([`Index::update`]).
+    /// Applies a new reading of a file. Returns whether part of it was deferred ([`Index::update`]).
     pub(crate) fn update(&mut self, file: &str, reading: Reading, patience: Patience) -> bool {
         self.index.update(file, reading, patience)
     }
 
-    /// Withdraws a file that is gone.
+    /// Removes a deleted file.
     pub(crate) fn remove(&mut self, file: &str) {
         self.index.remove(file);
     }
 
-    /// The present catalog, and what is wrong with the manifests. Returns the same `Arc` while nothing changes.
+    /// Returns the current catalog, as the same `Arc` while nothing changes, and the problems of the manifests.
     pub(crate) fn join(&mut self) -> (Arc<LocalCatalog>, Problems) {
         let mut rules_changed = false;
         for (key, versions) in self.index.merge() {
@@ -41,7 +42,7 @@ impl Manifests {
         }
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, Pods::new());
-        // One team writes the directory, so that all addresses in it are trusted.
+        // One team writes the directory, so all addresses in it are trusted.
         self.services.join(&mut next.services, (&pods, &TrustedNamespaces::All), |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
         });

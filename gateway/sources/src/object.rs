@@ -1,8 +1,8 @@
-//! The objects that matter, checked one by one and reduced to what the catalog needs.
+//! The supported objects, each validated separately and reduced to the fields that the catalog needs.
 //!
-//! Everything that can be wrong within one object is found here, before it replaces what is known: so an
-//! invalid object never costs its last good state. What only shows between objects (an export without its
-//! service) is the catalog's to report.
+//! Every error within a single object is found here, before the object replaces its previous version, so an invalid
+//! object never displaces its last valid state. The catalog reports errors between objects, such as an export without
+//! its service.
 
 pub(crate) mod authorization_policy;
 pub(crate) mod backend_tls;
@@ -66,7 +66,7 @@ pub(crate) use target::{LabelSelector, Target};
 pub(crate) use telemetry::TelemetryRecord;
 pub(crate) use wasm_plugin::PluginRecord;
 
-/// The longest object name (an RFC 1123 subdomain).
+/// The maximum length of an object name (an RFC 1123 subdomain).
 pub(crate) const OBJECT_NAME_LEN_MAX: usize = 253;
 /// The namespace of an object that names none, as with `kubectl apply`.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
@@ -121,27 +121,27 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether it is a part of one service, and not a route or policy. These kinds are the first of the enum, so that the last object tells
-    /// whether there are routes or policies.
+    /// Whether this kind is part of one service, rather than a route or policy. These kinds come first in the enum, so
+    /// the last object in key order shows whether there are any routes or policies.
     pub(crate) fn is_of_service(self) -> bool {
         self <= Self::ServiceExport
     }
 }
 
-/// What an object is known by.
+/// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct ObjectKey {
-    /// Its kind.
+    /// The object's kind.
     pub kind: Kind,
-    /// Its namespace.
+    /// The object's namespace.
     pub namespace: Label,
-    /// Its name: an RFC 1123 subdomain.
+    /// The object's name: an RFC 1123 subdomain.
     pub name: String,
 }
 
 impl ObjectKey {
-    /// The key of the object from which a route was read. An object for several listeners becomes several routes, whose names have `#` and a
-    /// number at the end.
+    /// Returns the key of the object from which a route was read. An object for several listeners becomes several
+    /// routes, whose names end with `#` and a number.
     #[must_use]
     pub fn of_route(RouteName { kind, name }: &RouteName) -> Self {
         let kind = match kind {
@@ -155,14 +155,14 @@ impl ObjectKey {
         Self { kind, namespace: name.namespace.clone(), name: object.to_owned() }
     }
 
-    /// Its namespace and name.
+    /// Returns the namespace and name.
     pub(crate) fn namespaced(&self) -> NamespacedName {
         NamespacedName { namespace: self.namespace.clone(), name: self.name.clone() }
     }
 }
 
 impl Kind {
-    /// The kind of routes that this is, if it is one.
+    /// Returns the route kind, if this kind is a route.
     pub(crate) fn route(self) -> Option<RouteKind> {
         match self {
             Self::GrpcRoute => Some(RouteKind::Grpc),
@@ -181,7 +181,7 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// An object that passed all checks, reduced to what the catalog needs.
+/// A validated object, reduced to the fields that the catalog needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Object {
     Service(ServiceRecord),
@@ -195,7 +195,7 @@ pub(crate) enum Object {
     BackendTrafficPolicy(LimitRecord),
     ExtensionPolicy(ProcessorRecord),
     BackendTlsPolicy(BackendTlsRecord),
-    /// Certificate authorities, PEM.
+    /// CA certificates in PEM.
     ConfigMap(String),
     ReferenceGrant(GrantRecord),
     ServiceEntry(ExternalHost),
@@ -207,12 +207,13 @@ pub(crate) enum Object {
 }
 
 impl Object {
-    /// What applies in place of an object that cannot be read and never could: an access policy then refuses every caller of its workloads, and
-    /// one for TLS every call of its Services. Routes that have to be processed answer with an error.
+    /// Returns the fail-closed fallback for an object that is invalid and was never valid. An access policy then denies
+    /// every caller of its workloads, a TLS policy fails every call to its Services, and routes that require an
+    /// external processor respond with an error.
     pub(crate) fn unreadable(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Option<Self> {
         let target = || Target::of_unreadable(manifest, &key.namespace, options);
         match key.kind {
-            // One that only logs protects nothing.
+            // An audit policy only logs, so it protects nothing.
             Kind::AuthorizationPolicy if manifest["spec"]["action"] == "AUDIT" => None,
             Kind::AuthorizationPolicy => Some(Self::AuthorizationPolicy(PolicyRecord::closed(target()))),
             Kind::PeerAuthentication => {
@@ -234,12 +235,12 @@ impl Object {
     }
 }
 
-/// Something to tell about an object.
+/// An error or warning about an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FieldError {
-    /// What is wrong and what to check.
+    /// The message: the problem and what to check.
     pub(crate) reason: String,
-    /// A piece of the manifest's text that it is about, to find the line by.
+    /// The text in the manifest that the message refers to, used to find the line.
     pub(crate) about: Option<String>,
 }
 
@@ -253,16 +254,16 @@ impl FieldError {
     }
 }
 
-/// What a manifest turns out to be.
+/// The classification of a manifest.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     /// One of the kinds of the catalog.
     Known(ObjectKey),
-    /// Its items are the manifests. Those of a `ServiceList` and its like do not say their `kind`, which this is.
+    /// A list of manifests. The items of a typed list such as `ServiceList` omit their `kind`, which is given here.
     List(Option<String>),
-    /// A kind of plain Kubernetes that says nothing about reachability.
+    /// A built-in Kubernetes kind that does not affect reachability.
     Unused,
-    /// A kind that nothing here understands.
+    /// An unsupported kind.
     Unknown(FieldError),
     /// An object of the catalog whose `apiVersion` or `kind` is wrong.
     Broken(ObjectKey, FieldError),
@@ -282,7 +283,7 @@ struct HeaderMetadata {
     namespace: Option<String>,
 }
 
-/// Tells what a manifest is, by `apiVersion`, `kind` and `metadata` alone.
+/// Classifies a manifest by `apiVersion`, `kind` and `metadata` alone.
 ///
 /// # Errors
 /// When these are missing or malformed.
@@ -296,7 +297,7 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
         .map_err(|error| FieldError::new(format!("this is not a Kubernetes object: {error}")))?;
     let metadata = header.metadata.unwrap_or_default();
     let kind = match kinds::classify(&header.api_version, &header.kind) {
-        // Others configure applications.
+        // ConfigMaps without CA certificates configure applications.
         kinds::Class::Catalog(Kind::ConfigMap) if backend_tls::authorities(manifest).is_none() => {
             return Ok(Subject::Unused);
         }
@@ -313,7 +314,7 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
         }
         kinds::Class::Unknown => {
             let Header { api_version, kind, .. } = header;
-            // Few kinds do without a name: with nothing else either, this is the beginning of a file that was not written to its end.
+            // Few kinds need no name. If the manifest has no other fields either, it is the start of a truncated file.
             let is_whole = manifest.as_object().is_some_and(|fields| {
                 fields.keys().any(|field| !["apiVersion", "kind", "metadata"].contains(&field.as_str()))
             });
@@ -333,7 +334,7 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
     object_key(kind, metadata).map(Subject::Known)
 }
 
-/// An object whose `apiVersion` or `kind` is wrong. Which one it is, its name tells.
+/// Classifies an object whose `apiVersion` or `kind` is wrong, and identifies it by its name.
 fn broken(kind: Kind, metadata: HeaderMetadata, error: FieldError) -> Result<Subject, FieldError> {
     match object_key(kind, metadata) {
         Ok(key) => Ok(Subject::Broken(key, error)),
@@ -349,7 +350,7 @@ fn object_key(kind: Kind, metadata: HeaderMetadata) -> Result<ObjectKey, FieldEr
     Ok(ObjectKey { kind, namespace, name })
 }
 
-/// Services share their name with DNS labels; the others may be subdomains.
+/// Validates an object's name. Service names must be DNS labels; other names may be subdomains.
 pub(crate) fn check_name(kind: Kind, name: &str) -> Result<(), FieldError> {
     match kind {
         Kind::Service | Kind::Endpoints | Kind::ServiceExport => label("metadata.name", name).map(|_| ()),
@@ -364,8 +365,8 @@ pub(crate) fn check_name(kind: Kind, name: &str) -> Result<(), FieldError> {
     }
 }
 
-/// Whether Kubernetes takes the name for most kinds. It limits the whole name, but not the parts between dots, as DNS would
-/// (`IsDNS1123Subdomain` in k8s.io/apimachinery).
+/// Whether Kubernetes accepts the name for most kinds. Unlike DNS, Kubernetes limits the length of the whole name but
+/// not of the parts between dots (`IsDNS1123Subdomain` in k8s.io/apimachinery).
 fn is_subdomain(name: &str) -> bool {
     let is_alphanumeric = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let is_part = |part: &str| {
@@ -381,10 +382,10 @@ fn label(field: &str, text: &str) -> Result<Label, FieldError> {
     text.parse().map_err(|error| FieldError::about(text, format!("{field}: {error}")))
 }
 
-/// Checks a manifest of a known kind. Remarks that do not stand in the way go to `warnings`.
+/// Validates a manifest of a known kind. Non-fatal problems go to `warnings`.
 ///
 /// # Errors
-/// Why the object cannot be taken.
+/// If the object is invalid.
 pub(crate) fn check(
     key: &ObjectKey,
     manifest: &Value,

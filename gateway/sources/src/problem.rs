@@ -1,4 +1,4 @@
-//! What is wrong with the input, for the operator: log, metrics and admin API show the same list.
+//! Problems with the input, for the operator. The log, the metrics and the admin API show the same list.
 
 use std::fmt;
 
@@ -6,33 +6,34 @@ use serde::Serialize;
 
 use crate::object::ObjectKey;
 
-/// Problems kept. More than anyone reads, little enough to send over the admin API; the rest is counted.
+/// The most problems kept; the rest are only counted. More than anyone reads, but few enough to send over the admin
+/// API.
 pub const PROBLEMS_MAX: usize = 1_000;
-/// Characters of a reason. Reasons quote the input, which may be a megabyte on one line.
+/// The most characters in a reason. Reasons quote the input, which may be a megabyte on one line.
 const REASON_LEN_MAX: usize = 400;
 
-/// How bad a problem is.
+/// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something was not taken; what was known before stays.
+    /// The input was rejected; the previous state stays.
     Error,
-    /// The input was taken, but probably does not do what its author wants.
+    /// The input was accepted, but probably does not do what its author intends.
     Warning,
 }
 
-/// One thing that is wrong, and where.
+/// An error or warning, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Problem {
-    /// The file, relative to the manifest directory; `None` when the directory itself is meant, or the API server.
+    /// The file, relative to the manifest directory; `None` for the directory itself or the API server.
     pub file: Option<String>,
     /// The line in the file, counted from 1.
     pub line: Option<u32>,
-    /// The object, when it could be read which one it is.
+    /// The object, if it could be identified.
     pub object: Option<ObjectKey>,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What is wrong and what to check.
+    /// The message: the problem and what to check.
     pub reason: String,
 }
 
@@ -66,12 +67,12 @@ impl fmt::Display for Problem {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Problems {
     pub(crate) list: Vec<Problem>,
-    /// How many more there are.
+    /// The number of problems beyond the limit.
     pub(crate) suppressed: usize,
 }
 
 impl Problems {
-    /// Adds a problem, or only counts it when the list has `limit`.
+    /// Adds a problem, or only counts it if the list already has `limit` entries.
     pub(crate) fn push(&mut self, limit: usize, problem: Problem) {
         if self.list.len() < limit {
             self.list.push(problem);
@@ -89,7 +90,7 @@ impl Problems {
     }
 }
 
-/// Bounds a reason and takes out control characters: it ends up in logs and terminals.
+/// Truncates a reason and replaces control characters, because it ends up in logs and terminals.
 pub(crate) fn printable(reason: &str) -> String {
     let mut text: String = reason
         .chars()

@@ -1,4 +1,4 @@
-//! One look at the directory: which files changed since the last one, and what the catalog is now.
+//! One scan of the directory: finds the files that changed since the last scan, and updates the catalog.
 //!
 //! Blocking; the shell runs it on a blocking thread. Only files whose [`Stamp`] changed are read.
 
@@ -22,20 +22,20 @@ use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity};
 use crate::walk::{self, Found, Stamp};
 use crate::watch::Watches;
 
-/// Size of one file: what the API server takes as one object (etcd's 1.5 MiB) and then some, in YAML.
+/// The maximum size of one file in bytes: of the same order as the API server's limit for one object (etcd's 1.5 MiB).
 pub(crate) const FILE_SIZE_MAX: u64 = 1024 * 1024;
-/// Files read. An application has tens; a whole cluster dumped one object per file has thousands.
+/// The most files read. An application has tens; a whole cluster dumped with one object per file has thousands.
 pub(crate) const FILES_MAX: usize = 10_000;
-/// Bytes of all files together; bounds what the objects in memory can come to.
+/// The maximum size of all files together, in bytes. Bounds the memory that the objects can take.
 pub(crate) const TOTAL_SIZE_MAX: u64 = 64 * 1024 * 1024;
-/// How long a file that lost or broke something may be half written. Long for a copy or an editor, short for
-/// who waits for the message.
+/// The time for which a file with missing or broken objects is assumed to be half written. Long enough for a copy or an
+/// editor, and short for a user who waits for the error.
 pub(crate) const SETTLE_GRACE: Duration = Duration::from_millis(200);
-/// A file read so soon after its last change may change again within the resolution of its time stamps (a
-/// kernel tick, 10 ms at most) and look the same; it is read once more at the next scan.
+/// A file read this soon after its last change may change again within the resolution of its timestamps (a kernel tick,
+/// at most 10 ms) and look the same, so the next scan reads it again.
 const STAMP_DISTRUST: Duration = Duration::from_millis(50);
 
-/// The state of the directory between two looks.
+/// The state of the directory between two scans.
 #[derive(Debug)]
 pub(crate) struct Scanner {
     root: PathBuf,
@@ -43,7 +43,7 @@ pub(crate) struct Scanner {
     watches: Watches,
     known: BTreeMap<String, Known>,
     manifests: Manifests,
-    /// What the manifests came to, and whether they changed since.
+    /// The result of the last join, and whether the manifests have changed since.
     joined: (Arc<LocalCatalog>, Problems),
     stale: bool,
     /// Whether the last scan found no directory.
@@ -53,26 +53,26 @@ pub(crate) struct Scanner {
 /// A file as it was last read.
 #[derive(Debug, Default)]
 struct Known {
-    /// `None`: to be read at the next scan.
+    /// The file's stamp, or `None` if the next scan must read it.
     stamp: Option<Stamp>,
-    /// Since when part of it is put off, if it is.
+    /// The time since which part of the file has been deferred, if any is.
     unsettled_since: Option<Instant>,
 }
 
 impl Known {
-    /// Whether it had its time to settle.
+    /// Whether the file's grace period has ended.
     fn is_due(&self, now: Instant) -> bool {
         self.unsettled_since.is_some_and(|since| now.saturating_duration_since(since) >= SETTLE_GRACE)
     }
 }
 
-/// What a scan came to.
+/// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Scan {
     pub(crate) catalog: Arc<LocalCatalog>,
     pub(crate) problems: Problems,
     pub(crate) files: usize,
-    /// Whether the Kubernetes API does not answer.
+    /// Whether the Kubernetes API is not responding.
     pub(crate) is_stale: bool,
 }
 
@@ -82,35 +82,36 @@ impl Scanner {
         Self { root, rules, watches, known, manifests, joined: Default::default(), stale: false, lost: false }
     }
 
-    /// Whether changes are noticed by themselves, without looking.
+    /// Whether changes are detected by inotify, without polling.
     pub(crate) fn is_watched(&self) -> bool {
         !self.lost && self.watches.failure().is_none()
     }
 
-    /// When a scan is due even if nothing happens, because a file had its time to settle.
+    /// Returns the time at which a file's grace period ends, so that a scan is due even without an event.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.known.values().filter_map(|known| known.unsettled_since).min().map(|since| since + SETTLE_GRACE)
     }
 
-    /// Looks at the directory. Files of the first look are not waited for.
+    /// Scans the directory. Files in the first scan get no grace period.
     ///
     /// # Errors
-    /// When the directory cannot be read: then nothing changed.
+    /// When the directory cannot be read. Nothing has changed in that case.
     pub(crate) fn scan(&mut self, first: bool) -> io::Result<Scan> {
         let now = Instant::now();
-        let result = self.look(now, first);
+        let result = self.scan_directory(now, first);
         self.stop_waiting(now);
         result
     }
 
-    fn look(&mut self, now: Instant, first: bool) -> io::Result<Scan> {
+    fn scan_directory(&mut self, now: Instant, first: bool) -> io::Result<Scan> {
         let before = identity(&self.root)?;
         self.watches.begin();
         let listing = walk::list(&self.root, &mut |directory| self.watches.watch(directory))?;
         self.watches.finish();
         let mut problems = listing.problems;
         let files = self.read_changed(listing.files, now, first, &mut problems);
-        // Files are missing from a directory that was replaced or unmounted meanwhile, but not deleted.
+        // Files that are missing because the directory was replaced or unmounted during the scan must not count as
+        // deleted.
         if identity(&self.root)? != before {
             return Err(io::Error::other("it was replaced while it was read"));
         }
@@ -126,7 +127,7 @@ impl Scanner {
         Ok(self.result(problems))
     }
 
-    /// What holds when the directory could not be read: what held before, and why nothing new is known.
+    /// Returns the result of a scan that could not read the directory: the previous state, with the error as a problem.
     pub(crate) fn scan_failed(&mut self, error: &io::Error) -> Scan {
         self.lost = true;
         let reason = format!(
@@ -138,15 +139,16 @@ impl Scanner {
         self.result(problems)
     }
 
-    /// Joins what the directory and its objects have to report. Sorted, so that equal states are equal lists.
+    /// Combines the problems of the directory and of its objects. They are sorted, so that equal states have equal
+    /// lists.
     fn result(&self, mut problems: Problems) -> Scan {
         problems.extend(PROBLEMS_MAX, &self.joined.1);
         problems.list.sort();
         Scan { catalog: self.joined.0.clone(), problems, files: self.known.len(), is_stale: false }
     }
 
-    /// Reads what changed, within the bounds. Files that are known come first, so that no flood of new ones
-    /// pushes them out. Returns the names of all files that exist, sorted.
+    /// Reads the changed files, within the limits. Known files come first, so that a flood of new files cannot displace
+    /// them. Returns the names of all existing files, sorted.
     fn read_changed(&mut self, files: Vec<Found>, now: Instant, first: bool, problems: &mut Problems) -> Vec<String> {
         let (known, new): (Vec<Found>, Vec<Found>) =
             files.into_iter().partition(|file| self.known.contains_key(&file.name));
@@ -168,7 +170,7 @@ impl Scanner {
         names
     }
 
-    /// Reads a file if it changed or had its time to settle.
+    /// Reads a file if it changed or its grace period has ended.
     fn read(&mut self, file: &Found, now: Instant, first: bool) {
         let known = self.known.entry(file.name.clone()).or_default();
         let settled = first || known.is_due(now);
@@ -180,22 +182,22 @@ impl Scanner {
             Err(reason) => (Some(file.stamp), Reading::unreadable(&file.name, &reason)),
         };
         let patience = if settled { Patience::Final } else { Patience::Settling };
-        let put_off = self.manifests.update(&file.name, reading, patience);
+        let deferred = self.manifests.update(&file.name, reading, patience);
         known.stamp = stamp;
-        known.unsettled_since = put_off.then(|| known.unsettled_since.unwrap_or(now));
+        known.unsettled_since = deferred.then(|| known.unsettled_since.unwrap_or(now));
         self.stale = true;
     }
 
-    /// A file that had its time but could not be reached by this scan is read when it can be, and not waited
-    /// for: the next scan would be due at once, again and again.
+    /// Resets files whose grace period has ended but which this scan could not reach. They are read once they are
+    /// reachable; otherwise the next scan would be due immediately, in a busy loop.
     fn stop_waiting(&mut self, now: Instant) {
         for known in self.known.values_mut().filter(|known| known.is_due(now)) {
             *known = Known::default();
         }
     }
 
-    /// Withdraws files that are deleted. One that is there but was not listed (a directory that became
-    /// unreadable, a bound) keeps its last good state.
+    /// Removes deleted files. A file that exists but was not listed (its directory became unreadable, or a limit was
+    /// reached) keeps its last valid state.
     fn forget_deleted(&mut self, names: &[String]) {
         let missing = self.known.keys().filter(|name| names.binary_search(name).is_err());
         let deleted: Vec<String> = missing.filter(|name| is_deleted(&self.root.join(name))).cloned().collect();
@@ -207,7 +209,7 @@ impl Scanner {
     }
 }
 
-/// What makes the directory the same directory.
+/// Returns the device and inode that identify the directory.
 fn identity(root: &Path) -> io::Result<(u64, u64)> {
     use std::os::unix::fs::MetadataExt;
     fs::metadata(root).map(|metadata| (metadata.dev(), metadata.ino()))
@@ -220,8 +222,8 @@ fn is_deleted(path: &Path) -> bool {
     }
 }
 
-/// The bytes of a file, and the stamp that they belong to; `None` when the stamp may not tell the next change.
-/// Opened so that a FIFO put in its place since it was listed cannot block, and looked at again once open.
+/// Returns the bytes of a file and their stamp, which is `None` if it might not reveal the next change. The file is
+/// opened non-blocking and checked again once open, so that a FIFO that has replaced it since the listing cannot block.
 pub(crate) fn contents(path: &Path) -> Result<(Option<Stamp>, Vec<u8>), String> {
     let unreadable = |error: io::Error| format!("cannot be read: {error}");
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOFOLLOW).bits()).unwrap_or(0);
@@ -243,7 +245,7 @@ pub(crate) fn contents(path: &Path) -> Result<(Option<Stamp>, Vec<u8>), String> 
     Ok((is_old(stamp).then_some(stamp), bytes))
 }
 
-/// Whether the file rested for longer than its time stamps are exact.
+/// Whether the file has been unchanged for longer than the resolution of its timestamps.
 fn is_old(stamp: Stamp) -> bool {
     let (seconds, nanos) = stamp.changed;
     let changed = Duration::new(u64::try_from(seconds).unwrap_or(0), u32::try_from(nanos).unwrap_or(0));
@@ -251,8 +253,8 @@ fn is_old(stamp: Stamp) -> bool {
     now.checked_sub(changed).is_some_and(|age| age > STAMP_DISTRUST)
 }
 
-/// Reads a file's text. Whatever the YAML parser, which is not ours, makes of hostile input, one file may not
-/// end the watch over all the others.
+/// Parses a file. Catches panics of the third-party YAML parser, so that one hostile file cannot end the watch of all
+/// the others.
 fn parse(name: &str, bytes: &[u8], rules: &ReadOptions) -> Reading {
     catch_unwind(AssertUnwindSafe(|| document::read(name, bytes, rules)))
         .unwrap_or_else(|_| Reading::unreadable(name, "the YAML parser failed on it: simplify the file"))

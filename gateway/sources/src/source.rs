@@ -1,4 +1,4 @@
-//! A source of the catalog: what it publishes, and its life.
+//! A source of the catalog: its published state and its lifetime.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,10 +12,10 @@ use tokio_util::sync::DropGuard;
 use crate::problem::{Problem, Severity};
 use crate::scan::Scan;
 
-/// Problems that one change may add to the log; the list itself is in the state.
+/// The most problems that one change adds to the log; the list itself is in the state.
 const PROBLEMS_LOGGED_MAX: usize = 50;
 
-/// A directory of manifests or a Kubernetes API, followed until this is dropped.
+/// A directory of manifests or a Kubernetes API, watched until this is dropped.
 #[derive(Debug)]
 pub struct Source {
     state: watch::Receiver<Arc<SourceState>>,
@@ -27,22 +27,22 @@ impl Source {
         Self { state, _stop: stop }
     }
 
-    /// The state, now and as it changes. Marked as changed only when the catalog or the problems did.
+    /// Returns a receiver of the state. It is marked as changed only when the catalog or the problems change.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<Arc<SourceState>> {
         self.state.clone()
     }
 }
 
-/// Why there is no source.
+/// The reason why a source could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// It cannot be read at the start, when there is no last known state to go on with.
+    /// The directory cannot be read at startup, when there is no last known state to fall back on.
     #[error("cannot read the manifest directory {}: {error}; check that it exists and is readable", directory.display())]
     Directory {
         /// The directory.
         directory: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         #[source]
         error: io::Error,
     },
@@ -51,25 +51,25 @@ pub enum SourceError {
     Cluster(String),
 }
 
-/// What the source knows.
+/// The current state of a source.
 #[derive(Clone, Debug)]
 pub struct SourceState {
     /// The catalog. Keeps the same `Arc` while it does not change.
     pub catalog: Arc<LocalCatalog>,
-    /// What is wrong, by file and line; at most [`PROBLEMS_MAX`](crate::PROBLEMS_MAX).
+    /// The problems, sorted by file and line; at most [`PROBLEMS_MAX`](crate::PROBLEMS_MAX).
     pub problems: Vec<Problem>,
-    /// How many more problems there are.
+    /// The number of problems beyond that limit.
     pub problems_suppressed: usize,
-    /// Manifest files.
+    /// The number of manifest files.
     pub files: usize,
-    /// When the directory was last looked at.
+    /// The time of the last scan.
     pub scanned_at: SystemTime,
-    /// Since when the Kubernetes API does not answer. `None` while it does.
+    /// The time at which the Kubernetes API stopped responding. `None` while it responds.
     pub stale_since: Option<SystemTime>,
 }
 
 impl SourceState {
-    /// The first state; logs its problems.
+    /// Creates the initial state and logs its problems.
     pub(crate) fn first(scan: Scan) -> Self {
         let first = Self::new(scan);
         log_new(&[], &first.problems);
@@ -88,13 +88,13 @@ impl SourceState {
         }
     }
 
-    /// Whether `next` says anything else than this, apart from counts and times.
+    /// Whether `next` differs from this state, apart from the file count and the times.
     fn differs(&self, next: &Self) -> bool {
         let same_catalog = Arc::ptr_eq(&self.catalog, &next.catalog) || self.catalog == next.catalog;
         !same_catalog || self.problems != next.problems || self.problems_suppressed != next.problems_suppressed
     }
 
-    /// Replaces the state. Marked as changed only when the catalog or the problems did.
+    /// Replaces the state. Notifies receivers only if the catalog or the problems changed.
     pub(crate) fn publish(publisher: &watch::Sender<Arc<Self>>, scan: Scan) {
         let mut next = Self::new(scan);
         publisher.send_if_modified(|state| {
@@ -111,7 +111,7 @@ impl SourceState {
     }
 }
 
-/// Logs each problem when it comes up. Both lists are sorted.
+/// Logs each problem when it first appears. Both lists are sorted.
 fn log_new(before: &[Problem], now: &[Problem]) {
     let mut new = now.iter().filter(|problem| before.binary_search(problem).is_err());
     for problem in new.by_ref().take(PROBLEMS_LOGGED_MAX) {

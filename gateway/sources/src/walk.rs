@@ -1,9 +1,9 @@
-//! Which manifest files there are below a directory. Looks at names and metadata only, and never follows a
-//! link out of the directory.
+//! Lists the manifest files under a directory. Reads only names and metadata, and never follows a link out of the
+//! directory.
 //!
-//! Names that start with a dot are passed over, as are files that are not `.yaml`, `.yml` or `.json`.
-//! Symbolic links are followed to regular files and directories whose real path is inside the directory: that
-//! is how the kubelet mounts ConfigMaps (`a.yaml` → `..data/a.yaml` → `..2026_07/a.yaml`).
+//! Names that start with a dot are skipped, as are files that are not `.yaml`, `.yml` or `.json`. Symbolic links are
+//! followed to regular files and directories whose real path is inside the directory: that is how the kubelet mounts
+//! ConfigMaps (`a.yaml` → `..data/a.yaml` → `..2026_07/a.yaml`).
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -12,22 +12,21 @@ use std::path::{Path, PathBuf};
 
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
 
-/// Subdirectories below subdirectories: deeper trees are rather a mistaken directory than manifests.
+/// The maximum depth of subdirectories. A deeper tree is more likely the wrong directory than manifests.
 pub(crate) const DEPTH_MAX: usize = 8;
-/// Directories in all. Each takes an inotify watch, of which a user has 8,192 on small machines.
+/// The most directories in total. Each takes an inotify watch, of which a user has 8,192 on small machines.
 pub(crate) const DIRECTORIES_MAX: usize = 1_000;
-/// Directory entries looked at, of any kind: a look at each takes some microseconds, and there is one each
-/// time anything changes.
+/// The most directory entries examined, of any kind. Each takes some microseconds, and every change causes a scan.
 pub(crate) const ENTRIES_MAX: usize = 100_000;
 
-/// What tells one state of a file from another, without reading it.
+/// The metadata that distinguishes versions of a file without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     device: u64,
     inode: u64,
     pub(crate) size: u64,
     modified: (i64, i64),
-    /// Set by the kernel at every change, where `modified` can be set by anyone (tar, rsync).
+    /// The ctime, which the kernel sets on every change, whereas any program can set `modified` (tar, rsync).
     pub(crate) changed: (i64, i64),
 }
 
@@ -46,14 +45,14 @@ impl Stamp {
 /// A manifest file.
 #[derive(Debug)]
 pub(crate) struct Found {
-    /// Its name relative to the directory, with `/` between the parts.
+    /// The name relative to the directory, with `/` between the parts.
     pub(crate) name: String,
-    /// Its real path.
+    /// The real path.
     pub(crate) path: PathBuf,
     pub(crate) stamp: Stamp,
 }
 
-/// What was found.
+/// The result of a walk.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     /// Files in name order within each directory.
@@ -61,8 +60,8 @@ pub(crate) struct Listing {
     pub(crate) problems: Problems,
 }
 
-/// Lists the manifests below `root`. `before` is called with every directory before it is read, so that a watch
-/// put on it there misses nothing.
+/// Lists the manifests under `root`. Calls `before` with every directory before reading it, so that a watch added in
+/// the callback misses nothing.
 ///
 /// # Errors
 /// When `root` itself cannot be read.
@@ -74,7 +73,7 @@ pub(crate) fn list(root: &Path, before: &mut dyn FnMut(&Path)) -> io::Result<Lis
 }
 
 struct Walk<'a> {
-    /// Canonical.
+    /// The canonical path of the manifest directory.
     root: PathBuf,
     before: &'a mut dyn FnMut(&Path),
     entries: usize,
@@ -120,13 +119,13 @@ impl Walk<'_> {
                 self.listing.files.push(Found { name, path, stamp: Stamp::of(&metadata) });
             }
             Ok(Some(_)) => self.report(&name, "not a regular file: it is never opened"),
-            // Gone since the directory was read.
+            // Deleted since the directory was read.
             Ok(None) => {}
             Err(reason) => self.report(&name, &reason),
         }
     }
 
-    /// The real path of an entry and what it is, if it is inside the directory.
+    /// Returns the real path and metadata of an entry, if it is inside the directory.
     fn resolve(&mut self, path: &Path) -> Result<Option<(PathBuf, Metadata)>, String> {
         let unreadable = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => Ok(None),

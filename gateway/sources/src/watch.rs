@@ -1,8 +1,8 @@
-//! The shell around [`Scanner`]: when to look, and who is told.
+//! The shell around [`Scanner`]: schedules scans and publishes their results.
 //!
-//! inotify says when; what changed is found out by looking, so a lost or doubled event costs nothing but time.
-//! A rescan every [`RESCAN_INTERVAL`] mends what was lost, and where a directory cannot be watched at all, or
-//! is gone, it is looked at every [`POLL_INTERVAL`].
+//! inotify only triggers a scan, and the scan finds the changes, so a lost or duplicate event costs only time. A rescan
+//! every [`RESCAN_INTERVAL`] makes up for lost events. A directory that cannot be watched, or is missing, is polled
+//! every [`POLL_INTERVAL`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,20 +21,21 @@ use crate::object::ReadOptions;
 use crate::scan::Scanner;
 use crate::source::{Source, SourceError, SourceState};
 
-/// How long events are gathered before a look. A file is rarely written in one step, and a catalog change has
-/// 100 ms in all to be everywhere.
+/// The time for which events are batched before a scan. A file is rarely written in one step, and a catalog change has
+/// 100 ms in total to propagate everywhere.
 const GATHER_INTERVAL: Duration = Duration::from_millis(20);
-/// How often the directory is looked at when nothing is said to happen: on network file systems, and when the
-/// kernel's event queue overflowed, nothing is said.
+/// The interval between scans when no event arrives. Events are missed on network file systems, and when the kernel's
+/// event queue overflows.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// How often it is looked at when it cannot be watched.
+/// The polling interval for a directory that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Source {
     /// Reads a directory of manifests and watches it from then on. The first state is complete when this returns.
     ///
     /// # Errors
-    /// [`SourceError::Directory`] when it cannot be read. What is wrong *in* it is in the state.
+    /// [`SourceError::Directory`] when the directory cannot be read. Problems with its contents are reported in the
+    /// state.
     pub async fn directory(directory: impl Into<PathBuf>, rules: ReadOptions) -> Result<Self, SourceError> {
         let (events, happened) = watch::channel(());
         let watches = Watches::new(move || {
@@ -61,17 +62,17 @@ impl Source {
     }
 }
 
-/// Looks again whenever something happened or it is time to, and publishes what came of it.
+/// Scans after each event or when a scan is due, and publishes the result.
 async fn follow(
     mut scanner: Scanner,
     mut happened: watch::Receiver<()>,
     publisher: watch::Sender<Arc<SourceState>>,
     stop: CancellationToken,
 ) {
-    // Without a watcher there is no sender, and nothing to wait for but the time.
+    // Without a watcher there is no sender, so only the timer can trigger a scan.
     let mut watched = true;
     loop {
-        let wait = next_look(&scanner);
+        let wait = next_scan(&scanner);
         tokio::select! {
             () = stop.cancelled() => return,
             changed = happened.changed(), if watched => {
@@ -81,11 +82,11 @@ async fn follow(
             () = sleep(wait) => {}
         }
         happened.mark_unchanged();
-        let look = spawn_blocking(move || {
+        let scanning = spawn_blocking(move || {
             let scan = scanner.scan(false).unwrap_or_else(|error| scanner.scan_failed(&error));
             (scanner, scan)
         });
-        match look.await {
+        match scanning.await {
             Ok((returned, scan)) => {
                 scanner = returned;
                 SourceState::publish(&publisher, scan);
@@ -98,7 +99,7 @@ async fn follow(
     }
 }
 
-fn next_look(scanner: &Scanner) -> Duration {
+fn next_scan(scanner: &Scanner) -> Duration {
     let regular = if scanner.is_watched() { RESCAN_INTERVAL } else { POLL_INTERVAL };
     let due = scanner.due().map(|due| due.saturating_duration_since(Instant::now()));
     due.map_or(regular, |due| due.min(regular))
@@ -110,7 +111,7 @@ pub(crate) struct Watches {
     watcher: Option<RecommendedWatcher>,
     failure: Option<String>,
     watched: BTreeSet<PathBuf>,
-    /// Directories of the scan that is going on.
+    /// The directories seen in the current scan.
     seen: BTreeSet<PathBuf>,
 }
 
@@ -130,7 +131,7 @@ impl Watches {
         watches
     }
 
-    /// Watches as on a machine without inotify.
+    /// Returns watches that behave as on a machine without inotify.
     #[cfg(test)]
     pub(crate) fn unavailable() -> Self {
         let mut watches = Self { watcher: None, failure: None, watched: BTreeSet::new(), seen: BTreeSet::new() };
@@ -145,12 +146,12 @@ impl Watches {
         ));
     }
 
-    /// Why directories cannot be watched.
+    /// Returns the reason why directories cannot be watched, if any.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Starts a scan: failures so far are tried again.
+    /// Starts a scan. Watches that failed earlier are retried.
     pub(crate) fn begin(&mut self) {
         self.seen.clear();
         if self.watcher.is_some() {
@@ -158,8 +159,8 @@ impl Watches {
         }
     }
 
-    /// Watches a directory before it is read. Asked again at every scan: the directory may be another one of
-    /// the same name by now, and to watch the same one twice changes nothing.
+    /// Watches a directory before it is read. Called again on every scan, because the directory may have been replaced
+    /// by one of the same name; watching the same one twice has no effect.
     pub(crate) fn watch(&mut self, directory: &Path) {
         if let Some(watcher) = &mut self.watcher
             && self.seen.insert(directory.to_owned())
@@ -168,18 +169,18 @@ impl Watches {
                 Ok(()) => {
                     self.watched.insert(directory.to_owned());
                 }
-                // Gone again: its parent, which is watched, tells.
+                // Already deleted: the watch on its parent reports that.
                 Err(error) if matches!(error.kind, ErrorKind::PathNotFound) => {}
                 Err(error) => self.fail(&error),
             }
         }
     }
 
-    /// Ends a scan: what was not seen in it is no longer watched.
+    /// Ends a scan, and stops watching the directories that it did not see.
     pub(crate) fn finish(&mut self) {
         if let Some(watcher) = &mut self.watcher {
             for gone in self.watched.difference(&self.seen) {
-                // The kernel has ended the watch of a deleted directory already.
+                // The kernel has already removed the watch of a deleted directory.
                 let _ = watcher.unwatch(gone);
             }
         }
@@ -187,7 +188,7 @@ impl Watches {
     }
 }
 
-/// Whether an event can mean a change: opening and reading, which scans do themselves, cannot.
+/// Whether an event can indicate a change. Opening and reading, which scans do themselves, cannot.
 fn is_change(kind: EventKind) -> bool {
     match kind {
         EventKind::Access(access) => matches!(access, AccessKind::Close(AccessMode::Write)),

@@ -1,5 +1,5 @@
-//! A directory of manifests, edited while it is watched: as by hand, by tools, by the kubelet, and by someone
-//! who means harm. Nothing here sleeps; every step waits for the state that it leads to.
+//! A directory of manifests, edited while it is watched: by hand, by tools, by the kubelet, and maliciously. Nothing
+//! here sleeps; every step waits for its expected state.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Far over anything that is waited for.
+/// A deadline far longer than any expected wait.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 const SERVICE: &str = "apiVersion: v1
@@ -209,7 +209,7 @@ async fn a_rename_into_place_is_one_step() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_half_written_file_takes_nothing_away() {
     let mut live = Live::start(&[("all.yaml", &format!("{SERVICE}---\n{EXPORT}"))]).await;
-    // Truncated, then half of it, as a slow writer leaves it.
+    // Truncated, then half written, as a slow writer leaves it.
     live.write("all.yaml", "");
     live.write("all.yaml", &SERVICE[..SERVICE.len() / 2]);
     live.write("marker.yaml", "apiVersion: v1\nkind: Service\nmetadata: {name: marker}\nspec: {ports: [{port: 1}]}\n");
@@ -277,7 +277,7 @@ async fn a_directory_that_goes_and_comes_back_is_followed() {
     live.write("service.yaml", SERVICE);
     live.write("export.yaml", EXPORT);
     assert!(live.wait_for(exported).await.problems.is_empty());
-    // And it is watched again, not only found.
+    // The directory is watched again, not only found.
     live.remove("export.yaml");
     live.wait_for(|state| !exported(state)).await;
 }

@@ -1,4 +1,4 @@
-//! The workloads that matches of VirtualServices select by labels.
+//! The source workloads that VirtualService matches select by label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,17 +12,19 @@ use isthmus_model::shared::OrdMap;
 use super::Pods;
 use crate::object::SliceRecord;
 
-/// Looks up their addresses. On machines without Kubernetes, a workload has the labels of its EndpointSlice.
+/// Looks up the addresses of the selected workloads. Without Kubernetes, a workload has the labels of its
+/// EndpointSlice.
 pub(super) fn look_up(routes: &mut OrdMap<RouteName, Arc<HttpRoute>>, pods: &Pods, slices: &[(&Label, &SliceRecord)]) {
     let is_without_pods = pods.is_empty();
     let addresses = |callers: &Callers| -> BTreeSet<IpAddr> {
-        let are_meant = |namespace: &Label, labels: &BTreeMap<String, String>| {
+        let is_selected = |namespace: &Label, labels: &BTreeMap<String, String>| {
             callers.namespace.as_ref().is_none_or(|own| own == namespace)
                 && callers.labels.iter().all(|(label, value)| labels.get(label) == Some(value))
         };
-        let pods = pods.iter().filter(|((namespace, _), pod)| are_meant(namespace, &pod.labels));
-        // Those of a Kubernetes API have the labels of their Service.
-        let slices = slices.iter().filter(|(namespace, slice)| is_without_pods && are_meant(namespace, &slice.labels));
+        let pods = pods.iter().filter(|((namespace, _), pod)| is_selected(namespace, &pod.labels));
+        // Slices from the Kubernetes API carry their Service's labels, so they count only if there are no pods.
+        let slices =
+            slices.iter().filter(|(namespace, slice)| is_without_pods && is_selected(namespace, &slice.labels));
         let instances = slices.flat_map(|(_, slice)| slice.instances.iter().map(|instance| instance.address));
         pods.flat_map(|(_, pod)| pod.addresses.iter().copied()).chain(instances).collect()
     };

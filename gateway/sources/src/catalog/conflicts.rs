@@ -1,7 +1,7 @@
-//! Conflicts between routes of different kinds for the same port or host. Only one kind applies, because the kinds have no common order of
-//! precedence.
+//! Conflicts between routes of different kinds for the same port or host. Only one kind applies, because the kinds have
+//! no common order of precedence.
 //!
-//! At a port of a service, that is the first kind in the order of [`RouteKind`] (GEP-1294). At a gateway, the older route wins.
+//! On a service port, the first kind in the order of [`RouteKind`] wins (GEP-1294). On a gateway, the older route wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use isthmus_model::rules::{RouteKind, RouteName};
 use super::ReferenceError;
 use crate::object::ObjectKey;
 
-/// Ports with routes, by service and the routes' namespace. `None` means all.
+/// Ports with routes, by service and route namespace. `None` means all ports.
 type Ports<'a> = BTreeMap<(&'a ServiceName, &'a Label), Vec<(&'a RouteName, Option<u16>)>>;
 
-/// Hosts with routes of each kind, by listener. `None` means all.
+/// Hosts with routes, by listener and route kind. `None` means all hosts.
 type Hosts<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<Option<&'a HostPattern>>>;
 
-/// Removes from each route the parents that another kind has, and reports this.
+/// Removes from each route the parents that a route of another kind has taken, and reports the conflict.
 pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
     let kinds = (catalog.routes.get_min(), catalog.routes.get_max());
     if !matches!(kinds, (Some((first, _)), Some((last, _))) if first.kind != last.kind) {
@@ -71,7 +71,7 @@ pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError
     catalog.routes.extend(settled);
 }
 
-/// The ports of a service that are left for a route, if other kinds have `taken` some.
+/// Returns the service ports that remain for a route after other kinds have `taken` theirs.
 fn ports_left(
     catalog: &LocalCatalog,
     own: RouteKind,
@@ -79,7 +79,7 @@ fn ports_left(
     taken: &[(&RouteName, Option<u16>)],
 ) -> Vec<Parent> {
     let parent = |port| Parent::Service { service: service.clone(), port };
-    // The ports of a service that only other clusters have are not known here.
+    // The ports of a service that exists only in other clusters are not known here.
     let known = catalog.services.get(service).map(|known| catalog.ports_of(service, known)).unwrap_or_default();
     let is_left = |port: u16| {
         let protocol = known.iter().find(|known| known.port == port).map(|known| known.protocol);
@@ -98,7 +98,8 @@ fn ports_left(
     Vec::from_iter(is_left(port).then(|| parent(Some(port))))
 }
 
-/// The listeners of a gateway that are left for a route, if older routes of other kinds have some hosts. Adds the route's hosts to `known`.
+/// Returns the gateway's listeners on which no older route of another kind has one of the route's hosts. Adds the
+/// route's hosts to `known`.
 fn listeners_left<'a>(
     known: &mut Hosts<'a>,
     kind: RouteKind,

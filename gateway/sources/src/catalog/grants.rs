@@ -1,4 +1,4 @@
-//! Backends of routes in other namespaces, which have to permit it.
+//! Cross-namespace backends of routes, which need a ReferenceGrant.
 
 use std::sync::Arc;
 
@@ -9,26 +9,26 @@ use isthmus_model::rules::{RouteKind, RouteName};
 use super::ReferenceError;
 use crate::object::{GrantRecord, ObjectKey};
 
-/// Begins what is wrong with a backend that its namespace does not permit.
+/// The prefix of the error message for a backend that its namespace does not permit.
 pub const WITHOUT_GRANT: &str = "no ReferenceGrant";
 
 /// The ReferenceGrants with their namespaces.
 pub(super) type Grants<'a> = Vec<(&'a Label, &'a GrantRecord)>;
 
-/// Whether a route sends requests to another namespace, which has to permit that.
+/// Whether a route sends requests to another namespace, and so needs a ReferenceGrant.
 pub(crate) fn needs_grant(RouteName { kind, name }: &RouteName, route: &HttpRoute) -> bool {
     *kind != RouteKind::Virtual
         && route.rules.iter().flat_map(Rule::backends).any(|backend| is_elsewhere(&name.namespace, route, backend))
 }
 
-/// Whether a backend needs a ReferenceGrant: if it is in another namespace, and not the service that clients have called.
+/// Whether a backend needs a ReferenceGrant: it is in another namespace and is not the service that the client called.
 fn is_elsewhere(own: &Label, route: &HttpRoute, backend: &Backend) -> bool {
     backend.service.namespace != *own
         && *backend != Backend::invalid(backend.weight)
         && route.only_parent.as_ref() != Some(&backend.service)
 }
 
-/// The route, in which an invalid backend stands for each that is not permitted.
+/// Returns the route with each backend that is not permitted replaced by an invalid backend.
 pub(super) fn permitted(
     name: &RouteName,
     route: &HttpRoute,
@@ -41,7 +41,7 @@ pub(super) fn permitted(
         !is_elsewhere(own, route, backend)
             || grants.iter().any(|(of, grant)| **of == service.namespace && grant.permits(name, &service.name))
     };
-    // Istio knows no grants.
+    // Istio has no ReferenceGrants.
     if name.kind == RouteKind::Virtual || route.rules.iter().flat_map(Rule::backends).all(is_permitted) {
         return Arc::new(route.clone());
     }

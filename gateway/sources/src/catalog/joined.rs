@@ -1,4 +1,4 @@
-//! The services of a catalog. After a change of objects, only the services that they belong to are joined again.
+//! The services of a catalog. When objects change, only the services that they belong to are joined again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use isthmus_model::tenancy::TrustedNamespaces;
 use super::{Pods, ReferenceError, ServiceObjects, service_of};
 use crate::object::{Kind, Object, ObjectKey};
 
-/// The names of each service's EndpointSlices, what is wrong with it, and which services changed.
+/// The names of each service's EndpointSlices, each service's errors, and the set of changed services.
 #[derive(Debug, Default)]
 pub(crate) struct JoinedServices {
     /// The EndpointSlices of each service by name.
@@ -21,7 +21,7 @@ pub(crate) struct JoinedServices {
 }
 
 impl JoinedServices {
-    /// Notes that an object changed from its first version to its second one.
+    /// Records that an object changed. `versions` holds the old version, then the new one.
     pub(crate) fn touch(&mut self, key: &ObjectKey, versions: [Option<&Object>; 2]) {
         let [before, now] = versions.map(|object| service_of(key, object?));
         if key.kind == Kind::EndpointSlice {
@@ -33,17 +33,18 @@ impl JoinedServices {
         self.changed.extend(before.into_iter().chain(now));
     }
 
-    /// Notes services whose pods changed.
+    /// Marks services whose pods changed.
     pub(crate) fn touch_all(&mut self, services: impl Iterator<Item = ServiceName>) {
         self.changed.extend(services);
     }
 
-    /// Whether there is something to join.
+    /// Whether any service needs to be joined again.
     pub(crate) fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
 
-    /// Joins the changed services again, whose objects `find` looks up. Only `pods` confirm the addresses of untrusted namespaces.
+    /// Joins the changed services again, looking up their objects with `find`. Only `pods` confirm the addresses of
+    /// untrusted namespaces.
     pub(crate) fn join<'a>(
         &mut self,
         services: &mut OrdMap<ServiceName, LocalService>,
@@ -66,7 +67,7 @@ impl JoinedServices {
         }
     }
 
-    /// The objects that a service may have.
+    /// Returns the keys of the objects that a service may have.
     fn keys(&self, service: &ServiceName) -> impl Iterator<Item = ObjectKey> {
         let key = |kind, name| ObjectKey { kind, namespace: service.namespace.clone(), name };
         let own = [Kind::Service, Kind::Endpoints, Kind::ServiceExport].map(|kind| key(kind, service.name.to_string()));
@@ -74,7 +75,7 @@ impl JoinedServices {
         own.into_iter().chain(slices.map(move |(_, name)| key(Kind::EndpointSlice, name.clone())))
     }
 
-    /// What is wrong with each service.
+    /// Returns the errors of all services.
     pub(crate) fn errors(&self) -> impl Iterator<Item = (&ServiceName, &ReferenceError)> {
         self.errors.iter().flat_map(|(name, errors)| errors.iter().map(move |error| (name, error)))
     }

@@ -1,7 +1,8 @@
-//! Which workloads the access policies of the manifests protect, and which ones `Telemetry` and `WasmPlugin` objects are about.
+//! Determines the workloads that access policies, `Telemetry` and `WasmPlugin` objects apply to.
 //!
-//! Labels of pods are known only from the Services that select them. A policy for `version: v2` therefore holds for each Service that does
-//! not exclude such pods, and says so: rather too many workloads are protected than too few.
+//! Pod labels are known only from the Services that select the pods. A policy for `version: v2` therefore applies to
+//! every Service that does not exclude such pods, with a warning: protecting too many workloads is safer than
+//! protecting too few.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,11 +22,11 @@ use crate::object::{
     TelemetryRecord, TokenRecord,
 };
 
-/// What precedes the name of a PeerAuthentication among the policies. No Kubernetes object has a slash in its name.
+/// The prefix of a PeerAuthentication's name among the policies. No Kubernetes object has a slash in its name.
 const MTLS: &str = "mtls/";
-/// Services that one PeerAuthentication leaves to narrower ones: what fits a policy beside its ports.
+/// The most services that one PeerAuthentication leaves to narrower ones: as many as fit in a policy beside its ports.
 const EXCEPTIONS_MAX: usize = SIZE_MAX / 2;
-/// Services that one policy lists. One that denies and selects more holds for its whole namespace.
+/// The most services that one policy lists. A deny policy that selects more applies to its whole namespace.
 const SELECTED_MAX: usize = 1_000;
 
 /// The policies of a cluster, and the labels that its Services select pods by.
@@ -39,7 +40,7 @@ pub(super) struct Policies<'a> {
     pub(super) services: BTreeMap<ServiceName, &'a BTreeMap<String, String>>,
 }
 
-/// How far a PeerAuthentication reaches. Of several that are about one workload, the narrowest holds.
+/// The scope of a PeerAuthentication. If several select one workload, the narrowest applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Mesh,
@@ -104,7 +105,7 @@ impl Policies<'_> {
         resolved.collect()
     }
 
-    /// What a policy is about. `unless`: see [`selected`](Self::selected).
+    /// Returns the selectors that a policy applies to. For `unless`, see [`selected`](Self::selected).
     fn targeted(
         &self,
         key: &ObjectKey,
@@ -129,7 +130,7 @@ impl Policies<'_> {
         }
     }
 
-    /// The services whose callers are certainly restricted by a policy that allows some.
+    /// Returns the services that an allow policy definitely selects, so that their callers are restricted.
     fn restricted(&self) -> BTreeSet<&ServiceName> {
         let allowing = self.authorization.iter().filter(|(_, record)| record.says.action == Action::Allow);
         let allowing: Vec<_> = allowing.collect();
@@ -145,8 +146,8 @@ impl Policies<'_> {
         self.services.iter().filter(|(name, labels)| is_restricted(name, labels)).map(|(name, _)| name).collect()
     }
 
-    /// The workloads with the labels of `selector`, of the namespace of `key`. For a policy that allows, services `unless` are left out if
-    /// their pods may not have the labels.
+    /// Returns the workloads in the namespace of `key` that have the labels of `selector`. For an allow policy, the
+    /// services in `unless` are omitted if it is unknown whether their pods have the labels.
     fn selected(
         &self,
         key: &ObjectKey,
@@ -186,7 +187,7 @@ impl Policies<'_> {
             let reason = "it is about no workload: no Service selects pods with its labels".to_owned();
             errors.push(ReferenceError { key: key.clone(), reason });
         }
-        // One that allows would let its callers in everywhere.
+        // Widening an allow policy would admit its callers everywhere.
         if selected.len() > SELECTED_MAX && unless.is_none() { vec![whole] } else { selected }
     }
 
@@ -198,7 +199,7 @@ impl Policies<'_> {
         }
     }
 
-    /// The mode that holds for those of `record` as far as it does not say.
+    /// Returns the mode that `record` inherits from wider scopes where it sets none.
     fn wider(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Mode {
         let scope = Self::scope(key, record);
         let wider = self.peers.iter().filter(|(other, wider)| {
@@ -211,7 +212,7 @@ impl Policies<'_> {
             .map_or(Mode::Permissive, |(_, wider)| wider.mode)
     }
 
-    /// The services for which a narrower PeerAuthentication holds.
+    /// Returns the services to which a narrower PeerAuthentication applies.
     fn with_narrower(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Vec<ServiceName> {
         let scope = Self::scope(key, record);
         let narrower = self
@@ -230,8 +231,8 @@ impl Policies<'_> {
     }
 }
 
-/// The name of a PeerAuthentication among the policies. Sidecars refuse names that are longer than Kubernetes' longest, so that a name
-/// which the prefix makes too long ends with a hash of the whole instead.
+/// Returns the name of a PeerAuthentication among the policies. Sidecars reject names over the Kubernetes length limit,
+/// so a name that the prefix makes too long is truncated and ends with a hash of the full name.
 fn policy_name(name: &str) -> String {
     let whole = format!("{MTLS}{name}");
     if whole.len() <= OBJECT_NAME_LEN_MAX {
@@ -243,16 +244,16 @@ fn policy_name(name: &str) -> String {
     format!("{}{hash}", &whole[..OBJECT_NAME_LEN_MAX - hash.len()])
 }
 
-/// Istio ignores those that select workloads of all namespaces.
+/// Whether a PeerAuthentication has a selector in the root namespace. Istio ignores such objects.
 fn is_ignored(key: &ObjectKey, record: &PeerAuthenticationRecord) -> bool {
     is_root(&key.namespace) && !record.selector.match_labels.is_empty()
 }
 
-/// Whether pods that a Service selects have the labels of a policy.
+/// Whether the pods that a Service selects have the labels of a policy.
 enum Match<'a> {
     Yes,
     No,
-    /// The Service does not say which value this label has.
+    /// The Service's selector has no value for this label.
     Unknown(&'a str),
 }
 

@@ -1,4 +1,4 @@
-//! What policies add to routes: rate limits, and services that process requests.
+//! Policies that extend routes: rate limits and external processors.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::object::{LimitRecord, ObjectKey, ProcessorRecord, RouteTargets};
 
 /// A policy for routes.
 pub(super) trait RoutePolicy {
-    /// What it adds to rules.
+    /// The name of the feature that the policy adds to rules, for error messages.
     const WHAT: &'static str;
 
     fn targets(&self) -> &RouteTargets;
 
     fn add(&self, rule: &mut Rule, route: &RouteName);
 
-    /// Whether a rule has it from a policy already.
+    /// Whether a policy of this kind was already added to a rule.
     fn is_in(rule: &Rule) -> bool;
 }
 
@@ -65,7 +65,7 @@ impl RoutePolicy for ProcessorRecord {
 
 pub(super) type Policies<'a, P> = Vec<(&'a ObjectKey, &'a P)>;
 
-/// Adds policies to the routes that they are for. Of several for one route, the oldest applies.
+/// Adds policies to the routes that they target. If several target one route, the oldest applies.
 pub(super) fn add<P: RoutePolicy>(
     routes: &mut OrdMap<RouteName, Arc<HttpRoute>>,
     policies: &mut Policies<'_, P>,
@@ -90,7 +90,7 @@ pub(super) fn add<P: RoutePolicy>(
     }
 }
 
-/// Adds the policies for gateways to what their routes do with requests from outside, unless a route has one of its own.
+/// Adds the policies that target gateways to the ingress rules of their routes, unless a route has its own policy.
 pub(super) fn add_to_gateways<P: RoutePolicy>(
     catalog: &mut LocalCatalog,
     mut policies: Policies<'_, P>,
@@ -136,23 +136,23 @@ fn added<P: RoutePolicy>(rules: &[Rule], policy: &P, route: &RouteName) -> Arc<[
     rules.iter().map(add).collect()
 }
 
-/// Whether a gateway takes the route. Without Gateway objects, the route itself names the one that there is.
+/// Whether a route is attached to a gateway. Without Gateway objects, the route itself names the only gateway.
 fn is_taken_by(route: &HttpRoute, gateway: &NamespacedName) -> bool {
     let is_named = |parent: &Parent| matches!(parent, Parent::Gateway { gateway: name, .. } if *name == gateway.name);
     route.gateways.contains(gateway) || (route.gateways.is_empty() && route.parents.iter().any(is_named))
 }
 
-/// Whether a policy of that kind is in a route.
+/// Whether a route has a policy of kind `P`.
 fn has<P: RoutePolicy>(route: &HttpRoute) -> bool {
     route.all_rules().any(P::is_in)
 }
 
-/// Whether a policy limits the requests of a route.
+/// Whether a route has a rate limit.
 pub(crate) fn is_limited(route: &HttpRoute) -> bool {
     has::<LimitRecord>(route)
 }
 
-/// Whether a service processes the requests of a route.
+/// Whether a route has an external processor.
 pub(crate) fn is_processed(route: &HttpRoute) -> bool {
     has::<ProcessorRecord>(route)
 }

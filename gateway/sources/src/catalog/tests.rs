@@ -191,7 +191,7 @@ fn endpoints_of_a_service_are_bounded() {
     assert!(mismatches[0].contains("11000 endpoints"), "{mismatches:?}");
 }
 
-/// A route for `reviews` with as many matches as are asked for, in whole rules.
+/// A route for `reviews` with the given number of matches, rounded down to whole rules.
 fn route(name: &str, matches: usize) -> String {
     let rules = "  - matches: [{}]\n".replace("{}", &vec!["{path: {value: /a}}"; 64].join(", ")).repeat(matches / 64);
     format!(
@@ -244,7 +244,7 @@ fn security(kind: &str, name: &str, spec: &str) -> String {
     )
 }
 
-/// Whom the policies of `text` are about, by name, and what is reported.
+/// Returns the selectors of each policy in `text`, by name, and the reported errors.
 fn selected(text: &str) -> (Vec<String>, Vec<String>) {
     let service = |name: &str, selector: &str| {
         format!(
@@ -260,7 +260,7 @@ fn selected(text: &str) -> (Vec<String>, Vec<String>) {
 #[test]
 fn a_policy_is_about_the_pods_with_its_labels() {
     let policy = |name, spec: &str| security("AuthorizationPolicy", name, spec);
-    for (policy, expected, told) in [
+    for (policy, expected, reported) in [
         (policy("shop/a", ""), "Namespace", None),
         (policy("istio-system/a", ""), "All", None),
         (policy("shop/a", "selector: {matchLabels: {app: reviews}}"), "reviews", None),
@@ -271,8 +271,8 @@ fn a_policy_is_about_the_pods_with_its_labels() {
     ] {
         let (selects, mismatches) = selected(&policy);
         assert!(selects[0].contains(expected) && !selects[0].contains("ratings"), "{policy}: {selects:?}");
-        assert_eq!(mismatches.len(), usize::from(told.is_some()), "{mismatches:?}");
-        assert!(told.is_none_or(|told| mismatches[0].contains(told)), "{mismatches:?}");
+        assert_eq!(mismatches.len(), usize::from(reported.is_some()), "{mismatches:?}");
+        assert!(reported.is_none_or(|reported| mismatches[0].contains(reported)), "{mismatches:?}");
     }
 }
 
@@ -310,9 +310,9 @@ fn a_policy_that_may_be_for_other_pods_allows_nobody_to_restricted_ones() {
     };
     let canary = allow("shop/canary", "app: reviews, version: canary");
     assert!(selected(&canary).0[0].contains("reviews"), "without another one it restricts them");
-    let (selects, told) = selected(&format!("{canary}{}", allow("shop/reviews", "app: reviews")));
+    let (selects, reported) = selected(&format!("{canary}{}", allow("shop/reviews", "app: reviews")));
     assert!(selects[0].ends_with("canary: []") && selects[1].contains("reviews"), "{selects:?}");
-    assert!(told[0].contains("does not allow"), "{told:?}");
+    assert!(reported[0].contains("does not allow"), "{reported:?}");
 }
 
 #[test]
@@ -354,7 +354,7 @@ spec:
     }
 }
 
-/// The parents of a route, as they are written in the catalog.
+/// The parents of a route, as the catalog serializes them.
 fn parents_of(catalog: &LocalCatalog, route: &str) -> String {
     let name = RouteName::try_from(route.to_owned()).expect("valid");
     serde_json::to_string(&catalog.routes[&name].parents).expect("JSON")
@@ -391,12 +391,12 @@ fn only_one_kind_of_routes_holds_for_a_port_or_a_host() {
         let is_told = errors.iter().any(|error| error.contains("routes of one kind"));
         assert_eq!(is_told, parents.contains(&"[]".to_owned()), "{errors:?}");
     }
-    // At ports for bytes and at ports for requests, there is no conflict.
+    // Routes for TCP ports and routes for HTTP ports do not conflict.
     let (catalog, _) =
         build_text(&format!("{SERVICE}{}{}", route("HTTPRoute", 1, &all, ""), route("TLSRoute", 2, &other, "")));
     assert_eq!(parents_of(&catalog, "HTTPRoute shop/web"), r#"[{"service":"shop/reviews","port":null}]"#);
     assert_eq!(parents_of(&catalog, "TLSRoute shop/web"), r#"[{"service":"shop/reviews","port":9000}]"#);
-    // Istio's objects come last, and say so.
+    // Istio's objects have the lowest precedence, and the conflict is reported.
     let istio = "---\napiVersion: networking.istio.io/v1\nkind: VirtualService\nmetadata: {name: old, namespace: shop}\n\
                  spec: {hosts: [reviews], http: [{route: [{destination: {host: reviews}}]}]}\n";
     let (catalog, errors) = build_text(&format!("{SERVICE}{}{istio}", route("HTTPRoute", 1, &all, "")));

@@ -1,4 +1,5 @@
-//! TLS to applications that speak it themselves: what BackendTLSPolicies say about services, and DestinationRules about external hosts.
+//! TLS origination to applications that terminate TLS themselves: BackendTLSPolicies for services, and DestinationRules
+//! for external hosts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ pub(super) struct BackendTls<'a> {
 }
 
 impl BackendTls<'_> {
-    /// Adds what policies say to how services and their subsets are treated. What is said about a port has precedence, then the oldest policy.
+    /// Adds the TLS settings to the traffic policies of services and their subsets. A policy for one port has
+    /// precedence, then the oldest policy.
     pub(super) fn add(mut self, catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
         self.policies.sort_by_key(|(key, policy)| (policy.created, *key));
         let mut found: BTreeMap<Callee, (&ObjectKey, Arc<ServerTls>)> = BTreeMap::new();
@@ -32,7 +34,7 @@ impl BackendTls<'_> {
             let mut report = |reason| errors.push(ReferenceError { key: (*key).clone(), reason });
             let tls = self.with_authorities(key, policy).unwrap_or_else(|reason| {
                 report(format!("{reason}: requests get 502"));
-                // Nobody can be verified, and nothing goes out in the clear.
+                // Fail closed: no server passes verification, and nothing is sent in plaintext.
                 Arc::new(ServerTls::closed())
             });
             for (name, port) in &policy.targets {
@@ -50,16 +52,16 @@ impl BackendTls<'_> {
                 }
             }
         }
-        // Those for all ports of a service come before those for one.
+        // Policies for all ports of a service sort before policies for one port.
         for ((service, port), (key, tls)) in found {
             let known = catalog.traffic.get(&service).cloned().unwrap_or_else(TrafficPolicy::usual);
-            let treated = with_tls(&known, port, &tls);
-            if treated.check().is_err() {
+            let updated = with_tls(&known, port, &tls);
+            if updated.check().is_err() {
                 let reason = format!("{service} has too many ports with a policy of their own: this one has no effect");
                 errors.push(ReferenceError { key: key.clone(), reason });
                 continue;
             }
-            catalog.traffic.insert(service.clone(), Arc::new(treated));
+            catalog.traffic.insert(service.clone(), Arc::new(updated));
             let Some(mut subsets) = catalog.subsets.get(&service).cloned() else { continue };
             for subset in Arc::make_mut(&mut subsets).values_mut() {
                 subset.traffic = Arc::new(with_tls(&subset.traffic, port, &tls));
@@ -87,24 +89,25 @@ impl BackendTls<'_> {
     }
 }
 
-/// The policy with TLS for a port, or for all.
+/// Returns the policy with TLS set for one port, or for all ports.
 fn with_tls(policy: &TrafficPolicy, port: Option<u16>, tls: &Arc<ServerTls>) -> TrafficPolicy {
-    let mut treated = policy.clone();
+    let mut updated = policy.clone();
     match port {
         Some(port) => {
             let all = TrafficPolicy { ports: BTreeMap::new(), ..policy.clone() };
-            let of_port = treated.ports.entry(port).or_insert_with(|| Arc::new(all));
+            let of_port = updated.ports.entry(port).or_insert_with(|| Arc::new(all));
             Arc::make_mut(of_port).tls = Some(tls.clone());
         }
         None => {
-            treated.tls = Some(tls.clone());
-            treated.ports.values_mut().for_each(|port| Arc::make_mut(port).tls = Some(tls.clone()));
+            updated.tls = Some(tls.clone());
+            updated.ports.values_mut().for_each(|port| Arc::make_mut(port).tls = Some(tls.clone()));
         }
     }
-    treated
+    updated
 }
 
-/// Adds what DestinationRules say about the TLS of external hosts. Of several rules for a host, the oldest has precedence.
+/// Adds the TLS settings of DestinationRules to external hosts. If several rules name one host, the oldest has
+/// precedence.
 pub(super) fn add_to_external(
     outside: &mut OrdMap<NamespacedName, Arc<ExternalHost>>,
     rules: &[(&ObjectKey, &DestinationRecord)],
@@ -132,7 +135,7 @@ pub(super) fn add_to_external(
                 outside.insert(name, Arc::new(own));
                 continue;
             }
-            // The other hosts stay as they are. No object can have the name of what is split off.
+            // The entry's other hosts are unchanged. No object can have the name of the split-off entry.
             let hosts = entry.hosts.iter().filter(|other| *other != host).cloned().collect();
             let split = NamespacedName { name: format!("{}#{host}", name.name), ..name.clone() };
             outside.insert(name, Arc::new(ExternalHost { hosts, ..ExternalHost::clone(&entry) }));

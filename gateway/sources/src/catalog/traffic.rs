@@ -1,4 +1,4 @@
-//! How requests to services are treated, and their subsets (DestinationRules).
+//! The traffic policies and subsets of services (DestinationRules).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use isthmus_model::traffic::TrafficPolicy;
 use super::{Pods, ReferenceError};
 use crate::object::{DestinationRecord, ObjectKey, RuleHost, SliceRecord};
 
-/// The rules of a cluster, and the instances that their subsets are parts of.
+/// A cluster's DestinationRules, and the EndpointSlices from which subsets are selected.
 #[derive(Default)]
 pub(super) struct Destinations<'a> {
     pub(super) rules: Vec<(&'a ObjectKey, &'a DestinationRecord)>,
@@ -26,11 +26,11 @@ type SlicesByService<'a> = BTreeMap<(&'a Label, &'a Label), Vec<&'a SliceRecord>
 type Resolved = (OrdMap<ServiceName, Arc<TrafficPolicy>>, OrdMap<ServiceName, Arc<Subsets>>);
 
 impl Destinations<'_> {
-    /// The policies and subsets of services. Of several rules for one service, the oldest has precedence.
+    /// Returns the policies and subsets of services. If several rules name one service, the oldest has precedence.
     pub(super) fn resolve(mut self, pods: &Pods, errors: &mut Vec<ReferenceError>) -> Resolved {
         self.rules.sort_by_key(|(key, rule)| (rule.created, *key));
         let mut slices = SlicesByService::new();
-        // Few clusters have subsets, and each change of a cluster leads here.
+        // This runs on every change in a cluster, and few clusters have subsets.
         if self.rules.iter().any(|(_, rule)| !rule.subsets.is_empty()) {
             for (namespace, slice) in &self.slices {
                 let Some(service) = &slice.service else { continue };
@@ -66,7 +66,7 @@ impl Destinations<'_> {
     }
 }
 
-/// The addresses of instances with these labels.
+/// Returns the addresses of the instances with these labels.
 fn instances(
     namespace: &Label,
     slices: &[&SliceRecord],
@@ -83,7 +83,7 @@ fn instances(
     instances.map(|instance| instance.address).collect()
 }
 
-/// Reports routes that name a subset which no DestinationRule has.
+/// Reports routes that name a subset which no DestinationRule defines.
 pub(super) fn report_unknown_subsets(catalog: &LocalCatalog, errors: &mut Vec<ReferenceError>) {
     for (name, route) in &catalog.routes {
         let is_unknown = |backend: &&Backend| {

@@ -17,7 +17,7 @@ fn names(reading: &Reading) -> Vec<&str> {
     reading.accepted.iter().map(|accepted| accepted.key.name.as_str()).collect()
 }
 
-/// The only problem of a reading: line and reason.
+/// Returns the line and reason of the only problem in a reading.
 fn problem(reading: &Reading) -> (u32, &str) {
     assert_eq!(reading.problems.list.len(), 1, "{:?}", reading.problems);
     let problem = &reading.problems.list[0];
@@ -142,7 +142,7 @@ fn a_kind_that_is_not_known_does_not_hold_other_objects() {
     let listeners = "---\napiVersion: gateway.networking.k8s.io/v1\nkind: ListenerSet\nmetadata: {name: x}\n";
     let reading = read_text(listeners);
     assert!(!reading.is_broken(), "{reading:?}");
-    // A slip of the pen holds the object that is meant.
+    // A typo in the kind keeps the intended object.
     let reading = read_text(&service("a").replace("Service", "Servcie"));
     assert!(!reading.unreadable && reading.broken.keys().any(|key| key.name == "a"), "{reading:?}");
 }
@@ -255,7 +255,7 @@ fn kinds_without_meaning_here_are_silent_and_unknown_ones_are_not() {
     assert!(!reading.is_broken());
 }
 
-/// A slip in the kind of a Service must not withdraw it: nothing tells it from a document that was removed.
+/// A typo in the kind of a Service must not withdraw it, although it looks like a removed document.
 #[test]
 fn a_misspelt_kind_of_the_catalog_keeps_what_was_there() {
     let reading = read_text(&service("a").replace("kind: Service", "kind: Servce"));
@@ -265,7 +265,7 @@ fn a_misspelt_kind_of_the_catalog_keeps_what_was_there() {
     assert!(reading.is_broken());
 }
 
-/// `kind: EndpointSlice` cut short must not pass for another kind: the slice of before has to stay.
+/// A truncated `kind: EndpointSlice` must not be read as another kind: the previous slice must stay.
 #[test]
 fn a_file_that_ends_in_the_middle_of_a_kind_is_not_whole() {
     for api_version in ["discovery.k8s.io/v1", "discovery.k8s/v1"] {

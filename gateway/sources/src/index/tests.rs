@@ -24,7 +24,7 @@ impl Fixture {
         assert!(!self.write(file, documents, Patience::Final), "nothing final is put off");
     }
 
-    /// Names of the objects that hold, each with its file.
+    /// Returns the names of the objects in effect, each with its file.
     fn objects(&mut self) -> Vec<String> {
         self.0.merge();
         self.0.objects().map(|(key, placed)| format!("{}@{}", key.name, placed.file)).collect()
@@ -156,7 +156,7 @@ fn an_access_policy_that_never_was_good_lets_nobody_in() {
     assert_eq!(holds(&mut index), known, "the last good state stays");
 }
 
-/// Which file's object is used, decided for all objects at once.
+/// Decides for all objects at once which file's definition applies.
 fn decided(index: &Index) -> BTreeMap<ObjectKey, Arc<str>> {
     let mut decided = BTreeMap::new();
     for asked in [Precedence::InForce, Precedence::Claimed, Precedence::Leaving] {

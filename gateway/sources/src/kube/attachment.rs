@@ -1,7 +1,7 @@
-//! Which listeners of gateways take a route.
+//! Attaches routes to the listeners of gateways.
 //!
-//! A route is attached to the listeners that its `parentRefs` name and that admit it. In the catalog, it is then for [`INGRESS`], by the schemes
-//! and hosts of these listeners.
+//! A route is attached to the listeners that its `parentRefs` name and that admit it. In the catalog, its parent is
+//! then [`INGRESS`], with the schemes and hosts of these listeners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use crate::object::virtual_service::MESH;
 /// Gateways by name.
 pub(super) type Gateways = OrdMap<NamespacedName, Arc<IngressGateway>>;
 
-/// A gateway's listeners that a route asks for.
+/// A route's reference to the listeners of a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ParentGateway {
     gateway: NamespacedName,
-    /// One of its listeners, by name or port; none means all.
+    /// One listener, selected by name or port; `None` means all listeners.
     section: Option<String>,
     port: Option<u16>,
 }
 
-/// The gateways in a route's `parentRefs`.
+/// Returns the gateways in a route's `parentRefs`.
 pub(super) fn parents(route: &DynamicObject) -> Vec<ParentGateway> {
     let Some(own) = route.metadata.namespace.as_deref() else { return Vec::new() };
     let references = route.data["spec"]["parentRefs"].as_array().into_iter().flatten();
@@ -42,7 +42,7 @@ pub(super) fn parents(route: &DynamicObject) -> Vec<ParentGateway> {
     references.filter_map(|parent| parent_gateway(own, parent)).chain(named).collect()
 }
 
-/// The gateway in an entry of `parentRefs`, if it is one. `own` is the route's namespace.
+/// Returns the gateway that an entry of `parentRefs` names, if any. `own` is the route's namespace.
 fn parent_gateway(own: &str, parent: &Value) -> Option<ParentGateway> {
     if parent["kind"].as_str().unwrap_or("Gateway") != "Gateway" {
         return None;
@@ -55,19 +55,19 @@ fn parent_gateway(own: &str, parent: &Value) -> Option<ParentGateway> {
     })
 }
 
-/// Why no listener of a gateway takes a route.
+/// The reason why no listener of a gateway accepts a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detached {
     /// The gateway has no such listener.
     Unknown,
-    /// Listeners do not take routes of this kind or namespace, or are not served.
+    /// The listeners do not allow routes of this kind or namespace, or are not served.
     NotAllowed,
-    /// They are for other hosts.
+    /// The listeners' hostnames do not match the route's.
     OtherHosts,
 }
 
 impl Detached {
-    /// As the status of the route has it: reason and message.
+    /// Returns the reason and message for the route's status.
     #[must_use]
     pub fn reason_and_message(self) -> (&'static str, &'static str) {
         match self {
@@ -85,7 +85,7 @@ impl Detached {
     }
 }
 
-/// Why the gateway in this entry of `parentRefs` does not have the route; `None` if it does.
+/// Returns why the route is not attached to the gateway in this entry of `parentRefs`, or `None` if it is attached.
 #[must_use]
 pub fn detached(name: &RouteName, route: &Value, parent: &Value, gateways: &Gateways) -> Option<Detached> {
     let hostnames = route["spec"]["hostnames"].as_array().into_iter().flatten();
@@ -104,7 +104,7 @@ pub fn detached(name: &RouteName, route: &Value, parent: &Value, gateways: &Gate
     }
 }
 
-/// Whether a route is only for gateways of other software.
+/// Whether a route is only for gateways of other controllers.
 pub(super) fn is_foreign(
     parents: &[ParentGateway],
     route: Option<&HttpRoute>,
@@ -115,7 +115,7 @@ pub(super) fn is_foreign(
 }
 
 impl ParentGateway {
-    /// The listeners that it names.
+    /// Returns the listeners that this reference names.
     fn listeners<'a>(&'a self, gateways: &'a Gateways) -> impl Iterator<Item = &'a IngressListener> {
         let all = gateways.get(&self.gateway).into_iter().flat_map(|gateway| &gateway.listeners);
         all.filter(|listener| {
@@ -125,14 +125,15 @@ impl ParentGateway {
     }
 }
 
-/// Whether a listener takes routes of this kind and namespace.
+/// Whether a listener allows routes of this kind and namespace.
 fn admits(listener: &IngressListener, route: &RouteName) -> bool {
     listener.scheme.is_ok()
         && listener.kinds.contains(&route.kind)
         && listener.namespaces.as_ref().is_none_or(|admitted| admitted.contains(&route.name.namespace))
 }
 
-/// The hosts that both a listener and a route are for; none means all. `None` if they have none in common.
+/// Returns the intersection of a listener's and a route's hosts. An empty list means all hosts; `None` means that they
+/// are disjoint.
 fn hosts_in_common(listener: &IngressListener, hostnames: &[HostPattern]) -> Option<Vec<HostPattern>> {
     let Some(host) = &listener.host else { return Some(hostnames.to_vec()) };
     if hostnames.is_empty() {
@@ -142,7 +143,7 @@ fn hosts_in_common(listener: &IngressListener, hostnames: &[HostPattern]) -> Opt
     (!hosts.is_empty()).then_some(hosts)
 }
 
-/// The listeners that take a route, each with its gateway, and the hosts that both are for.
+/// Returns the listeners that accept a route, each with its gateway and the hosts that it shares with the route.
 fn listeners<'a>(
     route: &'a RouteName,
     hostnames: &'a [HostPattern],
@@ -155,7 +156,7 @@ fn listeners<'a>(
     })
 }
 
-/// The gateways with the number of routes that each listener takes.
+/// Returns the gateways with the number of routes attached to each listener.
 pub(super) fn counted<'a>(
     gateways: &Gateways,
     routes: impl Iterator<Item = (&'a RouteName, &'a HttpRoute, &'a [ParentGateway])>,
@@ -174,25 +175,26 @@ pub(super) fn counted<'a>(
     counted
 }
 
-/// Schemes and gateways of listeners, by whether they only redirect, and their hosts.
-type Alike = BTreeMap<(bool, Vec<HostPattern>), (Vec<Scheme>, BTreeSet<NamespacedName>)>;
+/// The schemes and gateways of listeners, grouped by their hosts and by whether they only redirect.
+type ListenerGroups = BTreeMap<(bool, Vec<HostPattern>), (Vec<Scheme>, BTreeSet<NamespacedName>)>;
 
-/// Attaches a route. Listeners for different hosts make several of it; the further ones have names that no object can have.
+/// Attaches a route. Listeners with different hosts each get a copy; the additional copies have names that no object
+/// can have.
 pub(super) fn attach(
     name: &RouteName,
     route: &HttpRoute,
     parents: &[ParentGateway],
     gateways: &Gateways,
 ) -> Vec<(RouteName, HttpRoute)> {
-    let mut alike = Alike::new();
+    let mut groups = ListenerGroups::new();
     for (gateway, listener, hosts) in listeners(name, &route.hostnames, parents, gateways) {
-        let (schemes, gateways) = alike.entry((listener.redirects, hosts)).or_default();
+        let (schemes, gateways) = groups.entry((listener.redirects, hosts)).or_default();
         schemes.extend(&listener.scheme);
         gateways.insert(gateway.clone());
     }
     let gateway = |scheme| Parent::Gateway { gateway: INGRESS.to_owned(), section: Some(scheme) };
     let mut attached: Vec<(RouteName, HttpRoute)> = vec![(name.clone(), route.clone())];
-    for (number, ((redirects, hostnames), (schemes, gateways))) in alike.into_iter().enumerate() {
+    for (number, ((redirects, hostnames), (schemes, gateways))) in groups.into_iter().enumerate() {
         let gateways = gateways.into_iter().collect();
         if number == 0 && !redirects {
             let (_, first) = &mut attached[0];
@@ -212,7 +214,7 @@ pub(super) fn attach(
     attached
 }
 
-/// What a listener does that only sends its clients to HTTPS.
+/// Returns the rule of a listener that only redirects to HTTPS.
 fn to_https() -> Rule {
     let to = Redirect { scheme: Some(Scheme::Https), host: None, port: None, path: None, status: 301 };
     Rule::new(vec![Match::default()], Action::Redirect(to))

@@ -1,4 +1,4 @@
-//! Certificate authorities in ConfigMaps: only those that BackendTLSPolicies name are read.
+//! Certificate authorities in ConfigMaps. Only the ConfigMaps that BackendTLSPolicies name are read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use super::index::{Change, Reading, Watched};
 use super::watch::Watcher;
 use crate::object::{self, Kind, ObjectKey};
 
-/// How often to look for renewed ones.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which ConfigMaps are polled for renewed certificates.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The same while one is missing: it may be about to be created.
+/// The polling interval while a ConfigMap is missing: it may be about to be created.
 const MISSING_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Watcher {
-    /// Follows the ConfigMaps that are `wanted`, once that is known.
+    /// Polls the ConfigMaps in `wanted`, once that set is known.
     pub(super) async fn authorities(self, mut wanted: watch::Receiver<Option<BTreeSet<NamespacedName>>>) {
         let mut known = BTreeSet::new();
         loop {
@@ -31,7 +31,7 @@ impl Watcher {
             };
             let (mut is_answered, mut is_complete) = (true, true);
             for name in &names {
-                // While the API server does not answer, what it said last stays.
+                // While the API server does not answer, the last known version stays.
                 let answer = self.authority(name).await;
                 is_answered &= answer.is_some();
                 is_complete &= matches!(answer, Some(Change::Object(..)));
@@ -48,7 +48,7 @@ impl Watcher {
             }
             let asked = |names: &Option<BTreeSet<NamespacedName>>| names.as_ref() != Some(&known);
             tokio::select! {
-                () = sleep(if is_complete { LOOK_INTERVAL } else { MISSING_INTERVAL }) => {}
+                () = sleep(if is_complete { POLL_INTERVAL } else { MISSING_INTERVAL }) => {}
                 changed = wanted.wait_for(asked) => if changed.is_err() { return },
             }
         }

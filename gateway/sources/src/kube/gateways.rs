@@ -1,4 +1,4 @@
-//! Gateways of the Gateway API. [`attachment`](super::attachment) says which routes they take.
+//! Gateways of the Gateway API. [`attachment`](super::attachment) decides which routes they accept.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,26 +24,27 @@ use super::watch::{Pauses, Watcher, config};
 use crate::catalog::WITHOUT_GRANT;
 use crate::object::{DEFAULT_NAMESPACE, FieldError, GrantRecord};
 
-/// The name by which routes know the ingress of gateways in a Kubernetes cluster, and their GatewayClass.
+/// The name by which routes refer to the ingress in a Kubernetes cluster, and the name of its GatewayClass.
 pub const INGRESS: &str = "isthmus";
-/// Listeners of one gateway, as the Gateway API has it.
+/// The most listeners per gateway, as in the Gateway API.
 const LISTENERS_MAX: usize = 64;
 
-/// Why a listener is not served whose hosts another gateway has.
+/// The status reason for a listener that is not served because another gateway has its hosts.
 pub const HOSTNAME_CONFLICT: &str = "HostnameConflict";
-/// Why no listener of a gateway is served that has parameters.
+/// The status reason for the listeners of a gateway that has parameters. None of them is served.
 pub const INVALID_PARAMETERS: &str = "InvalidParameters";
 
-/// Precedes the names of Istio's Gateways, which can have those of the Gateway API's. No Kubernetes object has a slash in its name.
+/// The prefix for names of Istio Gateways, which could otherwise collide with Gateway API names. No Kubernetes object
+/// has a slash in its name.
 const ISTIO: &str = "istio/";
 
-/// The name of an Istio Gateway among all gateways.
+/// Returns the name of an Istio Gateway among all gateways.
 #[must_use]
 pub fn of_istio(namespace: &Label, name: &str) -> NamespacedName {
     NamespacedName { namespace: namespace.clone(), name: format!("{ISTIO}{name}") }
 }
 
-/// The name of a gateway as Istio's object has it, if it is one.
+/// Returns the name of the Istio object, if the gateway is an Istio Gateway.
 pub(super) fn name_in_istio(gateway: &NamespacedName) -> Option<&str> {
     gateway.name.strip_prefix(ISTIO)
 }
@@ -51,11 +52,11 @@ pub(super) fn name_in_istio(gateway: &NamespacedName) -> Option<&str> {
 /// The labels of each namespace.
 pub(super) type Namespaces = BTreeMap<Label, BTreeMap<String, String>>;
 
-/// A Gateway as it is written. What it has of other namespaces depends on these.
+/// A Gateway as written, before its namespace selectors and cross-namespace references are resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GatewayRecord {
     gateway: IngressGateway,
-    /// The labels of the namespaces whose routes a listener takes, by its name.
+    /// The namespace selector of each listener's `allowedRoutes`, by listener name.
     selectors: BTreeMap<String, Selector>,
 }
 
@@ -109,7 +110,7 @@ struct AllowedKind {
 }
 
 impl Watcher {
-    /// Follows the gateways of the class [`INGRESS`]. `is_expected`: there were some.
+    /// Watches the gateways of the class [`INGRESS`]. `is_expected` is true if the last run had any.
     pub(super) async fn gateways(self, is_expected: bool) {
         let follow = |resource: ApiResource| {
             let this = self.clone();
@@ -149,7 +150,8 @@ fn name(object: &DynamicObject) -> Option<NamespacedName> {
     Some(NamespacedName { namespace, name: object.metadata.name.clone()? })
 }
 
-/// Which listeners of a Gateway in a file will not be served. `None` if it is no object that says which gateways there are.
+/// Returns an error for each listener of a Gateway manifest that will not be served. Returns `None` if the manifest is
+/// neither a Gateway nor a GatewayClass.
 pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
     if manifest["apiVersion"].as_str()?.split_once('/')?.0 != "gateway.networking.k8s.io" {
         return None;
@@ -175,7 +177,7 @@ pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
 fn read(gateway: &NamespacedName, spec: &Value) -> GatewayRecord {
     let listeners = spec["listeners"].as_array().into_iter().flatten().take(LISTENERS_MAX);
     let mut record = GatewayRecord { gateway: IngressGateway::default(), selectors: BTreeMap::new() };
-    // The API server has checked their form.
+    // The API server has validated the listeners' schema.
     for listener in listeners.filter_map(|listener| Listener::deserialize(listener).ok()) {
         let (mut listener, selector) = listener.read(&gateway.namespace);
         if !spec["infrastructure"]["parametersRef"].is_null() {
@@ -189,12 +191,12 @@ fn read(gateway: &NamespacedName, spec: &Value) -> GatewayRecord {
 }
 
 impl GatewayRecord {
-    /// Whether it depends on the labels of namespaces.
+    /// Whether the gateway depends on the labels of namespaces.
     pub(super) fn selects_namespaces(&self) -> bool {
         !self.selectors.is_empty()
     }
 
-    /// The gateway of that name, in a cluster with these namespaces and their ReferenceGrants.
+    /// Resolves the gateway against the cluster's namespaces and ReferenceGrants.
     pub(super) fn resolve(
         &self,
         name: &NamespacedName,
@@ -226,7 +228,7 @@ impl GatewayRecord {
 }
 
 impl Listener {
-    /// How its clients speak HTTP, or why it is not served, and the kinds of routes that a listener with its protocol takes.
+    /// Returns the listener's scheme, or the reason why it is not served, and the route kinds that its protocol allows.
     fn served(&self) -> (Result<Scheme, Refusal>, &'static [RouteKind]) {
         let mode = self.tls.as_ref().and_then(|tls| tls.mode.as_deref()).unwrap_or("Terminate");
         let (port, scheme, kinds) = match (self.protocol.as_str(), mode) {
@@ -252,14 +254,14 @@ impl Listener {
         (refusal.map_or(Ok(scheme), Err), kinds)
     }
 
-    /// Also returns the labels of the namespaces whose routes it takes, if it selects them.
+    /// Converts the listener. Also returns its namespace selector, if it has one.
     fn read(self, own: &Label) -> (IngressListener, Option<Selector>) {
         let (scheme, known) = self.served();
         let AllowedRoutes { namespaces: AllowedNamespaces { from, selector }, kinds } = self.allowed_routes;
         let (namespaces, selector) = match from.as_deref() {
             None | Some("Same") => (Some([own.clone()].into()), Ok(None)),
             Some("All") => (None, Ok(None)),
-            // The labels of namespaces are known later.
+            // The selector is resolved later, when the labels of namespaces are known.
             Some(_) => (Some([].into()), selector.map(Selector::try_from).transpose()),
         };
         let wrong = selector
@@ -303,13 +305,13 @@ impl Listener {
     }
 }
 
-/// Whether a gateway has certificates of another namespace, which has to permit that.
+/// Whether a gateway uses certificates of another namespace, and so needs a ReferenceGrant.
 pub(super) fn needs_grant(name: &NamespacedName, gateway: &IngressGateway) -> bool {
     gateway.listeners.iter().flat_map(|listener| &listener.secrets).any(|secret| secret.namespace != name.namespace)
 }
 
-/// The gateways without listeners for hosts of an older gateway in another namespace. All share an address, and one team shall not get what is
-/// for another one's hosts.
+/// Returns the gateways, with listeners refused if an older gateway in another namespace has their hosts. All gateways
+/// share an address, and one team must not receive the traffic for another team's hosts.
 pub(super) fn undisputed(gateways: &Gateways) -> Gateways {
     let mut by_age: Vec<(&NamespacedName, &Arc<IngressGateway>)> = gateways.iter().collect();
     by_age.sort_by_key(|(name, gateway)| (gateway.since, *name));

@@ -1,6 +1,7 @@
-//! What the cluster has for services of other clusters: namespaces, and Services that give them an address.
+//! The local objects for services of other clusters: namespaces, and Services that give them an address.
 //!
-//! The gateways create these Services, in their own namespace. A label says for which service of the federation each of them is.
+//! The gateways create these Services in their own namespace. Labels identify the federation service that each one
+//! represents.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -19,13 +20,13 @@ use super::watch::{Pauses, Watcher, config};
 
 /// The gateways' own namespace. Its Services are not services of the cluster.
 pub const GATEWAY_NAMESPACE: &str = "isthmus-system";
-/// The label with the name of the service that a Service gives an address to.
+/// The label with the name of the imported service that a Service provides an address for.
 pub const IMPORT_NAME_LABEL: &str = "isthmus.dev/import-name";
-/// The label with its namespace.
+/// The label with the namespace of the imported service.
 pub const IMPORT_NAMESPACE_LABEL: &str = "isthmus.dev/import-namespace";
 
 impl Watcher {
-    /// Follows the names and labels of namespaces.
+    /// Watches the names and labels of namespaces.
     pub(super) async fn namespaces(self) {
         let api: Api<PartialObjectMeta<Namespace>> = Api::all(self.client.clone());
         let events = pin!(watch(api, config()).backoff(Pauses::default()));
@@ -41,7 +42,7 @@ impl Watcher {
         let _ = self.follow(Watched::Namespaces, events, change).await;
     }
 
-    /// Follows the addresses of the federation's services.
+    /// Watches the addresses of the federation's services.
     pub(super) async fn imports(self) {
         let api: Api<Service> = Api::namespaced(self.client.clone(), GATEWAY_NAMESPACE);
         let events = pin!(watch(api, config().labels(IMPORT_NAME_LABEL)).backoff(Pauses::default()));

@@ -1,6 +1,7 @@
-//! What the API server has, and the catalog that it makes. Pure.
+//! The objects of the API server, and the catalog built from them. Pure.
 //!
-//! Only services with a changed object or pod are joined again. If there are routes or policies, these are resolved after each change.
+//! Only services with a changed object or pod are joined again. Routes and policies, if there are any, are resolved
+//! after each change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,7 +22,7 @@ use crate::index::OBJECTS_MAX;
 use crate::object::{FieldError, Kind, Object, ObjectKey, check_name};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
-/// What a watch follows.
+/// The subject of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Watched {
     Objects(Kind),
@@ -51,7 +52,7 @@ pub(super) enum Change {
     Object(ObjectKey, Box<Reading>),
     /// A pod with a sidecar.
     Pod(PodName, Pod),
-    /// With its labels.
+    /// A namespace with its labels.
     Namespace(Label, BTreeMap<String, String>),
     Import(ServiceName, Import),
     Gateway(NamespacedName, GatewayRecord),
@@ -60,10 +61,10 @@ pub(super) enum Change {
     NamespaceGone(Label),
     ImportGone(ServiceName),
     GatewayGone(NamespacedName),
-    /// A list begins: what it does not have is gone at its end.
+    /// A list begins. Objects that it does not contain are removed when it ends.
     ListBegins(Watched),
     ListEnds(Watched),
-    /// The watch failed and is repeated, or works again.
+    /// The watch failed and is retried (`Some`), or has recovered (`None`).
     Failed(Watched, Option<String>),
 }
 
@@ -71,14 +72,14 @@ pub(super) type PodName = (Label, String);
 
 pub(super) type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
 
-/// An object as it was read.
+/// The result of parsing an object.
 #[derive(Debug)]
 pub(super) struct Reading {
     pub(super) object: Result<Object, FieldError>,
     pub(super) warnings: Vec<FieldError>,
-    /// The gateways that a route asks for.
+    /// The gateways that a route references.
     pub(super) parents: Vec<ParentGateway>,
-    /// What applies if the object is not valid and never was.
+    /// The fallback that applies if the object is invalid and was never valid.
     pub(super) stand_in: Option<Object>,
 }
 
@@ -92,22 +93,22 @@ impl Reading {
 /// An object of the API server.
 #[derive(Debug, Default)]
 struct Known {
-    /// Its last good version; `None` if there was none.
+    /// The last valid version, if there was one.
     object: Option<Arc<Object>>,
-    /// What is wrong with the present one.
+    /// The errors and warnings of the current version.
     remarks: Vec<(Severity, String)>,
-    /// The gateways that a route asks for.
+    /// The gateways that a route references.
     parents: Vec<ParentGateway>,
 }
 
-/// Objects and pods, and what they came to.
+/// The objects and pods, and the catalog built from them.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     trusted: TrustedNamespaces,
     objects: BTreeMap<ObjectKey, Known>,
     services: JoinedServices,
     pods: Pods,
-    /// Kinds that are being listed, with the objects or pods that the list has had.
+    /// The kinds that are being listed, each with the objects or pods listed so far.
     listing: BTreeMap<Watched, BTreeSet<(Label, String)>>,
     imports: Imports,
     namespaces: Namespaces,
@@ -117,7 +118,7 @@ pub(super) struct Index {
     /// Whether a route selects pods by their labels.
     selects_callers: bool,
     failures: BTreeMap<Watched, String>,
-    /// Whether objects or pods were left out, because there were too many.
+    /// Whether objects or pods were dropped because of the limit.
     is_full: bool,
     catalog: Arc<LocalCatalog>,
     rule_errors: Vec<ReferenceError>,
@@ -187,7 +188,7 @@ impl Index {
         }
     }
 
-    /// Takes an object's present version. One that is not valid leaves the last good one in use.
+    /// Stores an object's current version. If it is invalid, the last valid version stays in use.
     fn set(&mut self, key: ObjectKey, Reading { object, warnings, parents, stand_in }: Reading) {
         if let Some(listed) = self.listing.get_mut(&Watched::Objects(key.kind)) {
             listed.insert((key.namespace.clone(), key.name.clone()));
@@ -223,13 +224,13 @@ impl Index {
         }
     }
 
-    /// Notes what has to be joined again for a change of an object.
+    /// Marks the services and rules that must be joined again after an object changed.
     fn touch(&mut self, key: &ObjectKey, versions: [Option<Arc<Object>>; 2]) {
         self.services.touch(key, versions.each_ref().map(Option::as_deref));
         self.rules_changed |= !key.kind.is_of_service();
     }
 
-    /// The same for a pod: each service with an endpoint there.
+    /// Marks each service that has an endpoint on a changed pod.
     fn touch_pod(&mut self, (namespace, name): &PodName) {
         self.rules_changed |= self.selects_callers;
         let first = ObjectKey { kind: Kind::EndpointSlice, namespace: namespace.clone(), name: String::new() };
@@ -282,7 +283,7 @@ impl Index {
         }
     }
 
-    /// The present catalog. Returns the same `Arc` while nothing changes.
+    /// Returns the current catalog, as the same `Arc` while nothing changes.
     pub(super) fn catalog(&mut self) -> Arc<LocalCatalog> {
         let has_imports = self.catalog.imports.as_ref() == Some(&self.imports);
         if !self.services.has_changed() && !self.rules_changed && has_imports {
@@ -293,7 +294,7 @@ impl Index {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });
-        // Policies and routes are about services, so that they are resolved anew with these too.
+        // Policies and routes refer to services, so they are also resolved again when services change.
         let has_rules = self.objects.keys().next_back().is_some_and(|last| !last.kind.is_of_service());
         if has_rules || self.rules_changed {
             let mut errors = Vec::new();
@@ -312,7 +313,7 @@ impl Index {
         self.catalog.clone()
     }
 
-    /// The gateways, and the routes with the hosts and schemes of the listeners that take them.
+    /// Returns the gateways, and the routes with the hosts and schemes of the listeners that they are attached to.
     fn attached(&self, routes: &Routes) -> (Gateways, Routes) {
         let asking = || {
             let for_gateways = routes.iter().filter(|(name, _)| name.kind != RouteKind::Tcp);
@@ -329,7 +330,7 @@ impl Index {
         (counted(&gateways, asking()), attached)
     }
 
-    /// The gateways of both APIs.
+    /// Returns the gateways of both the Gateway API and Istio.
     fn all_gateways(&self) -> Gateways {
         let grants = self.objects.iter().filter_map(|(key, known)| match known.object.as_deref() {
             Some(Object::ReferenceGrant(grant)) => Some((&key.namespace, grant)),
@@ -355,7 +356,8 @@ impl Index {
         self.objects.get(&ObjectKey { kind, namespace, name }).is_some_and(|known| known.object.is_some())
     }
 
-    /// Reports hosts of Istio's Gateways that belong to other gateways. The Gateway API has a status for each listener.
+    /// Reports hosts of Istio Gateways that belong to other gateways. The Gateway API reports this in each listener's
+    /// status instead.
     fn disputes(&self, gateways: &Gateways) -> Vec<ReferenceError> {
         let of_istio = self.objects.iter().filter_map(|(key, known)| match known.object.as_deref() {
             Some(Object::IstioGateway(gateway)) => {
@@ -373,7 +375,7 @@ impl Index {
         disputes.collect()
     }
 
-    /// The ConfigMaps that BackendTLSPolicies name.
+    /// Returns the ConfigMaps that BackendTLSPolicies name.
     pub(super) fn authorities(&self) -> BTreeSet<NamespacedName> {
         let policies = self.objects.iter().filter(|(key, _)| key.kind == Kind::BackendTlsPolicy);
         let named = policies.flat_map(|(key, known)| match known.object.as_deref() {
@@ -383,12 +385,13 @@ impl Index {
         named.map(|(key, name)| NamespacedName { namespace: key.namespace.clone(), name: name.clone() }).collect()
     }
 
-    /// Whether a watch has failed and not worked since.
+    /// Whether a watch has failed and not yet recovered.
     pub(super) fn is_failing(&self, watched: Watched) -> bool {
         self.failures.contains_key(&watched)
     }
 
-    /// What is wrong. Of Services and their slices only what concerns an exported one: a cluster is full of others.
+    /// Returns the current problems. Problems of Services and their slices are included only for exported services,
+    /// because a cluster has many others.
     pub(super) fn problems(&self) -> Problems {
         let mut problems = Problems::default();
         let mut failures: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -426,20 +429,20 @@ impl Index {
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
         let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
         of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason)));
-        // The status of objects is made of these, so that one namespace must not hide those of another.
+        // Object status is derived from these problems, so one namespace must not crowd out those of another.
         let room = SharedLimit { limit: PROBLEMS_MAX - problems.list.len(), unit: "problems" };
-        let told = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
-        problems.suppressed += of_objects.len() - told.len();
-        let told = told.into_iter().map(|number: usize| of_objects[number]);
-        problems.list.extend(told.map(|(key, severity, reason)| about(key, severity, reason)));
+        let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
+        problems.suppressed += of_objects.len() - shown.len();
+        let shown = shown.into_iter().map(|number: usize| of_objects[number]);
+        problems.list.extend(shown.map(|(key, severity, reason)| about(key, severity, reason)));
         problems.list.sort();
         problems
     }
 
-    /// Whether an object of a service is of one that is exported.
+    /// Whether an object belongs to an exported service.
     fn is_exported(&self, key: &ObjectKey, known: &Known) -> bool {
         let service = known.object.as_ref().and_then(|object| service_of(key, object));
-        // One that never was valid: a Service has its export's name.
+        // For an object that was never valid, use its name: a Service has the name of its export.
         let service =
             service.or_else(|| Some(ServiceName { namespace: key.namespace.clone(), name: key.name.parse().ok()? }));
         service.is_some_and(|service| self.has_export(&service))

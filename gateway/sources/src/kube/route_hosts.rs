@@ -1,4 +1,5 @@
-//! The hosts at the ingress of `gateway.yaml`. It takes routes of all namespaces, and has no `allowedRoutes` to keep teams apart.
+//! Host ownership at the ingress of `gateway.yaml`, which accepts routes of all namespaces and has no `allowedRoutes`
+//! to keep teams apart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use super::index::Routes;
 use crate::catalog::ReferenceError;
 use crate::object::ObjectKey;
 
-/// Detaches routes of untrusted namespaces from that ingress if an older route of another namespace has one of their hosts: a longer path or a
-/// more specific name would take its requests. Routes without hosts own none. Call it before routes are attached to Gateways.
+/// Detaches routes of untrusted namespaces from that ingress if an older route of another namespace has one of their
+/// hosts: a longer path or a more specific name would take the older route's requests. Routes without hosts own no
+/// host. Call this before routes are attached to Gateways.
 pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
     let is_ingress = |parent: &Parent| matches!(parent, Parent::Gateway { .. });
     let mut by_age: Vec<_> = routes.iter().filter(|(_, route)| route.parents.iter().any(is_ingress)).collect();
@@ -35,7 +37,7 @@ pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<Re
             detached.push((name.clone(), Arc::new(HttpRoute { parents, ..HttpRoute::clone(route) })));
             continue;
         }
-        // An operator's route for `*.example.com` is a default, below which teams have their hosts.
+        // An operator's route for `*.example.com` is a default, under which teams may own hosts.
         for host in hosts(route).filter(|host| !is_trusted || host.exact().is_some()) {
             owners.entry(host.clone()).or_insert(name);
         }
@@ -44,13 +46,13 @@ pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<Re
     errors
 }
 
-/// The hosts that a route names. The TLS server names of a VirtualService count as far as its `hosts` do not narrow them.
+/// Returns the hosts that a route names. The TLS server names of a VirtualService count unless its `hosts` narrow them.
 fn hosts(route: &HttpRoute) -> impl Iterator<Item = &HostPattern> {
     let server_names = route.connections.iter().flat_map(|rule| &rule.hosts).filter(|_| route.hostnames.is_empty());
     route.hostnames.iter().chain(server_names)
 }
 
-/// The pattern itself, and then those that include it, from the most specific one.
+/// Returns the pattern itself, then the wildcards that include it, most specific first.
 fn covering(host: &HostPattern) -> impl Iterator<Item = HostPattern> {
     let (HostPattern::Exact(name) | HostPattern::Below(name)) = host;
     let above = name.match_indices('.').map(|(dot, _)| HostPattern::Below(name[dot + 1..].to_owned()));

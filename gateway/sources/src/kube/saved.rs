@@ -1,4 +1,4 @@
-//! The last catalog on disk, for a gateway that starts while the API server is away.
+//! The last catalog on disk, for a gateway that starts while the API server is unreachable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
 
-/// The file, and the catalog that it has.
+/// The file, and the catalog last written to it.
 #[derive(Debug)]
 pub(super) struct Saved {
     file: PathBuf,
@@ -26,7 +26,7 @@ impl Saved {
         read.inspect_err(failed).ok().map(Arc::new)
     }
 
-    /// Writes the catalog, unless the file has it already.
+    /// Writes the catalog, unless the file already contains it.
     pub(super) fn save(&mut self, catalog: &Arc<LocalCatalog>) {
         if self.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, catalog)) {
             return;
@@ -38,7 +38,7 @@ impl Saved {
     }
 }
 
-/// In one step: a crash leaves the old file or the new one.
+/// Writes atomically: a crash leaves either the old file or the new one.
 fn write(file: &Path, catalog: &LocalCatalog) -> io::Result<()> {
     let draft = file.with_extension("draft");
     let mut written = File::create(&draft)?;

@@ -1,7 +1,7 @@
 //! One resumable watch for each kind.
 //!
-//! The watches list in pages and resume where they broke off. If the API server has forgotten that point (410 Gone), a new list replaces the
-//! old state.
+//! The watches list in pages and resume from the last resource version. If that version has expired (410 Gone), a new
+//! list replaces the old state.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -31,33 +31,34 @@ use crate::object::{self, FieldError, Kind, Object, ObjectKey, ReadOptions, endp
 
 /// The label of pods with a sidecar. Its value is the sidecar's inbound port.
 pub const SIDECAR_LABEL: &str = "isthmus.dev/sidecar";
-/// How long an answer of the API server may pause. Longer than a watch without changes.
+/// The read timeout for the API server's responses. Longer than a watch without changes lasts.
 pub(super) const READ_WITHIN: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
-/// After this a watch is resumed. A connection that was dropped in silence is noticed no later.
+/// The duration of one watch request, after which it is resumed. A silently dropped connection is noticed no later.
 const WATCH_SECONDS: u32 = 60;
-/// The status of a watch whose starting point the API server has forgotten.
+/// The status of a watch whose resource version has expired.
 const GONE: u16 = 410;
-/// Without an error for so long, a watch that has failed works again: the next attempt fails within the read timeout.
+/// A failed watch counts as recovered after this long without an error, because a failing attempt fails within the read
+/// timeout.
 const QUIET_MAX: Duration = Duration::from_secs(READ_WITHIN.as_secs() + 5);
-/// How often to look whether the API server serves a kind that comes with a CustomResourceDefinition.
+/// The interval for checking whether the API server serves a kind defined by a CustomResourceDefinition.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
-/// How long a kind of which there were objects may be missing until they count as deleted.
+/// The time for which a kind that had objects may be missing before they count as deleted.
 const MISSING_MAX: Duration = Duration::from_secs(30);
-/// Changes that wait for the index.
+/// The most changes queued for the index.
 pub(super) const CHANGES_MAX: usize = 1_024;
 
-/// Pauses between attempts while a watch fails: short, because few gateways ask, and what changed meanwhile has to be in effect soon after the
-/// API server is back. That may take two attempts.
+/// The backoff between attempts while a watch fails. The delays are short, because there are few gateways, and changes
+/// must take effect soon after the API server is back. That may take two attempts.
 #[derive(Default)]
 pub(super) struct Pauses {
     last: Option<(Instant, Duration)>,
 }
 
-/// The first pause.
+/// The first backoff delay.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
-/// The longest one.
+/// The longest backoff delay.
 const PAUSE_MAX: Duration = Duration::from_millis(1_600);
-/// A failure so long after the last one is the first of another outage.
+/// A failure this long after the previous one starts a new outage, and resets the backoff.
 const OUTAGE_OVER_AFTER: Duration = Duration::from_secs(10);
 
 impl Iterator for Pauses {
@@ -73,7 +74,7 @@ impl Iterator for Pauses {
 }
 
 impl Backoff for Pauses {
-    /// Called for every event, also for the start of a list that fails.
+    /// Does nothing, because it is called for every event, even the start of a list that then fails.
     fn reset(&mut self) {}
 }
 
@@ -84,7 +85,7 @@ struct PodSpec {
     service_account_name: Option<String>,
 }
 
-/// Whether a pod runs, and its addresses.
+/// A pod's phase and addresses.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 struct PodStatus {
@@ -99,10 +100,10 @@ struct PodIp {
     ip: String,
 }
 
-/// A pod as far as it is read.
+/// The parts of a pod that are read.
 type WatchedPod = KubeObject<PodSpec, PodStatus>;
 
-/// Where changes go.
+/// The client and options of the watches, and the channel that they send changes to.
 #[derive(Clone)]
 pub(super) struct Watcher {
     pub(super) client: Client,
@@ -110,7 +111,7 @@ pub(super) struct Watcher {
     pub(super) changes: mpsc::Sender<Change>,
 }
 
-/// Kinds that come with a CustomResourceDefinition.
+/// The kinds that are defined by a CustomResourceDefinition.
 pub(super) const CUSTOM: [Kind; 18] = [
     Kind::ServiceExport,
     Kind::GrpcRoute,
@@ -133,10 +134,10 @@ pub(super) const CUSTOM: [Kind; 18] = [
 ];
 
 /// The index was dropped.
-pub(super) struct Unwanted;
+pub(super) struct IndexDropped;
 
 impl Watcher {
-    /// Follows Services.
+    /// Watches Services.
     pub(super) async fn services(self) {
         let api: Api<Service> = Api::all(self.client.clone());
         let read = |_: &_, service: &Service| {
@@ -151,19 +152,19 @@ impl Watcher {
         let _ = self.objects(Kind::Service, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
-    /// Follows EndpointSlices.
+    /// Watches EndpointSlices.
     pub(super) async fn slices(self) {
         let api: Api<EndpointSlice> = Api::all(self.client.clone());
         let read = |_: &_, slice: &_| {
             Reading::of(|warnings| endpoint_slice::convert(slice, &self.options, warnings).map(Object::EndpointSlice))
         };
-        // Slices without this label are of other software, or of imported services.
+        // Slices without this label belong to other software, or to imported services.
         let config = config().labels("kubernetes.io/service-name");
         let config = config.fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
         let _ = self.objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
-    /// Follows the pods that have a sidecar.
+    /// Watches the pods that have a sidecar.
     pub(super) async fn pods(self) {
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Pod>(&());
         let api: Api<WatchedPod> = Api::all_with(self.client.clone(), &resource);
@@ -183,7 +184,7 @@ impl Watcher {
         let _ = self.follow(Watched::Pods, events, change).await;
     }
 
-    /// Follows objects of a kind with a CustomResourceDefinition. `is_expected`: there were some.
+    /// Watches a kind defined by a CustomResourceDefinition. `is_expected` is true if the last run had objects of it.
     pub(super) async fn custom(self, kind: Kind, is_expected: bool) {
         let follow = |resource: ApiResource| {
             let this = self.clone();
@@ -198,8 +199,9 @@ impl Watcher {
         self.while_served(Watched::Objects(kind), object::served(kind), is_expected, follow).await;
     }
 
-    /// Follows a kind that may come and go with its CustomResourceDefinition. `is_expected`: there were objects of it.
-    pub(super) async fn while_served<F: Future<Output = Result<(), Unwanted>> + Send>(
+    /// Watches a kind that may come and go with its CustomResourceDefinition. `is_expected` is true if the last run had
+    /// objects of it.
+    pub(super) async fn while_served<F: Future<Output = Result<(), IndexDropped>> + Send>(
         &self,
         watched: Watched,
         (group, name, versions): (&str, &str, &[&str]),
@@ -208,14 +210,14 @@ impl Watcher {
     ) {
         let mut missing_since = None;
         loop {
-            let (pause, went) = match self.served(group, name, versions).await {
+            let (pause, outcome) = match self.served(group, name, versions).await {
                 Ok(Some(resource)) => {
                     missing_since = None;
-                    let went = follow(resource).await;
+                    let outcome = follow(resource).await;
                     is_expected = true;
-                    (PAUSE_MAX, went)
+                    (PAUSE_MAX, outcome)
                 }
-                // An API server that has just started may not serve it yet.
+                // An API server that has just started may not serve the kind yet.
                 Ok(None) if is_expected && missing_since.get_or_insert_with(Instant::now).elapsed() < MISSING_MAX => {
                     (PAUSE_MAX, Ok(()))
                 }
@@ -225,14 +227,14 @@ impl Watcher {
                     (PAUSE_MAX, self.send(Change::Failed(watched, Some(reason))).await)
                 }
             };
-            if went.is_err() {
+            if outcome.is_err() {
                 return;
             }
             sleep(pause).await;
         }
     }
 
-    /// Routes that are only for gateways of other software do not exist here, whatever is in them.
+    /// Treats routes that are only for gateways of other controllers as deleted, whatever they contain.
     fn without_others(&self, kind: Kind, event: Event<DynamicObject>) -> Event<DynamicObject> {
         match event {
             Event::Apply(object) | Event::InitApply(object)
@@ -246,8 +248,8 @@ impl Watcher {
         }
     }
 
-    /// The latest version of a kind that the API server serves. `None` only if the server lists its groups, and not this kind: a proxy before
-    /// it may answer anything with 404.
+    /// Returns the latest version of a kind that the API server serves. Returns `None` only if discovery succeeds and
+    /// does not list the kind, because a proxy in front of the server may answer any request with 404.
     async fn served(&self, group: &str, name: &str, versions: &[&str]) -> Result<Option<ApiResource>, String> {
         let groups = self.client.list_api_groups().await.map_err(|error| chain(&error))?.groups;
         let Some(served) = groups.into_iter().find(|served| served.name == group) else { return Ok(None) };
@@ -263,8 +265,8 @@ impl Watcher {
         Ok(None)
     }
 
-    /// The API server does not know the kind: there is no such object.
-    async fn absent(&self, watched: Watched) -> Result<(), Unwanted> {
+    /// Reports an empty list for a kind that the API server does not serve.
+    async fn absent(&self, watched: Watched) -> Result<(), IndexDropped> {
         self.send(Change::Failed(watched, None)).await?;
         self.send(Change::ListBegins(watched)).await?;
         self.send(Change::ListEnds(watched)).await
@@ -275,7 +277,7 @@ impl Watcher {
         kind: Kind,
         events: impl Stream<Item = watcher::Result<Event<K>>>,
         read: impl Fn(&ObjectKey, &K) -> Reading,
-    ) -> Result<(), Unwanted> {
+    ) -> Result<(), IndexDropped> {
         let key = |object: &K| {
             let name = object.meta().name.clone()?;
             Some(ObjectKey { kind, namespace: object.meta().namespace.as_deref()?.parse().ok()?, name })
@@ -296,21 +298,21 @@ impl Watcher {
         self.follow(Watched::Objects(kind), pin!(events), change).await
     }
 
-    /// Passes a watch's events on. Ends when the API server does not serve the kind any more.
+    /// Forwards a watch's events. Returns when the API server stops serving the kind.
     pub(super) async fn follow<K>(
         &self,
         watched: Watched,
         mut events: impl Stream<Item = watcher::Result<Event<K>>> + Unpin,
         change: impl Fn(Event<K>) -> Option<Change>,
-    ) -> Result<(), Unwanted> {
-        // Perhaps before this watch.
+    ) -> Result<(), IndexDropped> {
+        // A failure may have been reported before this watch began.
         let mut has_failed = true;
         loop {
             let next = if has_failed { timeout(QUIET_MAX, events.next()).await } else { Ok(events.next().await) };
             let event = match next {
                 Ok(Some(event)) => event,
                 Ok(None) => return Ok(()),
-                // A watch that resumes says nothing until something changes.
+                // A resumed watch sends no event until something changes.
                 Err(_) => {
                     has_failed = false;
                     self.send(Change::Failed(watched, None)).await?;
@@ -319,7 +321,7 @@ impl Watcher {
             };
             match event {
                 Ok(event) => {
-                    // That a list begins does not say that it works.
+                    // The start of a list does not prove that the watch works.
                     if has_failed && !matches!(event, Event::Init) {
                         has_failed = false;
                         self.send(Change::Failed(watched, None)).await?;
@@ -329,7 +331,7 @@ impl Watcher {
                     }
                 }
                 Err(error) if is_custom(watched) && is_unknown(&error) => return Ok(()),
-                // What changed since is forgotten: a new list follows.
+                // The resource version has expired: a new list follows.
                 Err(watcher::Error::WatchError(status)) if status.code == GONE => {}
                 Err(error) => {
                     has_failed = true;
@@ -339,12 +341,12 @@ impl Watcher {
         }
     }
 
-    async fn send(&self, change: Change) -> Result<(), Unwanted> {
-        self.changes.send(change).await.map_err(|_| Unwanted)
+    async fn send(&self, change: Change) -> Result<(), IndexDropped> {
+        self.changes.send(change).await.map_err(|_| IndexDropped)
     }
 }
 
-/// Whether the kind comes with a CustomResourceDefinition, and may go with it.
+/// Whether the kind is defined by a CustomResourceDefinition, and may be removed with it.
 fn is_custom(watched: Watched) -> bool {
     match watched {
         Watched::Objects(kind) => CUSTOM.contains(&kind),
@@ -352,7 +354,7 @@ fn is_custom(watched: Watched) -> bool {
     }
 }
 
-/// Why a watch failed, whatever it was doing.
+/// Returns the cause of a watch's failure, without the phase in which it failed.
 fn cause(error: &watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(error)
@@ -362,7 +364,7 @@ fn cause(error: &watcher::Error) -> String {
     }
 }
 
-/// An error with its causes, which kube's own text leaves out.
+/// Formats an error with its causes, which kube's own message omits.
 fn chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
@@ -402,13 +404,13 @@ fn pod_name(pod: &WatchedPod) -> Option<PodName> {
     Some((pod.namespace()?.parse().ok()?, pod.name_any()))
 }
 
-/// `None` if its label is not a port: then it has no sidecar that anybody could call.
+/// Converts a pod. Returns `None` if its sidecar label is not a port, because no sidecar could then be called.
 fn read_pod(pod: &WatchedPod) -> Option<Pod> {
     let sidecar_port = pod.labels().get(SIDECAR_LABEL)?.parse().ok()?;
     let account = pod.spec.service_account_name.as_deref().unwrap_or("default");
     let service_account: Label = account.parse().ok()?;
     let labels = Arc::new(pod.labels().clone());
-    // Another pod may have the address of one that has ended.
+    // The address of a terminated pod may be reused by another pod.
     let running = pod.status.iter().filter(|status| !["Succeeded", "Failed"].contains(&status.phase.as_str()));
     let addresses = running.flat_map(|status| &status.pod_ips).filter_map(|address| address.ip.parse().ok());
     Some(Pod { service_account, sidecar_port: Some(sidecar_port), labels, addresses: addresses.collect() })

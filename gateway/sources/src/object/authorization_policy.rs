@@ -1,7 +1,7 @@
-//! AuthorizationPolicy (`security.istio.io`): who may call what.
+//! AuthorizationPolicy (`security.istio.io`): access control for workloads.
 //!
-//! What is not understood is decided against the caller: a condition that is not known holds in a policy that denies, and never in one
-//! that allows. Each is reported, so that its author sees why more is denied than the policy says.
+//! Unsupported input fails closed: an unknown condition always matches in a deny policy, and never in an allow policy.
+//! Each one is reported, so that the author sees why more is denied than the policy says.
 
 mod rule;
 
@@ -18,7 +18,7 @@ use super::{FieldError, ReadOptions};
 /// The manifest. Without `spec`, the policy allows nothing.
 pub(crate) type Manifest = super::Manifest<Option<Spec>>;
 
-/// A field that is not known is an error: without it, the policy might say the opposite.
+/// The specification. An unknown field is an error: ignoring it might invert the policy's meaning.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Spec {
@@ -27,7 +27,7 @@ pub(crate) struct Spec {
     target_refs: Vec<TargetRef>,
     target_ref: Option<TargetRef>,
     action: Option<String>,
-    /// For `CUSTOM`.
+    /// The external authorizer of the action `CUSTOM`.
     provider: Option<Provider>,
     #[serde(default)]
     rules: Vec<RuleSpec>,
@@ -38,7 +38,7 @@ struct Provider {
     name: String,
 }
 
-/// A policy as far as its manifest tells.
+/// A policy as read from its manifest, before its target is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PolicyRecord {
     pub(crate) target: Target,
@@ -46,13 +46,13 @@ pub(crate) struct PolicyRecord {
 }
 
 impl PolicyRecord {
-    /// What applies while a policy cannot be read: all requests are denied.
+    /// Returns the fallback for an invalid policy, which denies all requests.
     pub(crate) fn closed(target: Target) -> Self {
         Self { target, says: deny_all() }
     }
 }
 
-/// Whatever other policies allow.
+/// Returns rules that deny every request, whatever other policies allow.
 fn deny_all() -> AccessRules {
     AccessRules { action: Action::Deny, rules: vec![Rule::default()] }
 }

@@ -1,4 +1,5 @@
-//! BackendTLSPolicy (`gateway.networking.k8s.io`): TLS to instances without a sidecar; and ConfigMaps with certificate authorities.
+//! BackendTLSPolicy (`gateway.networking.k8s.io`), which configures TLS to instances without a sidecar, and ConfigMaps
+//! with CA certificates.
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::{PARENTS_MAX, valid};
@@ -11,9 +12,9 @@ use super::{FieldError, Kind, check_name, label};
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
-/// ConfigMaps of one policy.
+/// The most ConfigMaps that one policy may name.
 const AUTHORITIES_MAX: usize = 8;
-/// The entry of a ConfigMap that has the certificates.
+/// The ConfigMap key that holds the certificates.
 const ENTRY: &str = "ca.crt";
 
 #[derive(Deserialize, Serialize)]
@@ -56,20 +57,21 @@ struct AltName {
 /// A BackendTLSPolicy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackendTlsRecord {
-    /// Services of its namespace, each with the name of a port; `None` for all ports.
+    /// The Services in the policy's namespace, each with a port name; `None` for all ports.
     pub(crate) targets: Vec<(Label, Option<Label>)>,
-    /// Without the authorities of ConfigMaps.
+    /// The TLS settings, without the CA certificates from ConfigMaps.
     pub(crate) tls: ServerTls,
-    /// The ConfigMaps with authorities; none: those that the machine trusts.
+    /// The names of the ConfigMaps with CA certificates. If empty, the system's roots are used.
     pub(crate) authorities: Vec<String>,
-    /// When it was created.
+    /// The creation time, in seconds since the Unix epoch.
     pub(crate) created: i64,
 }
 
 /// Reads a BackendTLSPolicy.
 ///
 /// # Errors
-/// What cannot be followed: requests would go to servers that nobody has verified as the policy says.
+/// If a setting is invalid or unsupported. Ignoring it would send requests to servers that were not verified as the
+/// policy requires.
 pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Result<BackendTlsRecord, FieldError> {
     let created = manifest.created();
     let Spec { target_refs, validation, options } = manifest.spec;
@@ -122,7 +124,7 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
 }
 
 impl BackendTlsRecord {
-    /// What applies in place of a policy that cannot be read: nothing goes to its Services in the clear.
+    /// Returns the fallback for an invalid policy, under which nothing is sent to its Services in plaintext.
     pub(crate) fn closed(manifest: &Value) -> Self {
         let references = manifest["spec"]["targetRefs"].as_array().into_iter().flatten();
         let services = references.filter(|target| target["kind"] == "Service" && target["group"] == "");
@@ -135,7 +137,7 @@ impl BackendTlsRecord {
     }
 }
 
-/// The certificates of authorities in a ConfigMap, PEM, if it has any that a policy can use.
+/// Returns the CA certificates in a ConfigMap, in PEM, if it has any that a policy can use.
 pub(crate) fn authorities(manifest: &Value) -> Option<&str> {
     manifest["data"][ENTRY].as_str().filter(|text| text.len() <= ROOTS_BYTES_MAX)
 }

@@ -1,4 +1,4 @@
-//! A service in a few lines, for clusters without Kubernetes:
+//! The short form of a service, for clusters without Kubernetes:
 //!
 //! ```yaml
 //! service: shop/reviews
@@ -6,7 +6,7 @@
 //! instances: [10.0.7.21]
 //! ```
 //!
-//! It stands for the objects that Kubernetes would have, and is read as these.
+//! The short form expands to the equivalent Kubernetes objects, which are then read as usual.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION}
 use super::service::HEALTH_CHECK_ANNOTATION;
 use super::{DEFAULT_NAMESPACE, FieldError};
 
-/// Where sidecars take sessions, unless they are told otherwise.
+/// The default inbound port of sidecars.
 const SIDECAR_PORT: u16 = 15_006;
 
 #[derive(Deserialize)]
@@ -36,7 +36,7 @@ struct Brief {
     #[serde(default = "yes")]
     export: bool,
     health: Option<Value>,
-    /// Whom its instances' certificates name, if not the service.
+    /// The service account in the instances' certificates. Defaults to the service's name.
     service_account: Option<String>,
 }
 
@@ -44,12 +44,12 @@ fn yes() -> bool {
     true
 }
 
-/// The objects of a service that is written in this way. `None` for all other manifests.
+/// Expands a service in the short form into Kubernetes objects. Returns `None` for all other manifests.
 pub(crate) fn expand(manifest: &Value) -> Option<Result<Vec<Value>, FieldError>> {
     let is_brief = manifest.get("service").is_some() && manifest.get("kind").is_none();
     let wrong = |error: serde_json::Error| {
         let reason = error.to_string();
-        // The field stands between backticks.
+        // serde's message puts the field name between backticks.
         let about = reason.split('`').nth(1).map(str::to_owned);
         FieldError { reason: format!("service: {reason}"), about }
     };

@@ -1,4 +1,4 @@
-//! DestinationRule (`networking.istio.io`): how requests to a service are treated, and its subsets.
+//! DestinationRule (`networking.istio.io`): the traffic policy and subsets of a service.
 
 mod locality;
 mod manifest;
@@ -22,10 +22,10 @@ use manifest::{
     BalancerSpec, BudgetSpec, CookieSpec, HashSpec, OutlierSpec, PolicySpec, PoolSpec, PortSpec, Spec, SubsetSpec,
 };
 
-/// How many requests may wait if only the number of connections is limited, as Envoy's `max_pending_requests`.
+/// The number of requests that may wait if only connections are limited, like Envoy's `max_pending_requests`.
 const PENDING_DEFAULT: usize = 1_024;
 
-/// What a DestinationRule is about.
+/// The host that a DestinationRule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RuleHost {
     Service(ServiceName),
@@ -39,7 +39,7 @@ pub(crate) struct DestinationRecord {
     pub(crate) host: RuleHost,
     pub(crate) traffic: TrafficPolicy,
     pub(crate) subsets: Vec<SubsetRecord>,
-    /// When it was created.
+    /// The creation time, in seconds since the Unix epoch.
     pub(crate) created: i64,
 }
 
@@ -54,7 +54,7 @@ pub(crate) struct SubsetRecord {
 /// Reads a DestinationRule.
 ///
 /// # Errors
-/// A value that cannot be used, or a host that is no service.
+/// If a value is invalid, or the host is not a service.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -97,7 +97,8 @@ fn no_effect(field: &str) -> FieldError {
     FieldError::about(field, format!("{field} has no effect here"))
 }
 
-/// Changes what a policy says about. Everything else stays as in `policy`. `own` is where the own cluster is.
+/// Returns `policy` with the settings of `spec` applied and all others unchanged. `own` is the local cluster's
+/// locality.
 fn policy(
     spec: Option<PolicySpec>,
     mut policy: TrafficPolicy,
@@ -120,7 +121,7 @@ fn policy(
     if let Some(tls) = spec.tls {
         policy.tls = tls::read(tls, warnings);
     }
-    // A subset replaces these as a whole.
+    // A subset replaces each of these groups of settings as a whole.
     if let Some(pool) = spec.connection_pool {
         policy.limits = CircuitBreaker::default();
         limit(pool, &mut policy.limits, warnings);
@@ -135,7 +136,7 @@ fn policy(
     }
     if let Some(BudgetSpec { percent, min_retry_concurrency }) = spec.retry_budget {
         if let Some(percent) = percent.filter(|percent| (0.0..=100.0).contains(percent)) {
-            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // It is between 0 and 1,000.
+            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The value is between 0 and 1,000.
             let permille = (percent * 10.0).round() as u64;
             policy.retries.per_request_permille = permille;
         }
@@ -143,7 +144,7 @@ fn policy(
             policy.retries.per_second = least;
         }
     }
-    // What a subset says also holds for the ports of which its service says more.
+    // A subset's settings also override the port-level settings of its service.
     for port in ports.values_mut().map(Arc::make_mut) {
         if changes[0] {
             port.limits.clone_from(&policy.limits);
@@ -162,7 +163,7 @@ fn policy(
     for spec in spec.port_level_settings {
         let PortSpec { port, connection_pool, outlier_detection, load_balancer, tls } = spec;
         let spec = PolicySpec { connection_pool, outlier_detection, load_balancer, tls, ..PolicySpec::default() };
-        // As in Istio, a port does not have what the rule says about the others.
+        // As in Istio, port-level settings inherit nothing from the rest of the rule.
         ports.insert(port.number, Arc::new(self::policy(Some(spec), TrafficPolicy::default(), own, warnings)?));
     }
     policy.ports = ports;
@@ -189,7 +190,7 @@ fn limit(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreaker, warnings
         ],
         warnings,
     );
-    // In Istio, 0 means that there is no value.
+    // In Istio, 0 means unset.
     let count = |number: Option<u64>| {
         number.filter(|number| *number > 0).map(|number| usize::try_from(number.min(COUNT_MAX)).unwrap_or(usize::MAX))
     };
@@ -197,7 +198,7 @@ fn limit(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreaker, warnings
     limits.pending = pending.unwrap_or(limits.pending);
     limits.connections = connections.unwrap_or(limits.connections);
     limits.retries = count(http.max_retries).unwrap_or(limits.retries);
-    // To an application that speaks HTTP/1, each request needs a connection; some more may wait.
+    // Over HTTP/1, each request needs its own connection; pending requests come on top.
     let by_connections = connections.map(|connections| connections + pending.unwrap_or(PENDING_DEFAULT));
     let requests = count(http.http2_max_requests).into_iter().chain(by_connections).min();
     limits.requests =
@@ -214,11 +215,11 @@ fn detect(spec: OutlierSpec, policy: &mut TrafficPolicy, warnings: &mut Vec<Fiel
         warnings,
     );
     let outliers = &mut policy.outliers;
-    // Gateway errors are 5xx too: the lower number counts.
+    // Gateway errors are 5xx too, so the lowest threshold applies.
     let errors = [spec.consecutive5xx_errors, spec.consecutive_errors, spec.consecutive_gateway_errors];
     let mut errors = errors.into_iter().flatten().peekable();
     if errors.peek().is_some() {
-        // 0 switches a check off.
+        // 0 disables a check.
         let most = u32::try_from(COUNT_MAX).unwrap_or(u32::MAX);
         outliers.server_errors = errors.filter(|errors| *errors > 0).min().unwrap_or(most);
     }

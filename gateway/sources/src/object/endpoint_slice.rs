@@ -16,35 +16,35 @@ use super::{FieldError, OwnListeners, ReadOptions, label};
 pub const SIDECAR_PORT_ANNOTATION: &str = "isthmus.dev/sidecar-port";
 /// Annotation of an EndpointSlice: the service account that its endpoints run as.
 pub const SERVICE_ACCOUNT_ANNOTATION: &str = "isthmus.dev/service-account";
-/// The prefix that all annotations of ours have.
+/// The prefix of all Isthmus annotations.
 const ANNOTATION_PREFIX: &str = "isthmus.dev/";
 /// The label that ties a slice to its service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// The service account that Kubernetes gives to who names none.
+/// The service account that Kubernetes gives to pods that name none.
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
-/// Endpoints of one slice: the API server's own bound.
+/// The most endpoints per slice: the API server's own limit.
 const ENDPOINTS_PER_SLICE_MAX: usize = 1_000;
-/// Ports of one slice: the API server's own bound.
+/// The most ports per slice: the API server's own limit.
 const PORTS_PER_SLICE_MAX: usize = 100;
-/// The longest name of a node.
+/// The maximum length of a node or zone name.
 const PLACE_LEN_MAX: usize = 253;
-/// Addresses of one endpoint: the API server's own bound.
+/// The most addresses per endpoint: the API server's own limit.
 const ADDRESSES_PER_ENDPOINT_MAX: usize = 100;
 
-/// An EndpointSlice as far as the catalog needs it.
+/// The parts of an EndpointSlice that the catalog needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SliceRecord {
-    /// The service that it belongs to, in its own namespace.
+    /// The service that the slice belongs to, in the same namespace.
     pub(crate) service: Option<Label>,
-    /// Its TCP ports by name; a port without a number is the service's own number.
+    /// The TCP ports by name. A port without a number uses the service's number.
     pub(crate) ports: BTreeMap<Option<Label>, Option<u16>>,
     /// The sidecars' inbound port.
     pub(crate) sidecar_port: Option<u16>,
-    /// Who its endpoints run as.
+    /// The service account that the endpoints run as.
     pub(crate) service_account: Label,
-    /// Its endpoints: each address counts as one.
+    /// The endpoints, one per address.
     pub(crate) instances: Vec<Instance>,
-    /// Its labels, which are those of its endpoints if their pods are not known.
+    /// The slice's labels, which apply to endpoints whose pods are not known.
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -53,29 +53,29 @@ pub(crate) struct SliceRecord {
 pub(crate) struct Instance {
     pub(crate) address: IpAddr,
     pub(crate) readiness: Readiness,
-    /// The pod that has it, of the slice's namespace.
+    /// The pod with this address, in the slice's namespace.
     pub(crate) pod: Option<String>,
-    /// Its name within its service.
+    /// The endpoint's hostname within its service.
     pub(crate) hostname: Option<Label>,
-    /// Where it runs.
+    /// The endpoint's zone and node.
     pub(crate) place: Place,
 }
 
-/// Whether an endpoint takes work.
+/// Whether an endpoint receives traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Readiness {
-    /// No.
+    /// Receives no traffic.
     Unready,
-    /// Terminating but still serving: only when nothing is ready (KEP-1669).
+    /// Terminating but still serving: receives traffic only if no endpoint is ready (KEP-1669).
     Draining,
-    /// Yes.
+    /// Receives traffic.
     Ready,
 }
 
-/// Checks an EndpointSlice.
+/// Validates an EndpointSlice.
 ///
 /// # Errors
-/// The first thing that makes it unusable. One bad address refuses the whole slice, as the API server does.
+/// The first error found. One invalid address rejects the whole slice, as in the API server.
 pub(crate) fn convert(
     slice: &EndpointSlice,
     rules: &ReadOptions,
@@ -109,7 +109,7 @@ pub(crate) fn convert(
     Ok(SliceRecord { service, ports, sidecar_port, service_account, instances, labels })
 }
 
-/// Checks legacy Endpoints: each subset is read as the EndpointSlices that Kubernetes would make of it.
+/// Validates legacy Endpoints. Each subset is read as the EndpointSlices that Kubernetes would create from it.
 ///
 /// # Errors
 /// As [`convert`].
@@ -152,7 +152,8 @@ pub(crate) fn convert_endpoints(
     Ok(records)
 }
 
-/// Whether the gateway itself listens there. A port without a number becomes the service's, which may be any.
+/// Whether the gateway itself listens on this address and one of these ports. A port without a number uses the
+/// service's, which may be any port.
 fn is_own(address: IpAddr, ports: &[Option<u16>], own: &OwnListeners) -> bool {
     let mut here = own.iter().flatten().filter(|listener| listener.ip() == address);
     here.any(|listener| ports.iter().any(|port| port.is_none_or(|port| port == listener.port())))
@@ -218,7 +219,7 @@ fn instances(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<Instance>
     Ok(instances)
 }
 
-/// An address that a gateway may be told to connect to.
+/// Parses an endpoint address, and rejects addresses that a gateway must not connect to.
 fn address(text: &str, family: fn(&IpAddr) -> bool, expected: &str, rules: &ReadOptions) -> Result<IpAddr, String> {
     let address: IpAddr = text.parse().map_err(|_| "is not an IP address".to_owned())?;
     if address.to_canonical() != address {
@@ -247,7 +248,8 @@ fn pod(endpoint: &Endpoint) -> Option<String> {
     endpoint.target_ref.as_ref().filter(|target| target.kind.as_deref() == Some("Pod"))?.name.clone()
 }
 
-/// `ready` unset means ready; `serving` unset means as ready; what terminates is not ready for new work.
+/// Returns an endpoint's readiness. An unset `ready` means ready, unless the endpoint is terminating. An unset
+/// `serving` has the value of `ready`.
 fn readiness(endpoint: &Endpoint) -> Readiness {
     let EndpointConditions { ready, serving, terminating } = endpoint.conditions.clone().unwrap_or_default();
     let terminating = terminating.unwrap_or(false);
@@ -358,7 +360,7 @@ mod tests {
             (Some(false), Some(true), Some(true), Readiness::Draining),
             (Some(false), Some(false), Some(true), Readiness::Unready),
             (None, None, Some(true), Readiness::Draining),
-            // publishNotReadyAddresses: the controller says ready whatever happens.
+            // publishNotReadyAddresses: the controller always reports the endpoint as ready.
             (Some(true), Some(false), Some(true), Readiness::Ready),
         ] {
             let conditions = Some(EndpointConditions { ready, serving, terminating });

@@ -1,4 +1,5 @@
-//! EnvoyExtensionPolicy (`gateway.envoyproxy.io`): services that change the requests and responses of routes.
+//! EnvoyExtensionPolicy (`gateway.envoyproxy.io`): external processors that change the requests and responses of
+//! routes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::{FieldError, ReadOptions, istio};
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
-/// How long a service may take for each message, unless the policy says it: Envoy's default.
+/// The default timeout per message, as in Envoy.
 const TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize, Serialize)]
@@ -26,7 +27,7 @@ pub(crate) struct Spec {
     target_refs: Vec<TargetRef>,
     #[serde(default)]
     ext_proc: Vec<ProcessorSpec>,
-    /// What cannot be followed.
+    /// Unsupported fields, which make the policy invalid.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
@@ -51,7 +52,7 @@ struct BackendSpec {
     namespace: Option<String>,
     name: String,
     port: Option<u16>,
-    /// There is one backend.
+    /// Ignored, because there is only one backend.
     weight: Option<u32>,
 }
 
@@ -72,12 +73,12 @@ struct PartSpec {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessorRecord {
     pub(crate) targets: RouteTargets,
-    /// `None`: it cannot be followed, so that no request may pass.
+    /// The processors, or `None` if the policy is invalid and no request may pass.
     pub(crate) processors: Option<Arc<[Processor]>>,
 }
 
 impl ProcessorRecord {
-    /// What applies while one cannot be read, unless requests may pass without its services.
+    /// Returns the fallback for an invalid policy, or `None` if all its processors fail open.
     pub(crate) fn closed(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Option<Self> {
         let mut processors = manifest["spec"]["extProc"].as_array().into_iter().flatten();
         let is_needed = processors.any(|processor| processor["failOpen"] != true);
@@ -89,7 +90,7 @@ impl ProcessorRecord {
 /// Reads an EnvoyExtensionPolicy.
 ///
 /// # Errors
-/// Something that cannot be followed: requests would pass without it.
+/// If a setting is invalid or unsupported. Ignoring it would let requests pass unprocessed.
 pub(crate) fn convert(manifest: Manifest, own: &Label, options: &ReadOptions) -> Result<ProcessorRecord, FieldError> {
     let created = manifest.created();
     let Spec { target_ref, target_refs, ext_proc, others } = manifest.spec;
@@ -131,7 +132,7 @@ fn processor(spec: ProcessorSpec, own: &Label) -> Result<Processor, FieldError> 
     })
 }
 
-/// As in Envoy Gateway, only what is named is sent.
+/// Reads a processing mode. As in Envoy Gateway, only the parts that it names are sent.
 fn processed(spec: Option<PartSpec>) -> Result<Processed, FieldError> {
     match spec.map(|spec| spec.body) {
         None => Ok(Processed::Nothing),

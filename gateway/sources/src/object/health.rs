@@ -1,4 +1,4 @@
-//! How instances are checked: the annotation `isthmus.dev/health-check` of a Service.
+//! Active health checks: the annotation `isthmus.dev/health-check` of a Service.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use serde::Deserialize;
 
 use super::{FieldError, istio};
 
-/// What is enough for `tcp`.
+/// The value that selects a check for which a TCP connection is enough.
 const CONNECTION: &str = "tcp";
-/// The pause between two checks, and its bounds.
+/// The default interval between checks, and its bounds.
 const EVERY: Duration = Duration::from_secs(2);
 const EVERY_MIN: Duration = Duration::from_millis(500);
 const EVERY_MAX: Duration = Duration::from_secs(600);
-/// As HAProxy has them.
+/// The default thresholds, as in HAProxy.
 const HEALTHY: u32 = 2;
 const UNHEALTHY: u32 = 3;
 const THRESHOLD_MAX: u32 = 100;
@@ -31,7 +31,7 @@ struct Written {
 /// Reads the annotation of a Service with these ports.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the annotation is invalid.
 pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, FieldError> {
     let wrong = |reason: String| FieldError::about(text, format!("health check: {reason}"));
     let written = match text.trim() {

@@ -1,8 +1,8 @@
-//! HTTPRoutes (`gateway.networking.k8s.io/v1`): what requests from outside are routed by, and those of the own cluster's
-//! clients to a service.
+//! HTTPRoutes (`gateway.networking.k8s.io/v1`), which route ingress requests and the requests of local clients to a
+//! service.
 //!
-//! What is not understood refuses the whole route, with the field's name: a rule without its condition would let in more than it
-//! says.
+//! An unsupported field rejects the whole route, and the error names the field: a rule without one of its conditions
+//! would match more than it says.
 
 pub(crate) mod connections;
 mod cors;
@@ -29,10 +29,10 @@ use super::{FieldError, ReadOptions, label};
 
 pub(crate) use manifest::Manifest;
 
-/// Checks an HTTPRoute of `namespace`.
+/// Validates an HTTPRoute of `namespace`.
 ///
 /// # Errors
-/// The first thing that makes it unusable.
+/// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -73,7 +73,7 @@ fn read(
     Ok(route)
 }
 
-/// What a route for services cannot say, or says in vain.
+/// Rejects or warns about settings that cannot work, or have no effect, in a route for services.
 fn check_for_services(route: &HttpRoute, warnings: &mut Vec<FieldError>) -> Result<(), FieldError> {
     if route.services().next().is_none() {
         return Ok(());
@@ -100,7 +100,7 @@ fn at_most(field: &str, found: usize, max: usize) -> Result<(), FieldError> {
     }
 }
 
-/// A value that was checked, or what is wrong with which field.
+/// Converts a validation error into an error that names the field and its value.
 fn checked<T>(field: &str, text: &str, value: Result<T, Invalid>) -> Result<T, FieldError> {
     value.map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))
 }
@@ -226,7 +226,7 @@ fn service(spec: BackendRef, own: &Label) -> Result<(ServiceName, u16), FieldErr
             format!("backendRefs: {kind} {}: use Service or ServiceImport", spec.name),
         ));
     }
-    // Whether another namespace permits it, its ReferenceGrants say.
+    // ReferenceGrants are checked later, when the catalog is built.
     let namespace = spec.namespace.map(|namespace| label("backendRefs.namespace", &namespace)).transpose()?;
     let name = label("backendRefs.name", &spec.name)?;
     let Some(port) = spec.port.filter(|port| valid::port(*port).is_ok()) else {
@@ -236,7 +236,7 @@ fn service(spec: BackendRef, own: &Label) -> Result<(ServiceName, u16), FieldErr
     Ok((ServiceName { namespace, name }, port))
 }
 
-/// A duration of the Gateway API (GEP-2257). None: no limit.
+/// Parses a Gateway API duration (GEP-2257). Returns `None` for zero, which means no limit.
 fn duration(field: &str, text: &str) -> Result<Option<Duration>, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 500ms or 1m30s"));
     let (mut rest, mut sum) = (text, Duration::ZERO);

@@ -1,4 +1,4 @@
-//! What Istio's objects for traffic have in common: names of hosts, texts to compare with, durations and shares.
+//! Types shared by Istio's traffic objects: host names, string matches, durations and percentages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{FieldError, label};
 
-/// What ends the names of a cluster's services.
+/// The DNS suffixes of a cluster's services.
 const SUFFIXES: [&str; 2] = [".svc.cluster.local", ".svc.clusterset.local"];
 
-/// The service that a host stands for. A name without a dot is that of a Service in the own namespace. `None` for hosts outside.
+/// Returns the service that a host names, or `None` for an external host. A name without a dot is a Service in the
+/// namespace `own`.
 pub(super) fn service_of(host: &str, own: &Label) -> Option<ServiceName> {
     if !host.contains('.') {
         return Some(ServiceName { namespace: own.clone(), name: host.parse().ok()? });
@@ -24,7 +25,7 @@ pub(super) fn service_of(host: &str, own: &Label) -> Option<ServiceName> {
     Some(ServiceName { namespace: namespace.parse().ok()?, name: name.parse().ok()? })
 }
 
-/// The namespaces whose clients follow an object, by its `exportTo`; `None` for all.
+/// Returns the namespaces to whose clients an object applies, according to its `exportTo`; `None` for all.
 pub(super) fn export_to(exported: &[String], own: &Label) -> Result<Option<Arc<[Label]>>, FieldError> {
     if exported.is_empty() || exported.iter().any(|namespace| namespace == "*") {
         return Ok(None);
@@ -44,7 +45,7 @@ pub(super) struct PortSelector {
     pub(super) number: u16,
 }
 
-/// A text to compare with. Without any field, everything that is there fits.
+/// A string match. With no field set, any value that is present matches.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StringMatch {
@@ -69,7 +70,7 @@ impl StringMatch {
     }
 }
 
-/// Reads a duration of protobuf's JSON form, such as `0.5s`, or of Go's, such as `1m30s`.
+/// Parses a duration in protobuf's JSON form, such as `0.5s`, or in Go's, such as `1m30s`.
 pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 0.5s or 1m30s"));
     let (mut rest, mut millis) = (text, 0.0_f64);
@@ -95,18 +96,18 @@ pub(super) struct Percent {
 }
 
 impl Percent {
-    /// The same out of [`WEIGHT_MAX`].
+    /// Converts the percentage into parts of [`WEIGHT_MAX`].
     pub(super) fn share(&self, field: &str) -> Result<u32, FieldError> {
         let share = (self.value / 100.0 * f64::from(WEIGHT_MAX)).round();
         if !(0.0..=f64::from(WEIGHT_MAX)).contains(&share) {
             return Err(FieldError::about(field, format!("{field}: {} is no share: use 0 to 100 percent", self.value)));
         }
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // It is between 0 and a million.
+        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The value is between 0 and a million.
         Ok(share as u32)
     }
 }
 
-/// Changes of headers in requests and responses.
+/// Changes to request and response headers.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Headers {
@@ -128,14 +129,14 @@ struct HeaderOperations {
 }
 
 impl Headers {
-    /// Takes out the host that requests get, which is no header of HTTP/2.
+    /// Removes and returns the host to set on requests, because it is not a regular header in HTTP/2.
     pub(super) fn take_host(&mut self) -> Option<String> {
         let set = &mut self.request.set;
         let name = set.keys().find(|name| name.eq_ignore_ascii_case("host") || *name == ":authority").cloned()?;
         set.remove(&name)
     }
 
-    /// What changes in requests, and in responses.
+    /// Returns the header changes for requests and for responses.
     pub(super) fn read(self) -> Result<(HeaderChange, HeaderChange), FieldError> {
         Ok((self.request.read()?, self.response.read()?))
     }

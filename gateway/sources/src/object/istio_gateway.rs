@@ -1,7 +1,7 @@
-//! Gateway (`networking.istio.io`): hosts for requests from outside.
+//! Gateway (`networking.istio.io`): the hosts of the ingress.
 //!
-//! Its servers are listeners of the ingress here, by their protocol: the ingress has one port for HTTP and one for HTTPS, whatever number a
-//! server names.
+//! Its servers become ingress listeners according to their protocol: the ingress has one port for HTTP and one for
+//! HTTPS, whatever number a server names.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +17,15 @@ use super::FieldError;
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
-/// Labels of Istio's gateway for requests from outside, as its installers set them. The ingress here stands in for it.
+/// The label values that Istio's installers set on its ingress gateway, which this ingress replaces.
 const INGRESS_LABELS: [&str; 4] = ["ingressgateway", "ingress", "istio-ingressgateway", "istio-ingress"];
-/// Servers, and hosts of each.
+/// The most servers per Gateway, and the most hosts per server.
 const SERVERS_MAX: usize = 64;
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spec {
-    /// The labels of the pods that serve it.
+    /// The labels of the pods that serve the Gateway.
     #[serde(default)]
     selector: BTreeMap<String, String>,
     #[serde(default)]
@@ -65,7 +65,7 @@ struct TlsSpec {
 /// Reads a Gateway. Servers that are not served are reported.
 ///
 /// # Errors
-/// More servers or hosts than one can have.
+/// If there are too many servers or hosts.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,

@@ -1,25 +1,25 @@
-//! Which `apiVersion` and `kind` is what.
+//! Classifies manifests by `apiVersion` and `kind`.
 
 use super::Kind;
 
-/// Letters that are missing, wrong, exchanged or too many in a misspelt kind.
-const SLIPS_MAX: usize = 2;
+/// The most missing, wrong, transposed or extra letters in a misspelt kind.
+const TYPOS_MAX: usize = 2;
 
-/// What is known of a kind.
+/// The classification of a kind.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Class {
     Catalog(Kind),
-    /// A list, with the `kind` of its items if they do not say it.
+    /// A list, with the `kind` of its items if they omit it.
     List(Option<String>),
     Unused,
-    /// A kind of the catalog in a version that is not read. Says which one is.
+    /// A catalog kind in an unsupported version, with the `apiVersion` to use instead.
     WrongVersion(Kind, &'static str),
-    /// Almost a kind of the catalog: a slip of the pen.
+    /// A probable typo for a catalog kind, with the correct spelling.
     Misspelt(Kind, &'static str),
     Unknown,
 }
 
-/// The kinds of the catalog: group, kind, versions that are read with the newest last, and how to write that one.
+/// The kinds of the catalog: group, kind, supported versions with the newest last, and the `apiVersion` to recommend.
 pub(crate) const CATALOG_KINDS: &[(&str, &str, &[&str], &str, Kind)] = &[
     ("", "Service", &["v1"], "v1", Kind::Service),
     ("", "Endpoints", &["v1"], "v1", Kind::Endpoints),
@@ -105,8 +105,8 @@ pub(crate) const CATALOG_KINDS: &[(&str, &str, &[&str], &str, Kind)] = &[
     ("extensions.istio.io", "WasmPlugin", &["v1alpha1"], "extensions.istio.io/v1alpha1", Kind::WasmPlugin),
 ];
 
-/// Kinds that applications are deployed with and that say nothing about who can be reached. Listed one by one
-/// rather than by group, so that a misspelt kind is still found out.
+/// Kinds that deploy applications and do not affect reachability. They are listed individually rather than by group, so
+/// that a misspelt kind is still detected.
 const UNUSED_KINDS: &[(&str, &[&str])] = &[
     (
         "",
@@ -135,11 +135,11 @@ const UNUSED_KINDS: &[(&str, &[&str])] = &[
     ("scheduling.k8s.io", &["PriorityClass"]),
     ("coordination.k8s.io", &["Lease"]),
     ("apiextensions.k8s.io", &["CustomResourceDefinition"]),
-    // Made by MCS controllers out of exports, never by hand; copies of a cluster's objects contain it.
+    // Created by MCS controllers from exports, never by hand; dumps of a cluster's objects contain it.
     ("multicluster.x-k8s.io", &["ServiceImport"]),
 ];
 
-/// Kinds of Istio and the Gateway API that are not read: API group, kind, and what to do instead.
+/// Unsupported kinds of Istio and the Gateway API: API group, kind, and advice for the user.
 const NOT_READ: &[(&str, &str, &str)] = &[
     ("networking.istio.io", "Sidecar", "sidecars know only the services that their workload calls"),
     ("networking.istio.io", "EnvoyFilter", "there is no Envoy to configure"),
@@ -148,7 +148,7 @@ const NOT_READ: &[(&str, &str, &str)] = &[
     ("gateway.networking.k8s.io", "UDPRoute", "UDP is not routed"),
 ];
 
-/// What to do about an object of a kind that is not read.
+/// Returns the advice for an object of an unsupported kind.
 pub(super) fn advice(api_version: &str, kind: &str) -> &'static str {
     let group = api_version.split_once('/').map_or("", |(group, _)| group);
     let known = NOT_READ.iter().find(|(of, name, _)| (*of, *name) == (group, kind));
@@ -167,7 +167,7 @@ pub(super) fn classify(api_version: &str, kind: &str) -> Class {
     if UNUSED_KINDS.iter().any(|(g, kinds)| *g == group && kinds.contains(&kind)) {
         return Class::Unused;
     }
-    // What the API server answers to a request for all objects of a kind (`ServiceList`).
+    // A typed list such as `ServiceList`, which the API server returns for all objects of a kind.
     if let Some(item) = kind.strip_suffix("List").filter(|item| !item.is_empty()) {
         match classify(api_version, item) {
             Class::Catalog(_) => return Class::List(Some(item.to_owned())),
@@ -175,19 +175,19 @@ pub(super) fn classify(api_version: &str, kind: &str) -> Class {
             _ => {}
         }
     }
-    let slip = CATALOG_KINDS.iter().find(|(g, known, ..)| *g == group && is_slip(kind, known));
-    slip.map_or(Class::Unknown, |(_, name, .., known)| Class::Misspelt(*known, name))
+    let typo = CATALOG_KINDS.iter().find(|(g, known, ..)| *g == group && is_typo(kind, known));
+    typo.map_or(Class::Unknown, |(_, name, .., known)| Class::Misspelt(*known, name))
 }
 
-/// Group, name and versions of a kind, the latest version last.
+/// Returns the group, name and versions of a kind, the latest version last.
 pub(crate) fn served(kind: Kind) -> (&'static str, &'static str, &'static [&'static str]) {
     let known = CATALOG_KINDS.iter().find(|(.., known)| *known == kind);
     known.map(|(group, name, versions, ..)| (*group, *name, *versions)).expect("every kind is listed")
 }
 
-/// Whether somebody who writes `kind` means `known`.
-fn is_slip(kind: &str, known: &str) -> bool {
-    kind != "UDPRoute" && strsim::damerau_levenshtein(&kind.to_lowercase(), &known.to_lowercase()) <= SLIPS_MAX
+/// Whether `kind` is probably a typo for `known`.
+fn is_typo(kind: &str, known: &str) -> bool {
+    kind != "UDPRoute" && strsim::damerau_levenshtein(&kind.to_lowercase(), &known.to_lowercase()) <= TYPOS_MAX
 }
 
 #[cfg(test)]

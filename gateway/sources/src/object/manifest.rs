@@ -1,4 +1,4 @@
-//! Manifests as they are read: what all kinds have in common, and fields that a kind does not have.
+//! Manifest parsing: the fields that all kinds share, and the detection of unknown fields.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::de::DeserializeOwned;
@@ -7,10 +7,10 @@ use serde_json::{Map, Value};
 
 use super::FieldError;
 
-/// Unknown fields that are reported of one object; more say nothing new.
+/// The most unknown fields reported per object; more would add no information.
 const UNKNOWN_FIELDS_MAX: usize = 8;
 
-/// A manifest of a kind that k8s-openapi has not, with the specification `S`.
+/// A manifest of a kind that k8s-openapi lacks, with the specification `S`.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest<S> {
@@ -18,21 +18,22 @@ pub(crate) struct Manifest<S> {
     kind: String,
     metadata: Map<String, Value>,
     pub(crate) spec: S,
-    /// Written by controllers, of no meaning in a file.
+    /// Written by controllers; meaningless in a file.
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<Value>,
 }
 
 impl<S> Manifest<S> {
-    /// When the object was created, in seconds since the Unix epoch. Only the API server knows it: others count as the youngest.
+    /// Returns the creation time in seconds since the Unix epoch. Only the API server sets it; objects without one
+    /// count as the newest.
     pub(super) fn created(&self) -> i64 {
         let created = self.metadata.get("creationTimestamp").and_then(|text| Time::deserialize(text).ok());
         created.map_or(i64::MAX, |created| created.0.as_second())
     }
 }
 
-/// Reads a manifest as `T`. Fields that `T` does not know are reported, as `kubectl --validate=strict` does: a
-/// misspelt field would else be a silent default.
+/// Reads a manifest as `T`. Fields that `T` does not know are reported, as `kubectl --validate=strict` does: otherwise
+/// a misspelt field would silently get its default.
 pub(super) fn typed<T: DeserializeOwned + Serialize>(
     manifest: &Value,
     warnings: &mut Vec<FieldError>,

@@ -11,40 +11,41 @@ use isthmus_model::tenancy::TrustedNamespaces;
 
 use super::FieldError;
 
-/// The settings that decide how objects are read, and which ones are refused.
+/// The settings that decide how objects are read, and which ones are rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// Whether endpoints may be on loopback addresses, as in a cluster on one machine. In other clusters, a manifest could point callers at
     /// ports of their own machines.
     pub allow_loopback: bool,
-    /// The gateway's own addresses. Endpoints there are refused, because the gateway would call itself.
+    /// The gateway's own addresses. Endpoints on these are rejected, because the gateway would call itself.
     pub own: OwnListeners,
-    /// The own cluster's trust domain, which access policies may call `cluster.local`.
+    /// The local cluster's trust domain, which access policies may call `cluster.local`.
     pub trust_domain: Option<TrustDomain>,
-    /// The name by which routes know the gateways that take requests from outside, if they do.
+    /// The name by which routes refer to the ingress, if one is configured.
     pub ingress: Option<String>,
-    /// Whether the objects of a Kubernetes API say which gateways there are. Then routes are attached to these.
+    /// Whether Gateway objects in the Kubernetes API define the gateways. If so, routes are attached to them.
     pub has_gateways: bool,
-    /// Ports of services whose bytes are not looked at when the Service does not say what they are.
+    /// The service ports that are treated as opaque TCP, without protocol detection, unless the Service declares a
+    /// protocol.
     pub opaque_ports: BTreeSet<u16>,
-    /// The own cluster's locality, if it is known.
+    /// The local cluster's locality, if it is known.
     pub locality: Option<Locality>,
-    /// Services that can decide about requests, by the name that policies have for them.
+    /// The external authorizers, by the provider name that policies use.
     pub providers: BTreeMap<String, Arc<ExternalAuthorizer>>,
-    /// Namespaces whose objects may concern clients of others.
+    /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted: TrustedNamespaces,
 }
 
 /// The addresses on which a gateway listens.
 pub type OwnListeners = [Option<SocketAddr>; OWN_LISTENERS_MAX];
-/// A gateway's listeners are seven, and one more is where others are told to find it.
+/// The most addresses of a gateway: seven listeners, plus its advertised address.
 pub const OWN_LISTENERS_MAX: usize = 8;
 
 impl ReadOptions {
-    /// Checks whether an object of `namespace` may say something about a gateway that has the requests of all namespaces.
+    /// Checks whether an object of `namespace` may target a gateway that serves all namespaces.
     ///
     /// # Errors
-    /// If it may not.
+    /// If the namespace is not trusted.
     pub(super) fn check_shared_gateway(&self, namespace: &Label, (kind, name): (&str, &str)) -> Result<(), FieldError> {
         if self.trusted.contains(namespace) {
             return Ok(());

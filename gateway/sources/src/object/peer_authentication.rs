@@ -1,4 +1,4 @@
-//! PeerAuthentication (`security.istio.io`): which ports take mutual TLS only.
+//! PeerAuthentication (`security.istio.io`): the ports that require mutual TLS.
 
 use std::collections::BTreeMap;
 
@@ -28,15 +28,15 @@ struct Mtls {
     mode: Option<String>,
 }
 
-/// Ports with a mode of their own: as many as a Service has.
+/// The most ports with their own mode: as many as a Service can have.
 const PORTS_MAX: usize = 64;
 
-/// What a port takes.
+/// The mutual TLS mode of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mode {
-    /// As the wider scope says.
+    /// Inherited from the wider scope.
     Unset,
-    /// Plaintext too, if the sidecar's `inbound_mode` lets it.
+    /// Plaintext too, if the sidecar's `inbound_mode` allows it.
     Permissive,
     /// Mutual TLS only.
     Strict,
@@ -45,20 +45,20 @@ pub(crate) enum Mode {
 /// A PeerAuthentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerAuthenticationRecord {
-    /// The pods that it is about; without labels, all of its namespace.
+    /// The pods that the policy applies to; without labels, all pods in its namespace.
     pub(crate) selector: LabelSelector,
     pub(crate) mode: Mode,
     pub(crate) ports: BTreeMap<u16, Mode>,
 }
 
 impl PeerAuthenticationRecord {
-    /// What holds while one cannot be read.
+    /// Returns the fallback for an invalid policy, which requires mutual TLS.
     pub(crate) fn closed(selector: LabelSelector) -> Self {
         Self { selector, mode: Mode::Strict, ports: BTreeMap::new() }
     }
 
-    /// What denies callers without an identity, if anything does. `wider` is the mode of the wider scope; for the services of `except`
-    /// a narrower one holds.
+    /// Returns the rules that deny callers without an identity, if any port is strict. `wider` is the mode of the wider
+    /// scope. A narrower policy applies to the services in `except`.
     pub(crate) fn rules(&self, wider: Mode, except: Vec<ServiceName>) -> Option<AccessRules> {
         let resolved = |mode, wider| if mode == Mode::Unset { wider } else { mode };
         let mode = resolved(self.mode, wider);
@@ -70,15 +70,15 @@ impl PeerAuthenticationRecord {
         let operation = Operation { ports, services: ValueMatch::not(except), ..Operation::default() };
         let to = if operation == Operation::default() { Vec::new() } else { vec![operation] };
         // Plaintext callers belong to no cluster. `principals` would also match requests that gateways forward over mutual TLS.
-        let nobody = Source { clusters: ValueMatch::not([Pattern::Any]), ..Source::default() };
-        Some(AccessRules { action: Action::Deny, rules: vec![Rule { from: vec![nobody], to, ..Rule::default() }] })
+        let anonymous = Source { clusters: ValueMatch::not([Pattern::Any]), ..Source::default() };
+        Some(AccessRules { action: Action::Deny, rules: vec![Rule { from: vec![anonymous], to, ..Rule::default() }] })
     }
 }
 
 /// Reads a PeerAuthentication.
 ///
 /// # Errors
-/// A mode or port that is none.
+/// If a mode or port is invalid, or there are too many ports.
 pub(crate) fn convert(
     manifest: Manifest,
     warnings: &mut Vec<FieldError>,

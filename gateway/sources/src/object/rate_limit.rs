@@ -1,4 +1,4 @@
-//! BackendTrafficPolicy (`gateway.envoyproxy.io`): rate limits for routes. Of its other fields, a DestinationRule says the same.
+//! BackendTrafficPolicy (`gateway.envoyproxy.io`): rate limits for routes. A DestinationRule covers its other fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(crate) struct Spec {
     #[serde(default)]
     target_refs: Vec<TargetRef>,
     rate_limit: Option<RateLimitSpec>,
-    /// What has no effect.
+    /// Fields that have no effect.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
@@ -47,7 +47,7 @@ struct RulesSpec {
     rules: Vec<RuleSpec>,
 }
 
-/// An unknown field may say which requests are meant.
+/// A rate limit rule. An unknown field is an error, because it may restrict the requests that the rule applies to.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RuleSpec {
@@ -99,7 +99,7 @@ struct SourceSpec {
     kind: Option<String>,
 }
 
-/// Limits for some routes, each of which has counts of its own.
+/// Rate limits for a set of routes. Each route has its own counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LimitRecord {
     pub(crate) targets: RouteTargets,
@@ -107,7 +107,7 @@ pub(crate) struct LimitRecord {
 }
 
 impl LimitRecord {
-    /// The limits as `route` has them.
+    /// Returns the limits, with names specific to `route`.
     pub(crate) fn limits(&self, route: &RouteName) -> Arc<[RateLimit]> {
         let of_route = |limit: &RateLimit| RateLimit { name: format!("{} {route}", limit.name), ..limit.clone() };
         self.limits.iter().map(of_route).collect()
@@ -117,7 +117,7 @@ impl LimitRecord {
 /// Reads a BackendTrafficPolicy.
 ///
 /// # Errors
-/// A limit that cannot be followed: it would apply to other requests than it says.
+/// If a limit is invalid or unsupported. It would otherwise apply to other requests than it specifies.
 pub(crate) fn convert(
     manifest: Manifest,
     own: &NamespacedName,

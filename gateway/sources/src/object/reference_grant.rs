@@ -1,4 +1,5 @@
-//! ReferenceGrant (`gateway.networking.k8s.io`): a namespace lets routes of others send requests to its services, and gateways use its Secrets.
+//! ReferenceGrant (`gateway.networking.k8s.io`): a namespace lets routes of other namespaces use its services, and
+//! their gateways use its Secrets.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{FieldError, label};
 
-/// Entries of each list, as the Gateway API has it.
+/// The most entries in each list, as in the Gateway API.
 const ENTRIES_MAX: usize = 16;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
-/// An unknown field may restrict what is granted.
+/// The specification. An unknown field is an error, because it may restrict the grant.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spec {
@@ -38,7 +39,7 @@ struct Referred {
     name: Option<String>,
 }
 
-/// Who may use what of the grant's namespace.
+/// The routes and gateways that may use objects in the grant's namespace, and those objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GrantRecord {
     /// The routes, by kind and namespace.
@@ -65,10 +66,10 @@ impl GrantRecord {
     }
 }
 
-/// Reads a ReferenceGrant. What it says of other kinds is for others.
+/// Reads a ReferenceGrant. Entries for other kinds are left to other controllers.
 ///
 /// # Errors
-/// A name that is none, or too many entries.
+/// If a name is invalid, or there are too many entries.
 pub(crate) fn convert(manifest: Manifest) -> Result<GrantRecord, FieldError> {
     let Spec { from, to } = manifest.spec;
     for (field, found) in [("from", from.len()), ("to", to.len())] {

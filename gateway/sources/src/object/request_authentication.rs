@@ -1,4 +1,4 @@
-//! RequestAuthentication (`security.istio.io`): which tokens workloads take.
+//! RequestAuthentication (`security.istio.io`): the JWTs that workloads accept.
 
 use isthmus_model::authentication::{ClaimHeader, JwtRule, Keys, LIST_MAX, RULES_MAX, TEXT_BYTES_MAX, TokenPlace};
 use isthmus_model::name::Label;
@@ -12,7 +12,7 @@ use crate::jwks;
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Option<Spec>>;
 
-/// Where an issuer says where its keys are (OpenID Connect Discovery 1.0 §4).
+/// The path of the document in which an issuer publishes the location of its keys (OpenID Connect Discovery 1.0 §4).
 const DISCOVERY: &str = "/.well-known/openid-configuration";
 
 #[derive(Default, Deserialize, Serialize)]
@@ -45,7 +45,7 @@ struct RuleSpec {
     output_payload_to_header: Option<String>,
     #[serde(default)]
     output_claim_to_headers: Vec<OutputClaim>,
-    /// For fetching the keys, which has a timeout of its own here.
+    /// The timeout for fetching the keys. Ignored: the fetch has its own timeout.
     timeout: Option<String>,
 }
 
@@ -72,13 +72,13 @@ pub(crate) struct TokenRecord {
 }
 
 impl TokenRecord {
-    /// What applies while one cannot be read: no token is valid.
+    /// Returns the fallback for an invalid policy, under which no token is valid.
     pub(crate) fn closed(target: Target) -> Self {
         let no_issuer = JwtRule {
             issuer: String::new(),
             audiences: Vec::new(),
             keys: Keys::Known(Vec::new().into()),
-            places: usual_places(),
+            places: default_places(),
             forwards: false,
             payload_header: None,
             claim_headers: Vec::new(),
@@ -87,8 +87,8 @@ impl TokenRecord {
     }
 }
 
-/// Where tokens are, unless a rule says it.
-fn usual_places() -> Vec<TokenPlace> {
+/// Returns the token locations for a rule that names none.
+fn default_places() -> Vec<TokenPlace> {
     let bearer = TokenPlace::Header("authorization".to_owned(), "Bearer ".to_owned());
     vec![bearer, TokenPlace::Parameter("access_token".to_owned())]
 }
@@ -96,7 +96,7 @@ fn usual_places() -> Vec<TokenPlace> {
 /// Reads a RequestAuthentication.
 ///
 /// # Errors
-/// A value that cannot be used.
+/// If a value is invalid.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -144,7 +144,7 @@ fn rule(spec: RuleSpec) -> Result<JwtRule, FieldError> {
     };
     Ok(JwtRule {
         keys: keys(&spec)?,
-        places: if places.is_empty() { usual_places() } else { places },
+        places: if places.is_empty() { default_places() } else { places },
         forwards: spec.forward_original_token,
         payload_header: spec.output_payload_to_header.as_deref().map(writable).transpose()?,
         claim_headers: outputs.iter().map(claim_header).collect::<Result<_, FieldError>>()?,
@@ -153,7 +153,7 @@ fn rule(spec: RuleSpec) -> Result<JwtRule, FieldError> {
     })
 }
 
-/// The issuer's keys, or where they are.
+/// Returns the issuer's keys, or their URL.
 fn keys(spec: &RuleSpec) -> Result<Keys, FieldError> {
     if let Some(text) = spec.jwks.as_deref().filter(|text| !text.is_empty()) {
         let keys = jwks::read(text).map_err(|error| FieldError::about("jwks", format!("jwks: {error}")))?;
@@ -163,7 +163,7 @@ fn keys(spec: &RuleSpec) -> Result<Keys, FieldError> {
         Some(uri) => uri.to_owned(),
         None => format!("{}{DISCOVERY}", spec.issuer.trim_end_matches('/')),
     };
-    // An attacker who replaces the keys on their way could issue tokens.
+    // An attacker who replaces the keys in transit could issue tokens.
     if !uri.starts_with("https://") {
         let reason = format!("jwksUri: {uri:?} does not begin with https://; use that, or write the keys into jwks");
         return Err(FieldError::about(if spec.jwks_uri.is_some() { &uri } else { &spec.issuer }, reason));
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn tokens_are_where_the_rule_says_or_where_they_usually_are() {
         let rule = read(json!({"issuer": "https://idp.example/"})).expect("valid");
-        assert_eq!(rule.places, usual_places());
+        assert_eq!(rule.places, default_places());
         assert_eq!(rule.keys, Keys::At("https://idp.example/.well-known/openid-configuration".to_owned()));
         let rule = json!({
             "issuer": "testing@secure.example", "jwksUri": "https://idp.example/keys", "forwardOriginalToken": true,

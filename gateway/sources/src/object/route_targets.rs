@@ -1,4 +1,4 @@
-//! The routes and Gateways that a policy of Envoy Gateway is for.
+//! The routes and Gateways that an Envoy Gateway policy targets.
 
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::http::PARENTS_MAX;
@@ -17,13 +17,13 @@ pub(super) struct TargetRef {
     section_name: Option<String>,
 }
 
-/// What a policy is for.
+/// The targets of a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RouteTargets {
     pub(crate) routes: Vec<RouteName>,
-    /// Gateways whose routes it is for, if they have no policy of their own.
+    /// The Gateways to whose routes the policy applies, unless a route has its own policy.
     pub(crate) gateways: Vec<NamespacedName>,
-    /// When the policy was created.
+    /// The policy's creation time, in seconds since the Unix epoch.
     pub(crate) created: i64,
 }
 
@@ -44,7 +44,7 @@ impl RouteTargets {
             match kind {
                 Some(kind) => routes.push(RouteName { kind, name }),
                 None => {
-                    // The gateway of gateway.yaml is in no namespace.
+                    // The gateway of gateway.yaml belongs to no namespace.
                     if !options.has_gateways && options.ingress.as_ref() == Some(&name.name) {
                         options.check_shared_gateway(namespace, ("Gateway", &name.name))?;
                     }
@@ -55,7 +55,7 @@ impl RouteTargets {
         Ok(Self { routes, gateways, created })
     }
 
-    /// Those of a policy that cannot be read, as far as they can.
+    /// Returns the targets of an invalid policy, as far as they can be parsed.
     pub(super) fn of_unreadable(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Self {
         let spec = &manifest["spec"];
         let targets = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
@@ -72,7 +72,7 @@ impl RouteTargets {
     }
 }
 
-/// The kind of a route, or `None` for a Gateway; and its name.
+/// Returns a target's route kind (`None` for a Gateway) and its name.
 fn read_target(target: TargetRef, namespace: &Label) -> Result<(Option<RouteKind>, NamespacedName), FieldError> {
     let TargetRef { group, kind, name, section_name } = target;
     let kind = match (group.as_str(), kind.as_str()) {

@@ -1,4 +1,4 @@
-//! Services: the ports on offer and how their bytes are to be read.
+//! Services: their ports and application protocols.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,46 +13,48 @@ use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 
 use super::{FieldError, ReadOptions, health, label};
 
-/// Ports whose bytes are not looked at, unless the site says otherwise: on most of them the server speaks first, so that
-/// a client would wait; others are those of stores and caches that carry much and never HTTP. All of Linkerd's are among them. Of
-/// Istio's, those of DNS (53) and MongoDB (27017) need not be: their clients speak first, and with noughts among their first bytes.
-/// What comes to a forward proxy (3128) is requests, but for others than the service, and CONNECT: as the service's own they would
-/// be refused, or get its name for their host.
+/// The default opaque ports, on which protocol detection is skipped. On most of them the server speaks first, so a
+/// client would wait; the others belong to stores and caches that carry much traffic and never HTTP. The list includes
+/// all of Linkerd's. Of Istio's, DNS (53) and MongoDB (27017) are not needed: their clients speak first, with zeros
+/// among their first bytes. A forward proxy (3128) does receive HTTP, but as requests for other hosts and as CONNECT:
+/// treated as requests to the service itself, they would be rejected or have their host replaced with its name.
 pub const OPAQUE_PORTS: [u16; 14] = [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 9300, 11211];
 
-/// With `clusterset`, calls to the Service's own name go to other clusters while none of its instances is ready.
+/// With the value `clusterset`, calls to the Service's own name fail over to other clusters while none of its instances
+/// is ready.
 const FAILOVER_ANNOTATION: &str = "isthmus.dev/failover";
 const CLUSTERSET: &str = "clusterset";
-/// Further labels of its pods that subsets of other clusters can have.
+/// Lists additional pod labels that subsets in other clusters may select by.
 const SUBSET_LABELS_ANNOTATION: &str = "isthmus.dev/subset-labels";
-/// How the gateway checks the instances: a path, `tcp`, or `{path: /healthz, port: 9080, every: 2s, healthy: 2, unhealthy: 3}`.
+/// Configures the gateway's health checks of the instances: a path, `tcp`, or `{path: /healthz, port: 9080, every: 2s,
+/// healthy: 2, unhealthy: 3}`.
 pub(crate) const HEALTH_CHECK_ANNOTATION: &str = "isthmus.dev/health-check";
-/// The label that subsets usually have.
+/// The label that subsets usually select by.
 const VERSION_LABEL: &str = "version";
 
-/// A Service as far as the catalog needs it.
+/// The parts of a Service that the catalog needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServiceRecord {
-    /// Its TCP ports, sorted by number.
+    /// The TCP ports, sorted by number.
     pub(crate) ports: Vec<ServicePort>,
-    /// Labels that its pods have: those that it selects them by, or its own if it selects none.
+    /// The labels of the pods: the Service's selector, or its own labels if it has no selector.
     pub(crate) pod_labels: BTreeMap<String, String>,
-    /// Its ClusterIPs, if it is an API server's: in a file they are of some cluster, perhaps of another one.
+    /// The ClusterIPs, only if the Service comes from the API server: in a file, they may belong to another cluster.
     pub(crate) cluster_ips: Arc<[IpAddr]>,
-    /// What its imports in other clusters say too.
+    /// The settings that also apply to the Service's imports in other clusters.
     pub(crate) settings: ServiceSettings,
-    /// Whether calls to its ClusterIPs go to other clusters while none of its instances is ready.
+    /// Whether calls to the ClusterIPs fail over to other clusters while no instance is ready.
     pub(crate) fails_over: bool,
-    /// The labels of its pods by which other clusters choose them.
+    /// The pod labels by which other clusters select subsets.
     pub(crate) subset_labels: Vec<String>,
-    /// How its instances are checked.
+    /// The health check of the instances.
     pub(crate) health: Option<Arc<HealthCheck>>,
 }
 
-/// Checks a Service by the rules of the API server, as far as they concern what is used.
+/// Validates the fields of a Service that are used, by the rules of the API server.
 ///
 /// # Errors
-/// The first thing that makes the Service unusable.
+/// The first error found.
 pub(crate) fn convert(
     service: &Service,
     rules: &ReadOptions,
@@ -141,7 +143,7 @@ fn subset_labels(annotations: Option<&BTreeMap<String, String>>, warnings: &mut 
     labels
 }
 
-/// What other clusters see of a Service besides its ports.
+/// Returns the settings that other clusters see besides the Service's ports.
 fn settings(spec: &ServiceSpec) -> ServiceSettings {
     // The API server's own default.
     const AFFINITY_SECS: u32 = 10_800;
@@ -164,13 +166,13 @@ pub(super) fn is_tcp(protocol: Option<&str>) -> bool {
     matches!(protocol, None | Some("TCP"))
 }
 
-/// A port number from a manifest.
+/// Validates a port number from a manifest.
 pub(super) fn port_number(field: &str, number: i32) -> Result<u16, FieldError> {
     let port = u16::try_from(number).ok().filter(|port| *port > 0);
     port.ok_or_else(|| FieldError::about(number.to_string(), format!("{field}: {number} is not between 1 and 65535")))
 }
 
-/// Protocols that are not HTTP, by the names that people and IANA give them, in lower case. Their bytes pass unread.
+/// Protocols that are not HTTP, by their common and IANA names, in lower case. They are forwarded as opaque bytes.
 const OPAQUE: [&str; 41] = [
     "amqp",
     "amqps",
@@ -215,13 +217,13 @@ const OPAQUE: [&str; 41] = [
     "zookeeper",
 ];
 
-/// `appProtocol` (KEP-3726 and what Istio adds), else the prefix of the port's name, else what each connection turns out
-/// to be, but on ports that the site calls opaque. What is stated and not known is carried as opaque bytes, which is right for
-/// every protocol.
+/// Returns a port's protocol: from `appProtocol` (KEP-3726 and Istio's additions), else from the prefix of the port's
+/// name, else by detection on each connection, except on ports configured as opaque. An unknown `appProtocol` is
+/// carried as opaque bytes, which works for every protocol.
 fn app_protocol(spec: &PortSpec, number: u16, rules: &ReadOptions, warnings: &mut Vec<FieldError>) -> AppProtocol {
     let Some(stated) = spec.app_protocol.as_deref() else {
-        let unsaid = if rules.opaque_ports.contains(&number) { AppProtocol::Tcp } else { AppProtocol::Detect };
-        return spec.name.as_deref().and_then(protocol_of_name).unwrap_or(unsaid);
+        let undeclared = if rules.opaque_ports.contains(&number) { AppProtocol::Tcp } else { AppProtocol::Detect };
+        return spec.name.as_deref().and_then(protocol_of_name).unwrap_or(undeclared);
     };
     match stated.to_ascii_lowercase().as_str() {
         "http" | "kubernetes.io/ws" | "grpc-web" => AppProtocol::Http,
@@ -236,7 +238,8 @@ fn app_protocol(spec: &PortSpec, number: u16, rules: &ReadOptions, warnings: &mu
     }
 }
 
-/// `<protocol>` or `<protocol>-<anything>`, as Istio reads port names. None where the name says nothing.
+/// Parses a port name as Istio does: `<protocol>` or `<protocol>-<anything>`. Returns `None` if the name implies no
+/// protocol.
 fn protocol_of_name(name: &str) -> Option<AppProtocol> {
     if name == "grpc-web" || name.starts_with("grpc-web-") {
         return Some(AppProtocol::Http);

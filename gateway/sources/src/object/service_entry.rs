@@ -1,6 +1,6 @@
 //! ServiceEntries (`networking.istio.io/v1`): hosts outside the federation that may be called through a gateway.
 //!
-//! What is not understood refuses the whole entry, with the field's name.
+//! An unsupported field rejects the whole entry, and the error names the field.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,10 +16,10 @@ use super::istio::export_to;
 use super::service::port_number;
 use super::{FieldError, ReadOptions};
 
-/// Namespaces in `exportTo`.
+/// The most namespaces in `exportTo`.
 const CLIENTS_MAX: usize = 64;
 
-/// The manifest, as far as it is understood.
+/// The supported part of the manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
 #[derive(Deserialize, Serialize)]
@@ -50,10 +50,10 @@ struct EndpointSpec {
     address: String,
 }
 
-/// Checks a ServiceEntry.
+/// Validates a ServiceEntry.
 ///
 /// # Errors
-/// The first thing that makes it unusable.
+/// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -107,7 +107,8 @@ pub(crate) fn convert(
     Ok(ExternalHost { hosts, ports: ports.into_values().collect(), addresses, clients })
 }
 
-/// The namespaces whose clients follow the entry. Who follows it sends requests where it says, with passwords and tokens in them.
+/// Returns the namespaces to whose clients the entry applies. Only trusted namespaces may export to others, because
+/// clients send their requests, including passwords and tokens, to the entry's addresses.
 fn clients(
     exported: &[String],
     namespace: &Label,
@@ -134,7 +135,7 @@ fn clients(
     Ok(Some(is_for_own.then(|| namespace.clone()).into_iter().collect()))
 }
 
-/// A name of the federation is not outside, and a name of one label is somebody's short form.
+/// Parses an external host. Rejects federation names, which are not external, and single labels, which are short names.
 fn host(text: &str) -> Result<HostPattern, FieldError> {
     let host: HostPattern = text.parse().map_err(|error| FieldError::about(text, format!("hosts: {error}")))?;
     let (HostPattern::Exact(name) | HostPattern::Below(name)) = &host;

@@ -1,4 +1,5 @@
-//! ServiceExports: what exists is exported. They may also name labels and annotations for the imports in other clusters.
+//! ServiceExports: a service is exported while its ServiceExport exists. An export may also set labels and annotations
+//! for the imports in other clusters.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::FieldError;
 
-/// A manifest. k8s-openapi has only built-in kinds, so this one is our own.
+/// The manifest, defined here because k8s-openapi has only built-in kinds.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ServiceExport {
@@ -17,7 +18,7 @@ pub(crate) struct ServiceExport {
     metadata: Map<String, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     spec: Option<ExportSpec>,
-    /// Written by MCS controllers, of no meaning in a file.
+    /// Written by MCS controllers; meaningless in a file.
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<Value>,
 }
@@ -29,14 +30,14 @@ struct ExportSpec {
     exported_annotations: Map<String, Value>,
 }
 
-/// What the imports have in other clusters.
+/// The labels and annotations for the imports in other clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExportRecord {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
 }
 
-/// Reads a ServiceExport. It is valid in any case.
+/// Reads a ServiceExport. Never fails: problems are only warnings.
 pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> ExportRecord {
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);

@@ -1,4 +1,4 @@
-//! Which workloads a policy is about: those with some labels, the instances of Services, or a Gateway.
+//! The workloads that a policy applies to: pods with certain labels, the instances of Services, or a Gateway.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{FieldError, ReadOptions};
 use crate::kube::gateways::INGRESS;
 
-/// Labels of pods.
+/// A selector for pod labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct LabelSelector {
@@ -19,7 +19,7 @@ pub(crate) struct LabelSelector {
 }
 
 impl LabelSelector {
-    /// Whether it is how Istio's users select the gateway for requests from outside.
+    /// Whether this is the conventional selector for Istio's ingress gateway.
     pub(crate) fn is_for_ingress(&self) -> bool {
         self.match_labels.get("istio").is_some_and(|value| value == "ingressgateway")
     }
@@ -34,20 +34,20 @@ pub(crate) struct TargetRef {
     name: String,
 }
 
-/// What a policy is about.
+/// The target of a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// The pods of the policy's namespace with these labels; without any, all.
+    /// The pods with these labels in the policy's namespace; without labels, all its pods.
     Pods(LabelSelector),
-    /// What its `targetRefs` name.
+    /// The objects that `targetRefs` names.
     Named(Vec<Selector>),
 }
 
 impl Target {
-    /// Reads `selector` and `targetRefs`, of which a policy has one at most.
+    /// Reads `selector` and `targetRefs`, of which a policy has at most one.
     ///
     /// # Errors
-    /// If it is about the requests of other namespaces, and its own may not say anything about these.
+    /// If the policy would apply to the requests of other namespaces, and its own namespace is not trusted.
     pub(crate) fn read(
         selector: Option<LabelSelector>,
         refs: impl Iterator<Item = TargetRef>,
@@ -76,7 +76,7 @@ impl Target {
         Ok(Self::Named(named))
     }
 
-    /// What a policy is about that cannot be read as a whole. If it does not say so either, that is its whole namespace.
+    /// Returns the target of an invalid policy. If the target cannot be parsed either, it is the whole namespace.
     pub(super) fn of_unreadable(manifest: &Value, namespace: &Label, options: &ReadOptions) -> Self {
         let spec = &manifest["spec"];
         let refs = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
@@ -90,7 +90,7 @@ impl Target {
     }
 }
 
-/// The selector for an entry of `targetRefs`, if policies can be about its kind.
+/// Returns the selector for an entry of `targetRefs`, if policies can target its kind.
 fn selector_of(target: &TargetRef, namespace: &Label, options: &ReadOptions) -> Option<Selector> {
     let TargetRef { group, kind, name } = target;
     match (group.as_str(), kind.as_str()) {

@@ -1,4 +1,4 @@
-//! Telemetry (`telemetry.istio.io`): what data planes log, trace and measure.
+//! Telemetry (`telemetry.istio.io`): the access logs, traces and metrics of data planes.
 
 mod metrics;
 
@@ -17,7 +17,7 @@ use super::{FieldError, ReadOptions};
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Option<Spec>>;
 
-/// What Istio calls access logs on standard output.
+/// Istio's provider names for access logs on standard output.
 const STANDARD_OUTPUT: [&str; 2] = ["envoy", "envoy-json"];
 
 #[derive(Default, Deserialize, Serialize)]
@@ -40,7 +40,7 @@ pub(crate) struct Spec {
 struct TracingSpec {
     #[serde(rename = "match")]
     selects: Option<ModeMatch>,
-    /// Spans go to the collector of the gateway's configuration.
+    /// Ignored: spans go to the collector in the gateway's configuration.
     #[serde(default)]
     providers: Vec<Provider>,
     random_sampling_percentage: Option<f64>,
@@ -49,7 +49,7 @@ struct TracingSpec {
     custom_tags: BTreeMap<String, CustomTag>,
 }
 
-/// One of these.
+/// The source of a tag's value. One of the fields is set.
 #[derive(Deserialize, Serialize)]
 struct CustomTag {
     literal: Option<Literal>,
@@ -103,7 +103,7 @@ struct Filter {
     expression: String,
 }
 
-/// A Telemetry object as far as its manifest tells.
+/// A Telemetry object as read from its manifest, before its target is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TelemetryRecord {
     pub(crate) target: Target,
@@ -112,7 +112,7 @@ pub(crate) struct TelemetryRecord {
     pub(crate) measured: PerSide<Vec<MetricRule>>,
 }
 
-/// The sides that an entry is about.
+/// Returns the sides (client, server or both) that an entry applies to.
 fn sides<T>(mode: Option<Mode>, values: &mut PerSide<T>) -> impl Iterator<Item = &mut T> {
     let mode = mode.unwrap_or(Mode::ClientAndServer);
     let client = (!matches!(mode, Mode::Server)).then_some(&mut values.client);
@@ -122,7 +122,7 @@ fn sides<T>(mode: Option<Mode>, values: &mut PerSide<T>) -> impl Iterator<Item =
 /// Reads a Telemetry object.
 ///
 /// # Errors
-/// A filter that is not understood.
+/// If a filter, sampling percentage, tag or target is invalid.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,

@@ -1,5 +1,5 @@
-//! VirtualService (`networking.istio.io`): Istio's rules for requests. They become the same routes as those of the Gateway API, except that the
-//! first rule that matches holds.
+//! VirtualService (`networking.istio.io`): Istio's routing rules. They become the same routes as those of the Gateway
+//! API, except that the first matching rule applies.
 
 mod connections;
 mod manifest;
@@ -17,13 +17,13 @@ pub(crate) use manifest::Manifest;
 use manifest::Spec;
 use rule::Clients;
 
-/// Stands for the sidecars among `gateways`.
+/// The entry of `gateways` that means all sidecars.
 pub(crate) const MESH: &str = "mesh";
 
 /// Reads a VirtualService.
 ///
 /// # Errors
-/// The first thing that makes it unusable.
+/// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -53,7 +53,7 @@ pub(crate) fn convert(
             }
         }
     }
-    // In a Kubernetes cluster, the Gateway objects say where its hosts are served.
+    // In a Kubernetes cluster, the Gateway objects determine where the hosts are served.
     for gateway in outside.iter().filter(|_| !options.has_gateways) {
         let name = gateway.rsplit('/').next().unwrap_or_default();
         if options.ingress.as_deref() != Some(name) {
@@ -96,16 +96,16 @@ pub(crate) fn convert(
     })
 }
 
-/// The rules, with those matches that are for some clients.
-fn rules_for(rules: &[(Rule, Vec<Clients>)], are_meant: impl Fn(&Clients) -> bool) -> Arc<[Rule]> {
+/// Returns the rules with only the matches for the selected clients.
+fn rules_for(rules: &[(Rule, Vec<Clients>)], is_selected: impl Fn(&Clients) -> bool) -> Arc<[Rule]> {
     let rules = rules.iter().map(|(rule, clients)| {
-        let matches = rule.matches.iter().zip(clients).filter(|(_, clients)| are_meant(clients));
+        let matches = rule.matches.iter().zip(clients).filter(|(_, clients)| is_selected(clients));
         Rule { matches: matches.map(|(one, _)| one.clone()).collect(), ..rule.clone() }
     });
     rules.filter(|rule| !rule.matches.is_empty()).collect()
 }
 
-/// The hosts that external clients call. None means all.
+/// Returns the hosts that external clients call. An empty list means all hosts.
 fn hostnames(hosts: &[String]) -> Result<Vec<HostPattern>, FieldError> {
     if hosts.iter().any(|host| host == "*") {
         return Ok(Vec::new());

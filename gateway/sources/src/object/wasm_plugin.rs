@@ -1,4 +1,4 @@
-//! WasmPlugin (`extensions.istio.io`): programs that see the requests of workloads.
+//! WasmPlugin (`extensions.istio.io`): WebAssembly plug-ins that process the requests of workloads.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub(crate) struct Spec {
     #[serde(default)]
     verification_key: String,
     plugin_config: Option<Value>,
-    /// Which of the plug-ins in the program is meant, if there are several.
+    /// Ignored. In Istio, it selects one of several plug-ins in a module.
     #[serde(default)]
     plugin_name: String,
     #[serde(default)]
@@ -54,7 +54,7 @@ enum FailStrategy {
     Close,
     #[serde(rename = "FAIL_OPEN")]
     Open,
-    /// A plug-in that has failed is always started again.
+    /// A plug-in that has failed is always restarted.
     #[serde(rename = "FAIL_RELOAD")]
     Reload,
 }
@@ -128,7 +128,7 @@ pub(crate) struct PluginRecord {
 }
 
 impl PluginRecord {
-    /// What applies while one cannot be read: one that never runs, without which no request passes.
+    /// Returns the fallback for an invalid WasmPlugin: a fail-closed plug-in that never runs, so no request passes.
     pub(crate) fn closed(target: Target) -> Self {
         let module = Module { url: String::new(), digest: None };
         let (configuration, environment, traffic) = Default::default();
@@ -141,7 +141,7 @@ impl PluginRecord {
 /// Reads a WasmPlugin.
 ///
 /// # Errors
-/// A value that cannot be used.
+/// If a value is invalid.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -190,14 +190,14 @@ pub(crate) fn convert(
     Ok(PluginRecord { target, plugin: Arc::new(plugin) })
 }
 
-/// Where the program is. As in Istio, an address without a scheme is an image.
+/// Validates the module's URL. As in Istio, a URL without a scheme is an OCI image.
 fn url(url: &str) -> Result<String, FieldError> {
     let bad = |reason: &str| Err(FieldError::about(url, format!("url: {url:?} {reason}")));
     match url.split_once("://") {
         _ if url.is_empty() => Err(FieldError::about("spec", "url is missing: where the program is")),
         _ if url.len() > TEXT_LEN_MAX => bad("is too long"),
         Some(("https" | "oci" | "file", rest)) if !rest.is_empty() => Ok(url.to_owned()),
-        // An attacker who replaces it on its way would run in the mesh.
+        // An attacker who replaces the module in transit could run code in the mesh.
         Some(("http", _)) => bad("is not supported: use https, oci or file"),
         Some(_) => bad("is no address of https, oci or file"),
         None => Ok(format!("oci://{url}")),

@@ -30,7 +30,7 @@ impl Fixture {
         (services, problems.filter(|problem| !problem.contains("cannot be watched")).collect())
     }
 
-    /// Scans until nothing is put off.
+    /// Scans until nothing is deferred.
     fn scan_settled(&mut self) -> (Vec<String>, Vec<String>) {
         loop {
             let result = self.scan(false);
@@ -133,7 +133,7 @@ fn unchanged_files_are_not_read_again() {
     }
     fixture.scan(false);
     assert!(fixture.scanner.known.values().all(|known| known.stamp.is_some()));
-    // A scan that reads nothing does not join anew.
+    // A scan that reads no file does not rebuild the catalog.
     let before = fixture.scanner.joined.0.clone();
     let scan = fixture.scanner.scan(false).expect("readable");
     assert!(Arc::ptr_eq(&before, &scan.catalog) && !fixture.scanner.stale);

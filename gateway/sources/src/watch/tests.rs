@@ -2,7 +2,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Far over anything that is waited for.
+/// A deadline far longer than any expected wait.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 async fn wait_for(source: &Source, what: impl Fn(&SourceState) -> bool) -> Arc<SourceState> {

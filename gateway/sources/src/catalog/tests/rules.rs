@@ -1,4 +1,4 @@
-//! Limits, TLS and clients of rules.
+//! Tests of rate limits, TLS and source matches in rules.
 
 use isthmus_model::rules::http::Rule;
 

@@ -3,7 +3,7 @@ use serde_json::json;
 use super::*;
 use crate::kube::gateways::tests::{named, served};
 
-/// What becomes of a route of `shop` for the hosts.
+/// Returns the result of attaching a route of `shop` with these hosts.
 fn attached(listeners: Value, parent: Value, hostnames: &[&str]) -> Vec<String> {
     let public = named("edge/public");
     let gateways = OrdMap::unit(public.clone(), Arc::new(served(&public, listeners)));

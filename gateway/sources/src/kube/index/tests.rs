@@ -80,7 +80,7 @@ fn endpoints_are_what_their_pods_are() {
         all.map(|endpoint| (endpoint.workload.to_string(), endpoint.sidecar_port)).collect::<Vec<_>>()
     };
     assert_eq!(of(service), [("shop/reader".to_owned(), Some(15006)), ("shop/default".to_owned(), None)]);
-    // It gets its sidecar later than its place in the slice.
+    // The pod is seen with its sidecar only after it is in the slice.
     index.apply(pod(2, "writer"));
     index.apply(Change::PodGone(("shop".parse().expect("valid"), "reviews-1".to_owned())));
     let expected = [("shop/default".to_owned(), None), ("shop/writer".to_owned(), Some(15006))];

@@ -12,10 +12,11 @@ use serde_json::Value;
 
 use super::super::{FieldError, ReadOptions};
 
-/// What Istio's examples, and policies that were written for one cluster, call the own cluster's trust domain.
+/// The alias for the local cluster's trust domain, as used in Istio's examples and in policies written for a single
+/// cluster.
 const OWN_TRUST_DOMAIN: &str = "cluster.local";
 
-/// Fields that are not known. Left out, they would be conditions that are not checked.
+/// Unknown fields. Ignoring them would leave conditions unchecked.
 type Unknown = BTreeMap<String, Value>;
 
 #[derive(Deserialize, Serialize)]
@@ -92,12 +93,12 @@ struct WhenSpec {
     unknown: Unknown,
 }
 
-/// A condition that never holds.
+/// A condition that never matches.
 pub(super) struct Never;
 
 /// Reads the rules of one policy.
 pub(super) struct RuleReader<'a> {
-    /// Whether it allows what it matches. Otherwise, unknown conditions hold.
+    /// Whether this is an allow policy. In other policies, unknown conditions match.
     pub(super) allows: bool,
     pub(super) namespace: &'a Label,
     pub(super) options: &'a ReadOptions,
@@ -105,7 +106,7 @@ pub(super) struct RuleReader<'a> {
 }
 
 impl RuleReader<'_> {
-    /// A rule that may hold.
+    /// Reads a rule. Returns `None` if it can never match.
     pub(super) fn rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<Rule> {
         self.known(&unknown).ok()?;
         let (has_from, has_to) = (!from.is_empty(), !to.is_empty());
@@ -180,7 +181,7 @@ impl RuleReader<'_> {
         Ok(operation)
     }
 
-    /// A condition of `when`. None if it is not known, and holds.
+    /// Reads a condition of `when`. Returns `None` if the condition is unknown and is treated as always matching.
     fn condition(&mut self, when: WhenSpec) -> Result<Option<Condition>, Never> {
         let WhenSpec { key, values, not_values, unknown } = when;
         self.known(&unknown)?;
@@ -219,7 +220,7 @@ impl RuleReader<'_> {
         unknown.keys().try_for_each(|field| self.unsupported(field, field))
     }
 
-    /// Reports a condition that cannot be checked, and decides it against the caller.
+    /// Reports a condition that cannot be checked, and fails closed.
     fn unsupported(&mut self, about: &str, what: &str) -> Result<(), Never> {
         let (outcome, holds) = match self.allows {
             true => ("what it would allow is not allowed", Err(Never)),
@@ -229,7 +230,7 @@ impl RuleReader<'_> {
         holds
     }
 
-    /// Reads the values of a condition and those of its opposite.
+    /// Reads the values of a condition and of its negation.
     fn values<T>(
         &mut self,
         any_of: &[String],
@@ -251,7 +252,7 @@ impl RuleReader<'_> {
         };
         let ((any, any_known), (none, none_known)) = (read(any_of), read(none_of));
         match self.allows {
-            // What was excluded and is not known could be anybody; and of nobody that is known there is none to allow.
+            // An invalid exclusion could have meant any caller, and a list of only invalid values allows no caller.
             true if !none_known || (any.is_empty() && !any_known) => Err(Never),
             false if !any_known => Ok(ValueMatch { any_of: Vec::new(), none_of: none }),
             _ => Ok(ValueMatch { any_of: any, none_of: none }),
@@ -259,7 +260,7 @@ impl RuleReader<'_> {
     }
 }
 
-/// The property of a request that a key of `when` names.
+/// Returns the request property that a key of `when` names.
 fn property(key: &str) -> Option<Property> {
     let claim = |name: &str| Some(Property::Claim(vec![name.to_owned()]));
     match key {
@@ -283,13 +284,13 @@ fn port(text: &str) -> Result<u16, PatternError> {
     port.ok_or_else(|| PatternError::new(text, "is not a port number"))
 }
 
-/// An address or a network.
+/// Parses an IP address or a CIDR block.
 fn network(text: &str) -> Result<IpNet, PatternError> {
     let address = text.parse::<IpAddr>().map(IpNet::from);
     address.or_else(|_| text.parse()).map_err(|_| PatternError::new(text, "is neither an address nor a network"))
 }
 
-/// The cluster of a trust domain.
+/// Returns the cluster pattern for a trust domain.
 fn cluster(text: &str, options: &ReadOptions) -> Result<Pattern, PatternError> {
     let own = options.trust_domain.as_ref();
     if text == "*" {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// What a policy says whose `spec` has these fields, and how many warnings there are.
+/// Returns the policy whose `spec` has these fields, and the number of warnings.
 fn read(spec: Value) -> (PolicyRecord, usize) {
     let manifest =
         json!({"apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy", "metadata": {}, "spec": spec});
@@ -76,7 +76,7 @@ fn what_is_not_understood_denies_and_never_allows() {
         };
         assert!(denied.len() == 1 && is_any(&denied[0]) && warnings > 0, "{rule}");
     }
-    // What is not known of an exclusion excludes nobody from a denial, and everybody from a permission.
+    // An invalid exclusion excludes no request from a deny policy, and every request from an allow policy.
     let excluded = json!([{"to": [{"operation": {"notPaths": ["public", "/open"]}}]}]);
     assert!(rules("ALLOW", excluded.clone()).0.is_empty());
     assert_eq!(rules("DENY", excluded).0[0].to[0].paths, ValueMatch::not([Pattern::of_paths("/open").expect("valid")]));

@@ -1,4 +1,4 @@
-//! `localityLbSetting`: which localities get the requests of the own cluster.
+//! `localityLbSetting`: the localities that receive the local cluster's requests.
 
 use isthmus_model::locality::Locality;
 use isthmus_model::name::Label;
@@ -9,7 +9,7 @@ use super::manifest::{DistributeSpec, FailoverSpec, LocalitySpec};
 
 const DISTRIBUTE: &str = "localityLbSetting.distribute";
 
-/// The region that takes over first, and the share of each locality, for clients at `own`.
+/// Returns the first failover region and each locality's share, for clients in `own`.
 pub(super) fn read(
     spec: LocalitySpec,
     own: Option<&Locality>,
@@ -20,7 +20,7 @@ pub(super) fn read(
         let reason = "localityLbSetting.enabled: without locality settings, the nearest instances come first";
         warnings.push(FieldError::about("enabled", reason));
     }
-    // Region, zone, network and node: the order in which instances are near.
+    // The topology labels (region, zone, network and node) match the built-in order of proximity.
     if let Some(other) = failover_priority.iter().find(|name| !name.starts_with("topology.")) {
         let reason = format!("failoverPriority: {other:?} has no effect: the nearest instances come first");
         warnings.push(FieldError::about(other, reason));
@@ -56,7 +56,7 @@ fn shares(spec: &[DistributeSpec], own: Option<&Locality>) -> Result<Vec<Localit
     Ok(shares)
 }
 
-/// The share of `region/zone/*`, `region/*` or `*`.
+/// Parses the locality of a share: `region/zone/*`, `region/*` or `*`.
 fn share(place: &str, permille: u32) -> Result<LocalityShare, FieldError> {
     let mut parts = place.split('/').map(|part| match part {
         "*" => Ok(None),

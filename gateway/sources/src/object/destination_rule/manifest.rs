@@ -1,6 +1,6 @@
-//! DestinationRule as it is written.
+//! The schema of DestinationRule.
 //!
-//! Fields that are here as [`Value`] have no effect, and are reported. A field that is not here is an error.
+//! Fields of type [`Value`] have no effect, and are reported. Unknown fields are an error.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ pub(super) struct LocalitySpec {
     pub(super) failover_priority: Vec<String>,
 }
 
-/// Regions.
+/// A failover from one region to another.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FailoverSpec {
@@ -133,7 +133,7 @@ pub(super) struct FailoverSpec {
     pub(super) to: String,
 }
 
-/// Localities: `region/zone/*`, `region/*` or `*`; and the shares in percent.
+/// The shares of traffic from one locality to others, in percent. A locality is `region/zone/*`, `region/*` or `*`.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DistributeSpec {
@@ -147,7 +147,7 @@ pub(super) struct WarmupSpec {
     pub(super) duration: String,
 }
 
-/// What requests have in common that go to one instance.
+/// The hash key: requests with the same key go to the same instance.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct HashSpec {
@@ -156,7 +156,7 @@ pub(super) struct HashSpec {
     pub(super) http_query_parameter_name: Option<String>,
     #[serde(default)]
     pub(super) use_source_ip: bool,
-    /// How instances are hashed. Each client has one, whatever this says.
+    /// The hashing algorithm. Ignored: each client maps to one instance regardless.
     pub(super) ring_hash: Option<Value>,
     pub(super) maglev: Option<Value>,
     pub(super) minimum_ring_size: Option<Value>,

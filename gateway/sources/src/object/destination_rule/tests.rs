@@ -85,7 +85,7 @@ fn a_port_has_a_policy_of_its_own_and_nothing_of_the_others() {
     assert_eq!((record.traffic.limits.requests, port.limits.requests, port.outliers.server_errors), (7, usual, 1));
     assert_eq!(warnings, 0);
 
-    // A subset says something for all ports, and more about another one.
+    // A subset has settings for all ports, and port-level settings for another port.
     let more = json!([{"port": {"number": 80}, "connectionPool": limit(2)}]);
     let subset = json!({"name": "v1", "trafficPolicy": {"connectionPool": limit(5), "portLevelSettings": more}});
     let (record, _) = read(json!({"host": "a", "trafficPolicy": policy, "subsets": [subset]})).expect("valid");

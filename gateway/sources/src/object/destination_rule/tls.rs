@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::super::FieldError;
 use super::manifest::TlsSpec;
 
-/// Reads how they are called; `None`: in the clear. What is not supported closes them: nothing goes out in the clear that is meant to be encrypted.
+/// Reads the TLS settings; `None` means plaintext. Unsupported settings fail closed, so that traffic meant to be
+/// encrypted is never sent in plaintext.
 pub(super) fn read(spec: TlsSpec, warnings: &mut Vec<FieldError>) -> Option<Arc<ServerTls>> {
     let TlsSpec { mode, sni, subject_alt_names, ca_certificates, credential_name, insecure_skip_verify } = spec;
     let mode = mode.unwrap_or_default();

@@ -18,10 +18,10 @@ pub(crate) struct RuleSpec {
     backend_refs: Vec<BackendRef>,
 }
 
-/// Checks a TCPRoute or TLSRoute.
+/// Validates a TCPRoute or TLSRoute.
 ///
 /// # Errors
-/// The first thing that makes it unusable.
+/// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
     key: &ObjectKey,

@@ -7,7 +7,7 @@ use super::super::FieldError;
 use super::manifest::CorsSpec;
 use super::{at_most, checked};
 
-/// As in the Gateway API.
+/// The default `maxAge` in seconds, as in the Gateway API.
 const MAX_AGE_DEFAULT: u32 = 5;
 
 pub(super) fn read(spec: CorsSpec) -> Result<Cors, FieldError> {
@@ -28,7 +28,7 @@ fn tokens(field: &str, all: Vec<String>) -> Result<Vec<String>, FieldError> {
     all.into_iter().map(|one| checked(field, &one, valid::token(&one)).map(|()| one)).collect()
 }
 
-/// `https://www.example.com`, `https://*.example.com` for all names below it, or `*` for all origins.
+/// Parses an origin: `https://www.example.com`, `https://*.example.com` for all subdomains, or `*` for all origins.
 fn origin(text: String) -> Result<TextMatch, FieldError> {
     let wrong = || {
         let reason = format!("cors.allowOrigins: {text:?}: write https://www.example.com, https://*.example.com or *");

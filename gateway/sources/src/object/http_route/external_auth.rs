@@ -13,7 +13,7 @@ use super::super::FieldError;
 use super::manifest::{AuthSpec, HttpAuthSpec};
 use super::{at_most, checked, service};
 
-/// How long the service may take, as those of access policies without a timeout.
+/// The timeout of the authorization service, equal to the default for the providers of access policies.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn read(spec: AuthSpec, own: &Label) -> Result<ExternalAuthorizer, FieldError> {

@@ -14,7 +14,7 @@ use super::super::FieldError;
 use super::manifest::{Filter, Fraction, MirrorSpec, Modifier, NamedValue, PathModifier, RedirectSpec};
 use super::{at_most, backend, checked, cors, external_auth};
 
-/// Adds what a rule's filters say.
+/// Applies filters to a rule.
 pub(super) fn apply(
     filters: Vec<Filter>,
     namespace: &Label,
@@ -61,7 +61,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// The types of filters, each of which may be there once. Only copies may go to several services.
+/// Returns the filter types. Each may occur only once, except `RequestMirror`.
 fn each_once(filters: &[Filter]) -> Result<BTreeSet<&'static str>, FieldError> {
     let mut kinds = BTreeSet::new();
     match filters.iter().map(Filter::name).find(|kind| !kinds.insert(*kind) && *kind != "RequestMirror") {
@@ -70,7 +70,7 @@ fn each_once(filters: &[Filter]) -> Result<BTreeSet<&'static str>, FieldError> {
     }
 }
 
-/// What the filters of a backend change.
+/// Returns the header changes that a backend's filters make.
 pub(super) fn of_backend(filters: Vec<Filter>) -> Result<Option<BackendHeaders>, FieldError> {
     each_once(&filters)?;
     let mut headers = BackendHeaders::default();
@@ -94,7 +94,7 @@ pub(super) fn of_backend(filters: Vec<Filter>) -> Result<Option<BackendHeaders>,
     Ok((headers != BackendHeaders::default()).then_some(headers))
 }
 
-/// A service that gets copies. Its weight is their share of the requests.
+/// Reads a mirror backend. Its weight is the share of requests that are mirrored.
 fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<Backend, FieldError> {
     let MirrorSpec { backend_ref, percent, fraction } = spec;
     if backend_ref.weight.is_some() || !backend_ref.filters.is_empty() {
@@ -120,7 +120,7 @@ fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -
     Ok(backend(backend_ref, namespace, share, "it gets no copies of requests", warnings))
 }
 
-/// A header that is written.
+/// Reads a header to set or add.
 fn written(spec: NamedValue, field: &str) -> Result<Field, FieldError> {
     let NamedValue { r#type, name, value } = spec;
     if r#type.is_some() {

@@ -1,4 +1,5 @@
-//! GRPCRoutes (`gateway.networking.k8s.io/v1`). A call is a request whose path names its method, so that they are read as HTTPRoutes.
+//! GRPCRoutes (`gateway.networking.k8s.io/v1`). A gRPC call is a request whose path names its method, so they are read
+//! as HTTPRoutes.
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::HttpRoute;
@@ -40,10 +41,10 @@ struct MethodSpec {
     method: Option<String>,
 }
 
-/// Checks a GRPCRoute of `namespace`.
+/// Validates a GRPCRoute of `namespace`.
 ///
 /// # Errors
-/// The first thing that makes it unusable.
+/// The first error found.
 pub(crate) fn convert(
     manifest: Manifest,
     namespace: &Label,
@@ -59,7 +60,7 @@ pub(crate) fn convert(
 
 fn rule(spec: RuleSpec) -> Result<manifest::RuleSpec, FieldError> {
     let RuleSpec { name, matches, filters, backend_refs, session_persistence } = spec;
-    if let Some(other) = filters.iter().find(|filter| !filter.is_for_calls()) {
+    if let Some(other) = filters.iter().find(|filter| !filter.is_allowed_in_grpc()) {
         let other = other.name();
         return Err(FieldError::about(other, format!("filters.type: a GRPCRoute has no {other}: use an HTTPRoute")));
     }
@@ -71,7 +72,7 @@ fn rule(spec: RuleSpec) -> Result<manifest::RuleSpec, FieldError> {
     Ok(manifest::RuleSpec { name, matches, filters, backend_refs, timeouts: None, retry: None, session_persistence })
 }
 
-/// The paths of a method's calls: `/package.Service/Method`.
+/// Converts a method match into a match on the path `/package.Service/Method`.
 fn path(spec: MethodSpec) -> Result<TypedValue, FieldError> {
     let MethodSpec { r#type, service, method } = spec;
     let [service, method] = [service, method].map(|text| text.filter(|text| !text.is_empty()));

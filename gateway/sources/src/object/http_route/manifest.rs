@@ -1,11 +1,11 @@
-//! HTTPRoute as it is written.
+//! The schema of HTTPRoute.
 //!
-//! A field that is not here is an error, and not skipped.
+//! Unknown fields are an error, and are not skipped.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The manifest, as far as it is understood. k8s-openapi has only built-in kinds.
+/// The supported part of the manifest. k8s-openapi has only built-in kinds.
 pub(crate) type Manifest = super::super::Manifest<Spec<RuleSpec>>;
 
 /// The specification of a route of any kind, with rules `R`.
@@ -113,8 +113,8 @@ impl Filter {
         }
     }
 
-    /// Whether a GRPCRoute can have it.
-    pub(super) fn is_for_calls(&self) -> bool {
+    /// Whether a GRPCRoute may have this filter.
+    pub(super) fn is_allowed_in_grpc(&self) -> bool {
         matches!(
             self,
             Self::RequestHeaderModifier { .. } | Self::ResponseHeaderModifier { .. } | Self::RequestMirror { .. }

@@ -1,4 +1,4 @@
-//! What a route is for: listeners of gateways, and services.
+//! The parents of a route: gateway listeners and services.
 
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{Parent, Scheme, valid};
@@ -9,7 +9,8 @@ use super::manifest::ParentRef;
 
 const GROUP: &str = "gateway.networking.k8s.io";
 
-/// What a route asks to be for; none with a warning if nothing here is of that kind.
+/// Reads a parent reference. Returns `None` with a warning for an unsupported kind, and without one for a Gateway
+/// object, to which routes are attached later.
 pub(super) fn read(
     spec: ParentRef,
     own: &Label,
@@ -67,7 +68,7 @@ fn gateway(spec: ParentRef, rules: &ReadOptions, warnings: &mut Vec<FieldError>)
     Ok(Parent::Gateway { gateway: spec.name, section })
 }
 
-/// A service whose callers' requests are routed.
+/// Reads a service parent. The route applies to the requests of that service's callers.
 fn service(spec: ParentRef, own: &Label) -> Result<Parent, FieldError> {
     let namespace = spec.namespace.map(|namespace| label("parentRefs.namespace", &namespace)).transpose()?;
     if let Some(section) = &spec.section_name {

@@ -55,7 +55,7 @@ fn a_route_as_people_write_it() {
     assert_eq!(route.rules[1].matches, [Match::default()], "a rule without matches is for everything");
 }
 
-/// A rule that sends copies to `next`.
+/// A rule that mirrors requests to `next`.
 fn mirror(share: Value) -> Value {
     let mut mirror = json!({"backendRef": {"name": "next", "port": 80}});
     mirror.as_object_mut().expect("a mapping").extend(share.as_object().expect("a mapping").clone());

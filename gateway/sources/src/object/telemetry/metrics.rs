@@ -1,4 +1,4 @@
-//! `metrics` of a Telemetry object: metrics that are left out, and labels that they lack.
+//! The `metrics` of a Telemetry object: disabled metrics and removed labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ enum Operation {
     Remove,
 }
 
-/// Reads all of them, the last one for a metric last.
+/// Reads all overrides, preserving their order.
 pub(super) fn read(specs: Vec<MetricsSpec>, warnings: &mut Vec<FieldError>) -> PerSide<Vec<MetricRule>> {
     let mut rules: PerSide<Vec<MetricRule>> = PerSide::default();
     for MetricsSpec { providers, overrides } in specs {

@@ -1,4 +1,4 @@
-//! The rules `tls` and `tcp` of a VirtualService, which are for connections.
+//! The `tls` and `tcp` rules of a VirtualService, which route connections.
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::{Action, ConnectionRule, HOSTNAMES_MAX, Match, Rule};
@@ -7,7 +7,7 @@ use super::super::FieldError;
 use super::manifest::{ConnectionMatch, ConnectionSpec};
 use super::rule::{at_most, callers, forward};
 
-/// Reads a rule of the `field` `tls` or `tcp`: one for each of its matches.
+/// Reads an entry of `field` (`tls` or `tcp`). Returns one rule for each of its matches.
 pub(super) fn read(
     field: &str,
     spec: ConnectionSpec,

@@ -1,6 +1,7 @@
-//! VirtualService as it is written.
+//! The schema of VirtualService.
 //!
-//! A field that is not here is an error, and not skipped. Those that are here as [`Value`] are not supported, and their error says what to do.
+//! Unknown fields are an error, and are not skipped. Fields of type [`Value`] are not supported, and their error says
+//! what to do instead.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,8 @@ use super::manifest::{
     RetrySpec, RewriteSpec, Weighted,
 };
 
-/// Words of `retryOn` for failures after which requests are sent elsewhere anyway, and for statuses of gRPC, whose calls are not repeated.
+/// The `retryOn` conditions that are accepted and ignored: failures that are always retried on another endpoint, and
+/// gRPC statuses, which are never retried.
 const ALWAYS_OR_NEVER: [&str; 12] = [
     "connect-failure",
     "refused-stream",
@@ -33,12 +34,12 @@ const ALWAYS_OR_NEVER: [&str; 12] = [
     "resource-exhausted",
     "unavailable",
     "envoy-ratelimited",
-    // The statuses stand beside them.
+    // The status codes are listed beside these.
     "retriable-status-codes",
     "retriable-headers",
 ];
 
-/// A value that was checked, or what is wrong with which field.
+/// Converts a validation error into an error that names the field and its value.
 fn checked<T>(field: &str, text: &str, value: Result<T, Invalid>) -> Result<T, FieldError> {
     value.map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))
 }
@@ -50,12 +51,12 @@ pub(super) fn at_most(field: &str, count: usize, limit: usize) -> Result<(), Fie
     Err(FieldError::about(field, format!("{field} has {count} entries, {limit} at most are possible")))
 }
 
-/// For whom a match is.
+/// The clients that a match applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Clients {
-    /// For workloads with a sidecar, and others that call services.
+    /// Workloads with a sidecar, and other callers of services.
     pub(super) in_mesh: bool,
-    /// For those outside.
+    /// External clients, at the ingress.
     pub(super) outside: bool,
 }
 
@@ -74,7 +75,7 @@ impl Clients {
     }
 }
 
-/// Reads a rule. `outside` are the VirtualService's gateways. Also returns for whom each match is.
+/// Reads a rule. `outside` are the VirtualService's gateways. Also returns the clients that each match applies to.
 pub(super) fn read(
     mut spec: HttpRule,
     outside: &[&String],
@@ -172,12 +173,12 @@ fn condition(spec: MatchSpec) -> Result<Match, FieldError> {
     })
 }
 
-/// The workloads that a match is for; `None` for all.
+/// Returns the source workloads that a match applies to; `None` for all.
 pub(super) fn callers(
     namespace: Option<String>,
     labels: BTreeMap<String, String>,
 ) -> Result<Option<Arc<Callers>>, FieldError> {
-    // In Istio, an empty namespace is none.
+    // In Istio, an empty namespace means unset.
     let namespace = namespace.filter(|namespace| !namespace.is_empty());
     let namespace = namespace.map(|namespace| label("match.sourceNamespace", &namespace)).transpose()?;
     let selects = namespace.is_some() || !labels.is_empty();
@@ -195,7 +196,7 @@ fn named(
     all.into_iter().map(condition).collect()
 }
 
-/// The host of a request, whatever port it names.
+/// Reads a match on the request's host. An exact match ignores the port.
 fn authority_match(spec: StringMatch) -> Result<TextMatch, FieldError> {
     let regex = match spec {
         StringMatch { exact: Some(exact), .. } => format!("(?i:{})(:[0-9]+)?", escape(&exact)),
@@ -238,7 +239,7 @@ pub(super) fn forward(
     backends.collect()
 }
 
-/// The service of a destination. One outside gets its share of 500s.
+/// Returns the backend for a destination. If the host is external, its share of the requests gets 500.
 fn backend(
     spec: Destination,
     namespace: &Label,
@@ -311,7 +312,7 @@ fn retry(spec: RetrySpec, warnings: &mut Vec<FieldError>) -> Result<Retry, Field
         warnings.push(FieldError::about(spec.attempts.to_string(), reason));
     }
     let mut codes: Vec<u16> = Vec::new();
-    // By default, Istio retries only requests that no upstream received. These are always sent elsewhere.
+    // By default, Istio retries only requests that no upstream received. These are always retried on another endpoint.
     let words = spec.retry_on.unwrap_or_default();
     for word in words.split(',').map(str::trim).filter(|word| !word.is_empty()) {
         match (word, word.parse()) {
@@ -319,7 +320,7 @@ fn retry(spec: RetrySpec, warnings: &mut Vec<FieldError>) -> Result<Retry, Field
                 checked("retries.retryOn", word, valid::failure(code))?;
                 codes.push(code);
             }
-            // 502 stands for a request without a response, and 504 for one that took too long.
+            // 502 represents a request without a response, and 504 a timeout.
             ("5xx", _) => codes.extend(500..=511),
             ("gateway-error", _) => codes.extend([502, 503, 504]),
             ("reset", _) => codes.push(502),

@@ -1,4 +1,4 @@
-//! Objects of one namespace change nothing for another one: at its workloads, for its clients, at the ingress, and at external hosts.
+//! Objects of one namespace must not affect another namespace's workloads, clients, ingress or external hosts.
 
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::http::Parent;
@@ -43,7 +43,8 @@ fn created(object: &Value, (namespace, day): (&str, u8), options: &ReadOptions) 
     Change::Object(key, Box::new(reading))
 }
 
-/// The view of a cluster with the objects of `shop`, and younger ones of another namespace. Its ingress is Gateways, or that of gateway.yaml.
+/// The view of a cluster with the objects of `shop` and newer objects of another namespace. The ingress is defined by
+/// Gateways or by gateway.yaml.
 fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc<LocalCatalog>) {
     let ingress = (!has_gateways).then(|| "public".to_owned());
     let options = ReadOptions { has_gateways, ingress, ..ReadOptions::default() };
@@ -68,7 +69,7 @@ fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc
     (sources.build(1), catalog)
 }
 
-/// Everything that decides about the traffic of `shop`.
+/// All state that affects the traffic of `shop`.
 fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
     let (view, catalog) = view(others, has_gateways);
     let policies = |target: PolicyTarget<'_>| {
@@ -108,7 +109,7 @@ fn every_kind_that_is_read_is_tried() {
 #[test]
 fn no_object_of_another_namespace_changes_anything() {
     let alone = [false, true].map(|has_gateways| of_shop(("other", &[]), has_gateways));
-    // Without their Service, many would be about nothing.
+    // Without their Service, many objects would select nothing.
     let (with_service, all): (Vec<Value>, Vec<Value>) =
         objects(OTHER).into_iter().partition(|object| kind_of(object).is_some_and(Kind::is_of_service));
     for object in all {
