@@ -1,7 +1,8 @@
-//! Tokens of requests (JWT, RFC 7519): which ones a workload takes, and what they say.
+//! Request authentication with JWTs (RFC 7519): the tokens that a workload accepts, and their claims.
 //!
-//! The rules and their order are Istio's (`RequestAuthentication`, `security.istio.io/v1`): a request without a token passes, as one of
-//! whom nothing is known; a request with a token that is not valid does not. Only authorization policies require one.
+//! The rules and their order are Istio's (`RequestAuthentication`, `security.istio.io/v1`): a request without a token
+//! passes unauthenticated, and a request with an invalid token is rejected. Only authorization policies can require a
+//! token.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,40 +13,40 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::authorization::Selector;
 
-/// Rules of one policy.
+/// Maximum number of rules in one policy.
 pub const RULES_MAX: usize = 64;
-/// Entries of each list of a rule.
+/// Maximum number of entries in each list of a rule.
 pub const LIST_MAX: usize = 64;
-/// Keys of one issuer. Large providers have about ten.
+/// Maximum number of keys of one issuer. Large providers have about ten.
 pub const KEYS_MAX: usize = 64;
-/// Bytes of one value.
+/// Maximum length of one value, in bytes.
 pub const TEXT_BYTES_MAX: usize = 4 * 1024;
 
-/// Which tokens some workloads take.
+/// A policy that defines which tokens the selected workloads accept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestAuthentication {
-    /// It is about the workloads that one of these selects.
+    /// The policy applies to workloads that match any of these selectors.
     pub selects: Vec<Selector>,
-    /// One for each issuer.
+    /// One rule per issuer.
     pub rules: Arc<[JwtRule]>,
 }
 
-/// Tokens of one issuer.
+/// The rule for the tokens of one issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JwtRule {
-    /// The claim `iss`.
+    /// The required `iss` claim.
     pub issuer: String,
-    /// One of these has to be in the claim `aud`. None: any.
+    /// The `aud` claim must contain one of these. Empty means any audience.
     pub audiences: Vec<String>,
     /// The issuer's public keys.
     pub keys: Keys,
-    /// Where the token is; the first one that is there counts.
+    /// The token locations to check. The first that is present is used.
     pub places: Vec<TokenPlace>,
-    /// Whether the application gets the token.
+    /// Whether the token is forwarded to the application.
     pub forwards: bool,
     /// The header in which the application gets the token's claims, in base64url.
     pub payload_header: Option<String>,
-    /// Headers in which it gets one claim each.
+    /// Headers that each pass one claim to the application.
     pub claim_headers: Vec<ClaimHeader>,
 }
 
@@ -54,16 +55,16 @@ pub struct JwtRule {
 pub struct ClaimHeader {
     /// The header's name, in lower case.
     pub header: String,
-    /// The claim, and what is within it.
+    /// The claim's path: its name, then the names of nested claims.
     pub claim: Vec<String>,
 }
 
-/// Where a request has its token.
+/// The location of a token in a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenPlace {
     /// In a header, by its lower-case name, after a prefix such as `Bearer `.
     Header(String, String),
-    /// In a parameter of the query.
+    /// In a query parameter.
     Parameter(String),
     /// In a cookie.
     Cookie(String),
@@ -72,24 +73,24 @@ pub enum TokenPlace {
 /// The keys of an issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Keys {
-    /// These. Without any, no token is valid.
+    /// The keys themselves. If there are none, no token is valid.
     Known(Arc<[Jwk]>),
-    /// Those at this address, which a gateway fetches. Data planes never get it.
+    /// The URL from which a gateway fetches the keys. Data planes never receive this variant.
     At(String),
 }
 
 /// A public key (RFC 7517). Numbers are in base64url.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jwk {
-    /// Its `kid`. Tokens that name one are compared with that key only.
+    /// The `kid`. A token that names a key is verified with that key only.
     pub id: Option<String>,
-    /// Its `alg`, if it is for one algorithm only.
+    /// The `alg`, if the key is restricted to one algorithm.
     pub algorithm: Option<String>,
     /// The key.
     pub key: PublicKey,
 }
 
-/// A public key by its type. A shared secret proves no issuer, because everybody who checks tokens could make them.
+/// A public key by type. Shared secrets are not supported: every verifier could forge tokens, so they prove no issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PublicKey {
     /// `RSA`, with modulus and exponent.
@@ -102,7 +103,7 @@ pub enum PublicKey {
     Ed25519(String),
 }
 
-/// What a valid token says.
+/// The claims of a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     claims: Claim,
@@ -121,25 +122,25 @@ impl From<Claim> for Token {
 }
 
 impl Token {
-    /// Who it was issued for: `issuer/subject`.
+    /// Returns the request principal: `issuer/subject`.
     #[must_use]
     pub fn principal(&self) -> Option<&str> {
         self.principal.as_deref()
     }
 
-    /// The texts of a claim, which is known by the names that lead to it. None if there is no such claim.
+    /// Returns the values of the claim at the path `claim`; empty if there is no such claim.
     #[must_use]
     pub fn texts(&self, claim: &[String]) -> &[String] {
         self.claims.texts(claim)
     }
 }
 
-/// A claim of a token: texts, or others by name. Numbers and truth values are there as texts.
+/// A claim of a token: strings, or nested claims by name. Numbers and booleans are stored as strings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// One text or a list.
+    /// One string or a list of strings.
     Texts(Vec<String>),
-    /// Claims within it.
+    /// Nested claims.
     Members(BTreeMap<String, Self>),
 }
 
@@ -200,7 +201,7 @@ impl<'de> Visitor<'de> for AnyClaim {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Claim, A::Error> {
         let mut texts = Vec::new();
-        // Lists of anything else than texts are nothing that policies compare.
+        // Objects in a list are skipped: policies compare only strings.
         while let Some(item) = items.next_element::<Claim>()? {
             if let Claim::Texts(item) = item {
                 texts.extend(item);

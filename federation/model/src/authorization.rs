@@ -1,18 +1,21 @@
-//! Who may call what, by the rules of the cluster where a call lands.
+//! Authorization policies, enforced by the cluster that receives a call.
 //!
-//! The words and the order are Istio's (`AuthorizationPolicy`, `security.istio.io/v1`): a request that a policy denies is denied;
-//! otherwise, where policies allow anything, one of them has to allow it; otherwise it may. All of that comes after the default
-//! ([`crate::membership`]), which no rule here can loosen.
+//! The terms and the evaluation order are Istio's (`AuthorizationPolicy`, `security.istio.io/v1`). A request that
+//! matches a `DENY` policy is denied. Otherwise, if there are `ALLOW` policies, one of them must match. Otherwise the
+//! request is allowed. All of this comes after the default check ([`crate::membership`]), which no rule here can
+//! loosen.
 //!
-//! An unknown value, such as the address of a caller in another cluster, equals none of the values that a rule lists, and an `ALLOW` policy
-//! that excludes values does not match it. For bytes, conditions about requests hold in `DENY` policies only. If applications can read a path
-//! in several ways, one reading is enough for a denial, and a permission needs all.
+//! An unknown value, such as the address of a caller in another cluster, equals none of the values that a rule lists,
+//! and an `ALLOW` policy that excludes values does not match it. On TCP connections, HTTP conditions count as met in
+//! `DENY` policies and as unmet in `ALLOW` policies. If applications can interpret a path in several ways, one matching
+//! interpretation is enough to deny, and all must match to allow.
 //!
-//! Rules are valid by construction as far as their texts go ([`Pattern`]); whoever reads them from elsewhere asks
-//! [`AccessRules::check`] for their bounds.
+//! Patterns are valid by construction ([`Pattern`]). Code that reads rules from an outside source checks their size
+//! with [`AccessRules::check`].
 //!
-//! Policies protect applications behind a sidecar, or behind a gateway that terminates TLS. Clients of the same cluster reach an instance
-//! without a sidecar directly, so that no policy applies to them there. Istio does not protect workloads outside its mesh either.
+//! Policies protect applications behind a sidecar, or behind a gateway that terminates TLS. Clients of the same cluster
+//! reach an instance without a sidecar directly, so no policy applies to them there. Istio does not protect workloads
+//! outside its mesh either.
 
 pub mod external;
 mod judge;
@@ -31,86 +34,87 @@ use external::ExternalAuthorizer;
 pub use judge::{AccessRequest, Denial, HttpRequest, Permitted, judge};
 pub use pattern::{PATTERN_BYTES_MAX, Pattern, PatternError};
 
-/// The first form of rules with policies that only log.
+/// The first version of the rule format that supports `AUDIT` policies.
 pub const AUDIT_FORM: u32 = 4;
-/// Rules, sources, operations and values of one policy, together: each request may be compared with all of them.
+/// Maximum total of rules, sources, operations and values in one policy: each request may be compared with all of them.
 pub const SIZE_MAX: usize = 4_096;
 
-/// A policy, and whom it is about.
+/// A policy and the workloads that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorizationPolicy {
-    /// It is about the workloads that one of these selects.
+    /// The policy applies to workloads that match any of these selectors.
     pub selects: Vec<Selector>,
-    /// What it says.
+    /// The policy's action and rules.
     pub says: Arc<AccessRules>,
 }
 
-/// Workloads of the own cluster.
+/// Selects workloads of the local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Selector {
-    /// All. A sidecar's view has only policies that are about its workload, and all of them as this.
+    /// All workloads. A sidecar's view has only the policies that apply to its workload, all with this selector.
     All,
-    /// Those of a namespace.
+    /// The workloads of a namespace.
     Namespace(Label),
     /// Workloads with this service account.
     Workload(WorkloadName),
-    /// The instances of a service, by whatever name they are called.
+    /// The instances of a service, regardless of the name by which they are called.
     Service(ServiceName),
-    /// Requests from outside that come by a route of this Gateway.
+    /// Ingress requests that use a route of this Gateway.
     Gateway(NamespacedName),
-    /// All requests from outside.
+    /// All ingress requests.
     Ingress,
 }
 
-/// What becomes of requests that match.
+/// The action for requests that match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// They may, and of those that no such policy allows none may.
+    /// Allows them, and denies requests that no `ALLOW` policy matches.
     Allow,
-    /// They may not, whatever else allows them.
+    /// Denies them, even if another policy allows them.
     Deny,
-    /// A service decides about them, unless another policy denies them.
+    /// Delegates the decision to an external authorizer, unless another policy denies them.
     Custom(Arc<ExternalAuthorizer>),
-    /// They are logged, and otherwise judged as if the policy were not there.
+    /// Logs them, without affecting the decision.
     Audit,
 }
 
-/// What a policy says. Without rules it matches nothing: such a one that allows lets nobody in.
+/// A policy's action and rules. Without rules it matches nothing, so an empty `ALLOW` policy admits nobody.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessRules {
-    /// What becomes of requests that one of the rules matches.
+    /// The action for requests that match any rule.
     pub action: Action,
     /// The rules.
     pub rules: Vec<Rule>,
 }
 
-/// What a request has to be.
+/// The conditions under which a request matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// From one of these; none means from anybody.
+    /// The caller must match one of these. Empty means any caller.
     pub from: Vec<Source>,
-    /// For one of these; none means for anything.
+    /// The operation must match one of these. Empty means any operation.
     pub to: Vec<Operation>,
-    /// All of these.
+    /// Additional conditions, all of which must be met.
     #[serde(default)]
     pub when: Vec<Condition>,
 }
 
-/// The caller. All fields have to match. A caller without an identity matches no permission that has a condition here, and every denial that
-/// only has exclusions. Gateways forward requests of such callers and are judged like them, unless `principals` name the gateway.
+/// Conditions on the caller, all of which must match. A caller without an identity matches no `ALLOW` rule with a
+/// condition on its identity, and every `DENY` rule that has only exclusions. Gateways forward the requests of such
+/// callers and are treated like them, unless `principals` names the gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     /// The caller's SPIFFE ID.
     pub principals: ValueMatch<Pattern>,
-    /// The namespace of the workload that calls. A gateway has none.
+    /// The namespace of the calling workload. A gateway has none.
     pub namespaces: ValueMatch<Pattern>,
-    /// The cluster that vouches for the caller.
+    /// The cluster that issued the caller's identity.
     pub clusters: ValueMatch<Pattern>,
-    /// The caller's address. It is known of callers in the own cluster, and of clients of this gateway.
+    /// The caller's address. Known for callers in the local cluster and for clients of this gateway.
     #[serde(default)]
     pub addresses: ValueMatch<IpNet>,
-    /// The address of the client for whom a gateway calls; else the caller's.
+    /// The original client's address if the caller is a gateway, otherwise the caller's.
     #[serde(default)]
     pub client_addresses: ValueMatch<IpNet>,
     /// The issuer and subject of the request's token.
@@ -118,32 +122,32 @@ pub struct Source {
     pub token_principals: ValueMatch<Pattern>,
 }
 
-/// What is called. All fields have to match.
+/// Conditions on the target of a call, all of which must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     /// The service by which the workload is called.
     pub services: ValueMatch<ServiceName>,
     /// The port on which the application listens.
     pub ports: ValueMatch<u16>,
-    /// The method of a request of HTTP. A websocket is asked for by GET.
+    /// The HTTP method. A WebSocket handshake counts as GET.
     pub methods: ValueMatch<Pattern>,
-    /// Its path, in canonical form and without the query.
+    /// The path, in canonical form and without the query.
     pub paths: ValueMatch<Pattern>,
-    /// Its host, with or without the port.
+    /// The host, with or without the port.
     #[serde(default)]
     pub hosts: ValueMatch<Pattern>,
 }
 
-/// A further condition.
+/// An additional condition of a rule (`when`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// The caller.
+    /// A condition on the caller.
     Source(Source),
-    /// What is called.
+    /// A condition on the target of the call.
     Operation(Operation),
     /// A property of the request.
     Text(Property, ValueMatch<Pattern>),
-    /// The address of the workload that is called.
+    /// The address of the destination workload.
     Destination(ValueMatch<IpNet>),
 }
 
@@ -156,16 +160,16 @@ pub enum Property {
     ServerName,
     /// The region of the caller's cluster.
     Region,
-    /// A claim of the request's token, by the names that lead to it.
+    /// A claim of the request's token, by its path.
     Claim(Vec<String>),
 }
 
-/// One of some values, and none of others.
+/// Lists of included and excluded values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueMatch<T> {
-    /// One of these; none means any.
+    /// The value must match one of these. Empty means any value.
     pub any_of: Vec<T>,
-    /// None of these.
+    /// The value must match none of these.
     pub none_of: Vec<T>,
 }
 
@@ -176,19 +180,19 @@ impl<T> Default for ValueMatch<T> {
 }
 
 impl<T> ValueMatch<T> {
-    /// One of these.
+    /// Matches any of `values`.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = T>) -> Self {
         Self { any_of: values.into_iter().collect(), none_of: Vec::new() }
     }
 
-    /// None of these.
+    /// Matches everything except `values`.
     #[must_use]
     pub fn not(values: impl IntoIterator<Item = T>) -> Self {
         Self { any_of: Vec::new(), none_of: values.into_iter().collect() }
     }
 
-    /// Whether it says nothing.
+    /// Whether both lists are empty, so that every value matches.
     #[must_use]
     pub fn is_any(&self) -> bool {
         self.any_of.is_empty() && self.none_of.is_empty()
@@ -213,7 +217,7 @@ impl<T> ValueMatch<T> {
 pub struct TooLarge(pub usize);
 
 impl AccessRules {
-    /// Whether it is within its bounds.
+    /// Checks the policy's size against [`SIZE_MAX`].
     ///
     /// # Errors
     /// [`TooLarge`].
@@ -222,16 +226,16 @@ impl AccessRules {
         if size <= SIZE_MAX { Ok(()) } else { Err(TooLarge(size)) }
     }
 
-    /// Whether any of its rules asks for a path.
+    /// Whether any rule has a condition on the path.
     #[must_use]
     pub fn is_about_paths(&self) -> bool {
         self.rules.iter().flat_map(Rule::operations).any(|operation| !operation.paths.is_any())
     }
 
-    /// The first form of rules that can express it ([`FORM`](crate::rules::FORM)).
+    /// Returns the first version of the rule format that can express the policy ([`FORM`](crate::rules::FORM)).
     #[must_use]
     pub fn form(&self) -> u32 {
-        // Sidecars that do not know it do without: it protects nothing.
+        // Sidecars that do not support `AUDIT` can do without the policy: it protects nothing.
         if self.action == Action::Audit {
             return 1;
         }
@@ -257,7 +261,7 @@ impl Rule {
         self.to.iter().chain(further)
     }
 
-    /// Whether the first form of rules can express it.
+    /// Whether version 1 of the rule format can express the rule.
     fn is_of_first_form(&self) -> bool {
         let is_first_source = |source: &Source| {
             source.addresses.is_any() && source.client_addresses.is_any() && source.token_principals.is_any()

@@ -1,24 +1,24 @@
-//! How a cluster's traffic is moved away: its gateways tell others of fewer and fewer instances, then of none, and
-//! then its offers are withdrawn. Calls that are under way finish where they are.
+//! Draining a cluster: its gateways advertise fewer and fewer instances, then none, and then its exports are withdrawn.
+//! Calls in flight finish where they are.
 
 use std::time::Duration;
 
 use crate::time::UnixMillis;
 
-/// How long it takes until no new requests come from other clusters.
+/// The time until other clusters stop sending new requests.
 pub const RAMP: Duration = Duration::from_secs(20);
-/// After that, how long the offers stay, so that the last one to hear that there is no capacity has heard.
+/// The time for which exports remain after the ramp, so that every peer learns that there is no capacity.
 pub const LINGER: Duration = Duration::from_secs(3);
 
-/// How many of `ready` instances to tell of, `since` a drain began.
+/// Returns how many of the `ready` instances to advertise during a drain that began at `since`.
 #[must_use]
 pub fn remaining(ready: u32, since: UnixMillis, now: UnixMillis) -> u32 {
     let left = RAMP.saturating_sub(now.since(since)).as_millis();
-    let told = (u128::from(ready) * left).div_ceil(RAMP.as_millis());
-    u32::try_from(told).unwrap_or(ready)
+    let advertised = (u128::from(ready) * left).div_ceil(RAMP.as_millis());
+    u32::try_from(advertised).unwrap_or(ready)
 }
 
-/// Whether the offers of a cluster that is draining `since` then are to be withdrawn.
+/// Whether a drain that began at `since` is complete, so that the cluster's exports are to be withdrawn.
 #[must_use]
 pub fn is_over(since: UnixMillis, now: UnixMillis) -> bool {
     now.since(since) >= RAMP + LINGER

@@ -1,4 +1,5 @@
-//! Hosts outside the federation that clients may call through their gateway, or through a sidecar that permits no others.
+//! Hosts outside the federation that clients may call through their gateway, or through a sidecar that blocks all other
+//! hosts.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,46 +14,46 @@ use crate::server_tls::ServerTls;
 use crate::shared::OrdMap;
 use crate::tenancy::is_root;
 
-/// Host names of one entry.
+/// Maximum number of host names in one entry.
 pub const HOSTS_MAX: usize = 64;
-/// Addresses of one entry.
+/// Maximum number of addresses in one entry.
 pub const ADDRESSES_MAX: usize = 64;
-/// Entries of one cluster: a sidecar that asks for them gets all in one message.
+/// Maximum number of entries in one cluster: a sidecar that requests them gets all in one message.
 pub const ENTRIES_MAX: usize = 4_000;
 
-/// Hosts and their ports.
+/// An entry: external hosts and their ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalHost {
     /// The hosts.
     pub hosts: Vec<HostPattern>,
     /// The ports, by number.
     pub ports: Vec<ExternalPort>,
-    /// Where they are. Empty: as DNS says.
+    /// The hosts' static addresses. If empty, DNS resolves the names.
     pub addresses: Vec<IpAddr>,
-    /// The namespaces whose clients may call them by this entry; `None` for all.
+    /// The namespaces whose clients may use this entry; `None` for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Arc<[Label]>>,
 }
 
-/// A port of a host outside.
+/// A port of an external host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalPort {
-    /// The number that callers use.
+    /// The port that clients call.
     pub number: u16,
-    /// The number that is connected to.
+    /// The port that the data plane connects to.
     pub target: u16,
-    /// How its bytes are read: requests in the clear, or bytes.
+    /// The protocol: plaintext HTTP, or opaque TCP.
     pub protocol: AppProtocol,
-    /// How requests reach it that come in the clear; `None`: in the clear too.
+    /// TLS origination for plaintext requests; `None` forwards them in plaintext.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Arc<ServerTls>>,
 }
 
-/// All hosts that a client may call. A copy costs nothing.
+/// All external hosts that a client may call. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalHosts(Arc<[Arc<Layer>]>);
 
-/// Entries that have the same precedence. For a host and port, the first layer counts that has it.
+/// Entries of equal precedence. The first layer that lists a host and port wins.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Layer {
     entries: Vec<Arc<ExternalHost>>,
@@ -60,35 +61,35 @@ struct Layer {
     below: HashMap<String, Vec<Arc<ExternalHost>>>,
 }
 
-/// Layers of one client, at most: see [`Rank`].
+/// Maximum number of layers for one client: see [`Rank`].
 pub const LAYERS_MAX: usize = 5;
 
-/// Whose entries clients follow, in this order.
+/// The origin of an entry, in order of precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// Those of their own namespace.
+    /// The client's own namespace.
     Own,
-    /// Those of root namespaces.
+    /// A root namespace.
     Root,
-    /// Those of others, which the operator trusts.
+    /// Another namespace that the operator trusts.
     Trusted,
 }
 
-/// What is known of a host and port.
+/// The result of looking up a host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// It may be called.
+    /// The host may be called on this port.
     Granted(ExternalPort, Arc<ExternalHost>),
-    /// Only these ports of it may.
+    /// The host may be called, but only on these other ports.
     OtherPorts(Vec<u16>),
-    /// It may not.
+    /// The host may not be called.
     Refused,
 }
 
-/// The external hosts of a cluster, by the namespace of their clients. Namespaces without entries of their own are missing.
+/// The external hosts of a cluster, by client namespace. Namespaces without entries of their own are absent.
 pub type ByNamespace = BTreeMap<Label, ExternalHosts>;
 
-/// The hosts that all clients may call, and those of clients in namespaces that may call others.
+/// Returns the hosts that all clients may call, and the hosts for each namespace that has entries of its own.
 #[must_use]
 pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (ExternalHosts, ByNamespace) {
     let mut layers: BTreeMap<(Option<&Label>, Rank), Vec<Arc<ExternalHost>>> = BTreeMap::new();
@@ -101,7 +102,7 @@ pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (Extern
             add(entry, Some(own), Rank::Own);
             continue;
         };
-        // Its place says whose it is.
+        // The layer's key already names the client namespace.
         let placed = Arc::new(ExternalHost { clients: None, ..ExternalHost::clone(entry) });
         for client in clients.iter() {
             add(&placed, Some(client), if client == own { Rank::Own } else { rank });
@@ -138,7 +139,7 @@ impl FromIterator<Arc<ExternalHost>> for Layer {
     }
 }
 
-/// The entries of each layer.
+/// Collects one list of entries per layer.
 impl FromIterator<Vec<Arc<ExternalHost>>> for ExternalHosts {
     fn from_iter<I: IntoIterator<Item = Vec<Arc<ExternalHost>>>>(layers: I) -> Self {
         Self(layers.into_iter().map(|entries| Arc::new(entries.into_iter().collect())).collect())
@@ -146,13 +147,14 @@ impl FromIterator<Vec<Arc<ExternalHost>>> for ExternalHosts {
 }
 
 impl ExternalHosts {
-    /// All entries, each with the number of its layer.
+    /// Returns all entries, each with the index of its layer.
     pub fn entries(&self) -> impl Iterator<Item = (usize, &Arc<ExternalHost>)> {
         let layers = self.0.iter().enumerate();
         layers.flat_map(|(number, layer)| layer.entries.iter().map(move |entry| (number, entry)))
     }
 
-    /// Whether `host`, in lower case and without a dot at its end, may be called on `port`. What its most special name allows counts.
+    /// Looks up whether `host`, in lower case and without a trailing dot, may be called on `port`. The most specific
+    /// matching name decides.
     #[must_use]
     pub fn permits(&self, host: &str, port: u16) -> Permission {
         let exact = self.listed(|layer| layer.exact.get(host));
@@ -171,7 +173,7 @@ impl ExternalHosts {
         Permission::OtherPorts(entries.flat_map(|entry| &entry.ports).map(|port| port.number).collect())
     }
 
-    /// The entries for a name, by layer. `None` if no layer has it.
+    /// Returns the entries for a name, by layer. `None` if no layer has the name.
     fn listed<'a>(
         &'a self,
         find: impl Fn(&'a Layer) -> Option<&'a Vec<Arc<ExternalHost>>>,
@@ -181,24 +183,24 @@ impl ExternalHosts {
     }
 }
 
-/// Whether an address may be where a host outside is. Names are others' to give: one that turns out to be a loopback address, of this
-/// machine's link, of what clouds keep credentials at, or of nobody, is a way in and not out. Loopback is allowed where the whole
-/// federation is on one machine.
+/// Whether an address is acceptable for an external host. Third parties control DNS, so a name could resolve to a
+/// loopback, link-local, cloud metadata or reserved address, which would lead inward instead of out. `allow_loopback`
+/// is for a federation that runs on one machine.
 #[must_use]
 pub fn is_external(address: IpAddr, allow_loopback: bool) -> bool {
     if address.to_canonical().is_loopback() {
         return allow_loopback;
     }
-    let nobody = match reached(address) {
+    let is_reserved = match reached(address) {
         // 0/8, 127/8 and 240/4 (RFC 6890).
         IpAddr::V4(v4) => matches!(v4.octets()[0], 0 | 127 | 240..) || v4.is_multicast(),
         IpAddr::V6(v6) => v6.is_unspecified() || v6.is_multicast(),
     };
-    !(nobody || is_metadata_service(address))
+    !(is_reserved || is_metadata_service(address))
 }
 
-/// Whether a cloud answers a machine about itself at an address, with credentials for whoever asks from there. Every
-/// address that a manifest or another member names is held to this before anything connects to it.
+/// Whether an address belongs to a cloud's instance metadata service, which gives credentials to any caller on the
+/// machine. Every address that a manifest or another member names is checked with this before anything connects to it.
 #[must_use]
 pub fn is_metadata_service(address: IpAddr) -> bool {
     match reached(address) {
@@ -210,13 +212,13 @@ pub fn is_metadata_service(address: IpAddr) -> bool {
     }
 }
 
-/// Azure's and Alibaba's; the others' are in 169.254.0.0/16.
+/// Azure's and Alibaba's metadata addresses. Other clouds use 169.254.0.0/16.
 const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
-/// Google's and Oracle's; Amazon's services have fd00:ec2::/32.
+/// Google's and Oracle's metadata addresses. Amazon's services use fd00:ec2::/32.
 const METADATA_V6: [Ipv6Addr; 2] =
     [Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254), Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)];
 
-/// The address that a connection to this one leads to: IPv4, if there is one in it.
+/// Returns the address that a connection actually reaches: the embedded IPv4 address, if there is one.
 fn reached(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) => embedded(v6).map_or(address, IpAddr::V4),
@@ -224,7 +226,8 @@ fn reached(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The IPv4 address that an IPv6 one leads to: mapped and compatible (RFC 4291 §2.5.5), NAT64 (RFC 6052), 6to4 (RFC 3056).
+/// Returns the IPv4 address embedded in an IPv6 one: mapped and compatible (RFC 4291 §2.5.5), NAT64 (RFC 6052), 6to4
+/// (RFC 3056).
 fn embedded(v6: Ipv6Addr) -> Option<Ipv4Addr> {
     let v4 = |high: u16, low: u16| Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low));
     match v6.segments() {

@@ -1,4 +1,4 @@
-//! Headless services: their name stands for their instances, which have names of their own (KEP-1645).
+//! Headless services: the service's name resolves to its instances, which also have names of their own (KEP-1645).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{CLUSTERSET_ZONE, ClusterName, Label, ServiceName};
 
-/// Instances of one headless service that other clusters know.
+/// Maximum number of instances of one headless service that are advertised to other clusters.
 pub const INSTANCES_PER_SERVICE_MAX: usize = 1_000;
-/// Instances of all headless services of a cluster that other clusters know.
+/// Maximum number of headless instances that one cluster advertises to other clusters.
 pub const INSTANCES_PER_CLUSTER_MAX: usize = 10_000;
 
-/// An instance that takes work.
+/// A ready instance of a headless service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedInstance {
     /// Its name within service and cluster: the pod's host name, or its address with dashes. The addresses of a dual-stack pod share it.
@@ -23,17 +23,17 @@ pub struct NamedInstance {
     pub address: IpAddr,
     /// Service port → port on `address`.
     pub ports: BTreeMap<u16, u16>,
-    /// Whether connections to `address` lead to it from other clusters. Its cluster alone could say so of any address, and get what is not
-    /// for it.
+    /// Whether connections to `address` from other clusters are routed to this instance. Its cluster's claim is not
+    /// enough: that cluster could claim any address and receive traffic meant for others.
     #[serde(default)]
     pub addressable: bool,
 }
 
-/// Pod networks of other clusters, as the own cluster's operator knows them.
+/// The pod networks of other clusters, as configured by the local cluster's operator.
 pub type PodNetworks = Arc<[(IpNet, ClusterName)]>;
 
 impl NamedInstance {
-    /// The service port whose calls arrive at `port` of the instance.
+    /// Returns the service port that maps to the instance's `port`.
     #[must_use]
     pub fn service_port(&self, port: u16) -> Option<u16> {
         self.ports.iter().find(|(_, own)| **own == port).map(|(service, _)| *service)
@@ -61,10 +61,10 @@ impl InstanceName {
         format!("{}.{}.{}", self.hostname, self.cluster, self.service.host())
     }
 
-    /// The instance that a client's host name means. Folds case as [`ServiceName::from_host`] does.
+    /// Parses the host name of an instance. Folds case as [`ServiceName::from_host`] does.
     #[must_use]
     pub fn from_host(host: &str) -> Option<Self> {
-        // Most names are those of services.
+        // Fail early: most names are service names, which have fewer labels.
         host.split('.').nth(CLUSTERSET_ZONE.split('.').count() + 4)?;
         let host = host.to_ascii_lowercase();
         let (hostname, rest) = host.split_once('.')?;

@@ -1,4 +1,4 @@
-//! What gateways tell each other outside Raft: who is alive and how much each can take.
+//! The state that gateways exchange outside Raft: liveness and capacity.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -9,10 +9,10 @@ use crate::registry::node::NodeId;
 use crate::selection::{Sidecars, Variants};
 use crate::time::UnixMillis;
 
-/// How many instances a cluster has of a service, and how many of those take work.
+/// The number of ready and total instances that a cluster has for a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Instances that take work.
+    /// Ready instances.
     pub ready: u32,
     /// All instances.
     pub total: u32,
@@ -22,26 +22,26 @@ pub struct Capacity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reach {
-    /// Not heard from since this gateway started; assumed to be there until proven otherwise.
+    /// Not heard from since this gateway started; assumed to be reachable until proven otherwise.
     #[default]
     Unknown,
     /// Its health stream is live.
     Up,
-    /// Its health stream broke or fell silent, and it did not answer since.
+    /// Its health stream broke or fell silent, and it has not answered since.
     Down,
 }
 
-/// What is known of one remote gateway.
+/// The last known state of one remote gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHealth {
-    /// Whether it answers.
+    /// Whether the gateway is reachable.
     pub reach: Reach,
-    /// When it was last heard.
+    /// The time of its last message.
     pub heard_at: Option<UnixMillis>,
-    /// Whether it said last that it knows no quorum behind its registry, so that it cannot write to it.
+    /// Whether it last reported that it has no contact with a registry quorum, and so cannot write to the registry.
     #[serde(default)]
     pub stale: bool,
-    /// The capacity of what its cluster exports. Kept, not forgotten, while it is down.
+    /// The capacity of the services that its cluster exports. Retained while the gateway is down.
     pub services: OrdMap<ServiceName, Capacity>,
     /// The instances of the headless services that its cluster exports.
     #[serde(default)]
@@ -49,34 +49,35 @@ pub struct PeerHealth {
     /// The variants of the services that its cluster exports.
     #[serde(default)]
     pub variants: OrdMap<ServiceName, Variants>,
-    /// The sidecars of the services that its cluster exports. They are known by hashes, which say nothing to a reader of this as JSON.
+    /// The sidecars of the services that its cluster exports. Omitted from JSON, because their IDs are hashes that mean
+    /// nothing to a reader.
     #[serde(skip)]
     pub sidecars: OrdMap<ServiceName, Sidecars>,
-    /// Whether it sends the sessions of a group of clients to one instance.
+    /// Whether it supports session affinity: it sends all sessions of a client group to one instance.
     #[serde(default)]
     pub keeps_clients: bool,
-    /// Whether it passes on a session to the sidecar that the session names.
+    /// Whether it forwards a session to the sidecar that the session names.
     #[serde(default)]
     pub knows_sidecars: bool,
-    /// The latest protocol between gateways that it speaks; 0 if it has not said so.
+    /// The latest gateway-to-gateway protocol version that it supports; 0 if it has not reported one.
     #[serde(default)]
     pub protocol: u32,
-    /// How many milliseconds its clock was ahead when it was last heard, if it tells.
+    /// The milliseconds by which its clock was ahead at its last message, if it reports its time.
     #[serde(default)]
     pub clock_ahead: Option<i64>,
 }
 
-/// What is known of every remote gateway. A copy costs nothing.
+/// The last known state of every remote gateway. Cheap to clone.
 pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 
-/// Outcome of active probing of a cluster's own endpoints: those that failed. Keyed by the address probed.
+/// The local cluster's endpoints that failed active health checks, by probed address.
 pub type FailedEndpoints = std::collections::BTreeSet<std::net::SocketAddr>;
 
-/// How old this gateway's agreed state is.
+/// The freshness of this gateway's replica of the registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agreement {
     /// The cluster whose gateway leads the registry, if one is known.
     pub leader: Option<ClusterName>,
-    /// When this gateway last knew a quorum behind its state; `None` while it does now.
+    /// The last time that this gateway knew a quorum to back its state; `None` while a quorum does.
     pub stale_since: Option<UnixMillis>,
 }

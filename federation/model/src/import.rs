@@ -1,4 +1,5 @@
-//! What several clusters offer under one name, as one service. Where they disagree, the oldest offer counts (KEP-1645).
+//! Merges the exports of several clusters under one name into one service. In a conflict, the oldest export wins
+//! (KEP-1645).
 
 use std::collections::BTreeSet;
 
@@ -11,14 +12,14 @@ use crate::registry::exports::Offers;
 pub struct ImportedService {
     /// The union of all clusters' ports.
     pub ports: Vec<ServicePort>,
-    /// Likewise, those that are not carried.
+    /// The union of the ports whose traffic the federation does not carry.
     pub other_ports: Vec<OtherPort>,
-    /// What else the oldest offer says.
+    /// The remaining settings, from the oldest export.
     pub settings: ServiceSettings,
 }
 
 impl ImportedService {
-    /// What the offers come to.
+    /// Merges the exports into one service.
     #[must_use]
     pub fn of(offers: &Offers) -> Self {
         let mut imported = Self::default();
@@ -47,16 +48,16 @@ impl ImportedService {
     }
 }
 
-/// What clusters can disagree about.
+/// A property on which the exports of different clusters can conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// The ports.
     Ports,
     /// Whether the service is headless.
     Headless,
-    /// Whether clients stay with an instance.
+    /// Whether session affinity is enabled.
     Affinity,
-    /// For how long.
+    /// The session affinity timeout.
     AffinityTime,
     /// `internalTrafficPolicy`.
     TrafficPolicy,
@@ -81,9 +82,10 @@ impl Subject {
     ];
 
     fn differs(self, one: &Export, other: &Export) -> bool {
-        let usual = ServiceSettings::default();
-        let [a, b] = [one, other].map(|export| export.settings.as_deref().unwrap_or(&usual));
-        // A cluster may say by a policy that requests can go to a port that takes bytes elsewhere.
+        let defaults = ServiceSettings::default();
+        let [a, b] = [one, other].map(|export| export.settings.as_deref().unwrap_or(&defaults));
+        // Only HTTP protocols are compared: one cluster's policy may allow requests on a port that is plain TCP
+        // elsewhere.
         let protocol = |port: &ServicePort| Some(port.protocol).filter(|protocol| protocol.is_http());
         let port = |port: &ServicePort| (port.port, port.name.clone(), protocol(port));
         let ports = |export: &Export| export.ports.iter().map(port).collect::<BTreeSet<_>>();
@@ -100,7 +102,7 @@ impl Subject {
     }
 }
 
-/// What clusters disagree about, and those that differ from the oldest offer. Empty if they agree.
+/// Returns each conflicting property with the clusters that differ from the oldest export. Empty if all agree.
 #[must_use]
 pub fn conflicts(offers: &Offers) -> Vec<(Subject, Vec<&ClusterName>)> {
     let offers = offers.oldest_first();

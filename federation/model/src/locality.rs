@@ -1,4 +1,4 @@
-//! Where a cluster stands, and how near two places are.
+//! The locality of a cluster, and the proximity of two localities.
 
 pub mod affinity;
 pub mod failback;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{Label, NameError};
 
-/// `region/zone`, e.g. `us-east-1/a`. The zone is optional on input and empty places never match.
+/// `region/zone`, e.g. `us-east-1/a`. The zone is optional, and two missing zones do not count as the same zone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Locality {
@@ -21,19 +21,19 @@ pub struct Locality {
     pub zone: Option<Label>,
 }
 
-/// How near another cluster is, nearest first. The order is the order of failover.
+/// The proximity of a destination, nearest first. This is also the failover order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Proximity {
-    /// The own cluster, at the place that the service prefers.
+    /// The local cluster, in the client's zone or on its node, whichever the service prefers.
     SamePlace,
-    /// The own cluster.
+    /// The local cluster.
     SameCluster,
     /// Another cluster in the same zone.
     SameZone,
     /// Another zone of the same region.
     SameRegion,
-    /// The region that a rule of the service prefers to others.
+    /// The region that the service's traffic policy prefers for failover.
     NextRegion,
     /// Another region.
     OtherRegion,
@@ -46,7 +46,7 @@ impl Proximity {
 }
 
 impl Locality {
-    /// How near another *cluster* at `other` is.
+    /// Returns the proximity of another *cluster* at `other`.
     #[must_use]
     pub fn proximity(&self, other: &Self) -> Proximity {
         if self.region != other.region {

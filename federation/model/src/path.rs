@@ -1,29 +1,30 @@
-//! The path of a request: as it is passed on, and in the one canonical form that rules compare.
+//! The path of a request: the form that is forwarded, and the canonical form that rules compare.
 //!
-//! Applications get the path as the client wrote it: object stores and image proxies tell `//`, `%41` and `%2F` apart. Rules compare a
-//! canonical form (RFC 3986 §6.2.2: percent-encoded letters as letters, no dot segments; and several slashes as one).
+//! Applications get the path as the client wrote it, because `//`, `%41` and `%2F` are significant to object stores and
+//! image proxies. Rules compare a canonical form: unreserved characters decoded and dot segments removed (RFC 3986
+//! §6.2.2), and repeated slashes merged.
 //!
-//! Dot segments are the exception, because a rule about `/public` must not be left by `/public/../admin`: a path that has them is passed
-//! on in its canonical form. A dot segment that only some applications see, because they decode once more or cut parameters off, is an
-//! error.
+//! Dot segments are the exception, because `/public/../admin` must not escape a rule for `/public`: a path that has
+//! them is forwarded in canonical form. A dot segment that only some applications see, because they decode once more or
+//! strip path parameters, is an error.
 
 use std::borrow::Cow;
 
-/// Why a path is refused.
+/// The reason for rejecting a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// It does not begin with a slash.
+    /// The path does not begin with a slash.
     #[error("the path does not begin with a slash")]
     NotAbsolute,
-    /// A byte that has no place in a path, or a percent sign without two hexadecimal digits.
+    /// A byte that is not allowed in a path, or a percent sign without two hexadecimal digits.
     #[error("the path has a character that is not allowed, or a % without two hexadecimal digits")]
     Malformed,
-    /// A dot segment behind what only some take for a slash or for the end of a segment.
+    /// A dot segment hidden by characters that only some applications treat as a slash or as the end of a segment.
     #[error("the path hides a segment of dots behind an encoded slash, a backslash or a semicolon")]
     Ambiguous,
 }
 
-/// A path that rules were asked about.
+/// A request's path, in its forwarded and canonical forms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestPath<'a> {
     written: Cow<'a, str>,
@@ -31,7 +32,7 @@ pub struct RequestPath<'a> {
 }
 
 impl<'a> RequestPath<'a> {
-    /// Reads `path`, which is without its query.
+    /// Parses `path`, which must not include the query.
     ///
     /// # Errors
     /// [`PathError`].
@@ -45,19 +46,19 @@ impl<'a> RequestPath<'a> {
         Ok(Self { written, canonical })
     }
 
-    /// As it is passed on.
+    /// Returns the path to forward.
     #[must_use]
     pub fn written(&self) -> &str {
         &self.written
     }
 
-    /// As rules compare it.
+    /// Returns the path that rules compare.
     #[must_use]
     pub fn canonical(&self) -> &str {
         &self.canonical
     }
 
-    /// The canonical form, but with each of several slashes: some applications tell them apart.
+    /// Returns the canonical form with repeated slashes kept: they are significant to some applications.
     #[must_use]
     pub fn with_all_slashes(&self) -> Cow<'_, str> {
         if self.written.contains("//") {
@@ -67,7 +68,7 @@ impl<'a> RequestPath<'a> {
         }
     }
 
-    /// What to pass on in place of the path that was read, if that is something else.
+    /// Returns the path to forward, if it differs from the original.
     #[must_use]
     pub fn into_changed(self) -> Option<String> {
         match self.written {
@@ -77,7 +78,7 @@ impl<'a> RequestPath<'a> {
     }
 }
 
-/// What follows the first segments of `written`, as many as the canonical `prefix` has.
+/// Returns the rest of `written` after as many segments as the canonical `prefix` has.
 #[must_use]
 pub fn after_segments<'a>(prefix: &str, written: &'a str) -> &'a str {
     let mut rest = written;
@@ -88,7 +89,8 @@ pub fn after_segments<'a>(prefix: &str, written: &'a str) -> &'a str {
     rest
 }
 
-/// Whether a path has only what every reader takes for the same. Most paths do, and each request is looked at.
+/// Whether all applications interpret the path in the same way. This is the fast path: it runs for every request, and
+/// most paths pass.
 fn is_plain(path: &str) -> bool {
     let mut last = b' ';
     let mut is_plain = |byte: u8| {
@@ -98,7 +100,7 @@ fn is_plain(path: &str) -> bool {
     path.starts_with('/') && path.bytes().all(&mut is_plain)
 }
 
-/// The canonical form of `path`, which is without its query.
+/// Returns the canonical form of `path`, which must not include the query.
 ///
 /// # Errors
 /// [`PathError`].
@@ -134,7 +136,7 @@ pub fn canonical(path: &str) -> Result<Cow<'_, str>, PathError> {
     Ok(Cow::Owned(written))
 }
 
-/// Writes percent-encoded letters, digits and marks as themselves, and the digits of others in upper case.
+/// Decodes percent-encoded unreserved characters, and converts the hexadecimal digits of other escapes to upper case.
 fn decode_unreserved(path: &str) -> Result<Cow<'_, str>, PathError> {
     if path.bytes().any(|byte| byte.is_ascii_control() || byte == b' ' || matches!(byte, b'#' | b'?')) {
         return Err(PathError::Malformed);
@@ -164,8 +166,8 @@ fn decode_unreserved(path: &str) -> Result<Cow<'_, str>, PathError> {
     Ok(Cow::Owned(written))
 }
 
-/// Whether a reader that takes `%2F`, `%5C` or a backslash for a slash, or cuts a segment at a semicolon, would see a dot segment that
-/// others do not.
+/// Whether the segment hides a dot segment that an application would see if it treated `%2F`, `%5C` or a backslash as a
+/// slash, or cut segments at a semicolon.
 fn hides_dots(segment: &str) -> bool {
     if matches!(segment, "." | "..") || !segment.contains(['%', '\\', ';']) {
         return false;
@@ -267,7 +269,8 @@ mod tests {
             }
         }
 
-        /// A reader that decodes everything at once, takes backslashes for slashes and cuts parameters off ends where all others do.
+        /// A path cannot escape its directory even in an application that decodes everything, treats backslashes as
+        /// slashes and strips path parameters.
         #[test]
         fn no_reader_leaves_the_directory(rest in "([a.;/\\\\]|%2[eEfF]|%5[cC]|%3[bB]|b){0,24}") {
             let path = format!("/public/{rest}");

@@ -1,6 +1,6 @@
-//! Plug-ins in WebAssembly that see the requests of some workloads.
+//! WebAssembly plug-ins that process the requests of selected workloads.
 //!
-//! Names and order are those of Istio's `WasmPlugin` (`extensions.istio.io/v1alpha1`).
+//! The names and the order are those of Istio's `WasmPlugin` (`extensions.istio.io/v1alpha1`).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,81 +11,81 @@ use crate::authorization::Selector;
 use crate::name::NamespacedName;
 use crate::registry::token::Digest;
 
-/// Plug-ins that one data plane runs. Each takes 32 MiB of memory at most, and all together so 128.
+/// Maximum number of plug-ins in one data plane. Each uses at most 32 MiB of memory, so 128 MiB in total.
 pub const PLUGINS_MAX: usize = 4;
-/// Bytes of one plug-in's configuration.
+/// Maximum length of one plug-in's configuration, in bytes.
 pub const CONFIGURATION_LEN_MAX: usize = 256 * 1024;
-/// Variables of one plug-in's environment, and bytes of each.
+/// Maximum number of environment variables of one plug-in.
 pub const VARIABLES_MAX: usize = 64;
-/// Bytes of a variable, a name or an address.
+/// Maximum length of a variable, a name or a URL, in bytes.
 pub const TEXT_LEN_MAX: usize = 4 * 1024;
-/// Selectors of a plug-in's traffic, and ports of each.
+/// Maximum number of a plug-in's traffic selectors, and of ports in each.
 pub const TRAFFIC_MAX: usize = 64;
 
-/// A plug-in of some workloads.
+/// A plug-in and the workloads that run it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WasmPlugin {
-    /// The workloads that one of these selects have it.
+    /// The plug-in applies to workloads that match any of these selectors.
     pub selects: Vec<Selector>,
-    /// What it is.
+    /// The plug-in's settings.
     pub plugin: Arc<Plugin>,
 }
 
-/// What a data plane has to know of a plug-in.
+/// The settings that a data plane needs to run a plug-in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plugin {
-    /// Its program.
+    /// The WebAssembly module.
     pub module: Module,
-    /// Where it comes on a request's way.
+    /// The phase of request processing in which the plug-in runs.
     pub phase: Phase,
-    /// Among those of one phase, higher ones come first.
+    /// The order within a phase: higher priorities run first.
     pub priority: i32,
     /// `pluginConfig` as JSON, which the plug-in reads when it starts.
     pub configuration: String,
-    /// Its environment, by name.
+    /// The environment variables, as names and values.
     pub environment: Vec<(String, String)>,
-    /// Whether requests pass without it when it fails.
+    /// Whether requests bypass the plug-in when it fails.
     pub fails_open: bool,
-    /// Which requests it sees. Empty: all.
+    /// The requests that the plug-in sees. Empty means all.
     pub traffic: Vec<Traffic>,
 }
 
-/// A program in WebAssembly.
+/// A WebAssembly module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Module {
-    /// Where it comes from.
+    /// The URL from which it is fetched.
     pub url: String,
-    /// Its SHA-256. Data planes get it from their gateway by that. `None` until the gateway has fetched it.
+    /// Its SHA-256 digest, by which data planes request it from their gateway. `None` until the gateway has fetched it.
     pub digest: Option<Digest>,
 }
 
-/// Where plug-ins come on a request's way, in this order.
+/// The phases of request processing in which plug-ins run, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
     /// Before tokens are checked.
     Authentication,
-    /// Before policies judge the request.
+    /// Before authorization policies are evaluated.
     Authorization,
-    /// After that, and before the others.
+    /// After authorization, and before plug-ins of the default phase.
     Stats,
-    /// Last.
+    /// The default phase, after all others.
     #[default]
     Last,
 }
 
-/// Some of a workload's requests.
+/// Selects some of a workload's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Those that it sends.
+    /// Whether outbound requests are selected.
     pub sent: bool,
-    /// Those that it gets.
+    /// Whether inbound requests are selected.
     pub received: bool,
-    /// Those to these ports. Empty: to any.
+    /// The destination ports. Empty means any port.
     pub ports: Vec<u16>,
 }
 
 impl Plugin {
-    /// Whether it sees requests that the workload sends, or gets, on `port`.
+    /// Whether the plug-in sees the workload's outbound (`is_sent`) or inbound requests on `port`.
     #[must_use]
     pub fn sees(&self, is_sent: bool, port: u16) -> bool {
         let is_meant = |traffic: &Traffic| {
@@ -95,7 +95,7 @@ impl Plugin {
         self.traffic.is_empty() || self.traffic.iter().any(is_meant)
     }
 
-    /// Plug-ins are passed in this order.
+    /// Returns the sort key that determines the order in which plug-ins run.
     #[must_use]
     pub fn rank<'a>(&self, name: &'a NamespacedName) -> (Phase, Reverse<i32>, &'a NamespacedName) {
         (self.phase, Reverse(self.priority), name)

@@ -1,30 +1,31 @@
-//! Limits that count for the whole federation, and how they are divided.
+//! Federation-wide rate limits, and their division among data planes.
 //!
-//! Each data plane counts its own requests. About once a second, it tells its gateway how many it let through and how many came, and learns its
-//! part of the limit. Gateways tell each other the sums. No request waits for another cluster, and the registry is not involved, so that the
-//! parts follow the demand without a quorum too. The price: after a change of demand, the parts can exceed the limit for about a second.
+//! Each data plane counts its own requests. About once a second, it reports to its gateway how many arrived and how
+//! many it admitted, and learns its share of the limit. Gateways exchange the sums. No request waits for another
+//! cluster, and the registry is not involved, so the shares follow demand even without a quorum. The cost: after demand
+//! changes, the shares can exceed the limit for about a second.
 
 /// The whole of a limit, in the unit of [`Part::share`].
 const WHOLE: u64 = 1_000_000;
-/// What one request a second is, in the unit of [`Usage::wanted`].
+/// One request per second, in the unit of [`Usage::wanted`].
 const ONE_A_SECOND: u64 = 1_000_000;
 
-/// The shortest time by which demand is measured, in milliseconds.
+/// The shortest interval over which demand is measured, in milliseconds.
 const MEASURED_FOR: u64 = 900;
-/// A period that lasts much longer than it takes until others hear what was used of it, in milliseconds.
+/// The length from which a period is long, in milliseconds: much longer than usage takes to reach other data planes.
 const LONG_PERIOD: u64 = 10_000;
 
-/// How many requests there may be.
+/// A rate limit: a number of requests per period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// In each period.
+    /// The requests allowed in each period.
     pub requests: u32,
     /// The period in milliseconds, at least 1. Periods begin at multiples of it since the Unix epoch.
     pub period: u64,
 }
 
 impl Quota {
-    /// The requests in each second.
+    /// Returns the requests per second, in millionths.
     fn rate(self) -> u64 {
         u64::from(self.requests) * ONE_A_SECOND * 1_000 / self.period.max(1)
     }
@@ -34,47 +35,47 @@ impl Quota {
     }
 }
 
-/// What one or several data planes counted.
+/// The usage that one or several data planes counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
     /// The limit.
     pub quota: Quota,
-    /// Which period it was, since the Unix epoch.
+    /// The index of the period, counted from the Unix epoch.
     pub index: u64,
-    /// Requests that were let through in it.
+    /// The requests admitted in this period.
     pub used: u64,
-    /// Requests that come in each second, let through or not, in millionths.
+    /// The demand: requests that arrive per second, admitted or not, in millionths.
     pub wanted: u64,
 }
 
-/// What a data plane may use of a limit.
+/// A data plane's allocation of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     /// Its share, in millionths.
     pub share: u64,
-    /// A period, and how much of it others have used.
+    /// The index of the period that `elsewhere` refers to.
     pub index: u64,
-    /// Requests that others let through in this period.
+    /// The requests that other data planes admitted in this period.
     pub elsewhere: u64,
 }
 
 impl Part {
-    /// What a data plane has until it hears of others.
+    /// A data plane's allocation until it learns of others.
     const ALL: Self = Self { share: WHOLE, index: 0, elsewhere: 0 };
 }
 
-/// How a limit is divided among those that want it: each gets what it wants, if that is possible. Otherwise, nobody gets less than an equal part
-/// who wants that much (max-min fairness).
+/// A max-min fair division of a limit. If the limit suffices, each consumer gets its demand. Otherwise, each gets at
+/// least the smaller of its demand and an equal share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Division {
-    /// The most that one gets of what it wants.
+    /// The cap on the demand that is granted to one consumer.
     level: u64,
-    /// What each gets beside it, because nobody wants it.
+    /// Each consumer's share of the unclaimed capacity, on top of its demand.
     extra: u64,
 }
 
 impl Division {
-    /// Divides `all` among those that want this much each.
+    /// Divides `all` among consumers with the demands `wanted`.
     #[must_use]
     pub fn of(all: u64, mut wanted: Vec<u64>) -> Self {
         wanted.sort_unstable();
@@ -88,64 +89,64 @@ impl Division {
         Self { level: u64::MAX, extra: left / count.max(1) }
     }
 
-    /// What one gets that wants this much.
+    /// Returns the allocation of a consumer with the demand `wanted`.
     #[must_use]
     pub fn part(&self, wanted: u64) -> u64 {
         wanted.min(self.level) + self.extra
     }
 }
 
-/// A data plane's share of a limit: its `own` rate out of all, in millionths.
+/// Returns a data plane's share of a limit in millionths, given the rate `own` that is allocated to it.
 #[must_use]
 pub fn share(quota: Quota, own: u64) -> u64 {
     (own.saturating_mul(WHOLE)).checked_div(quota.rate()).unwrap_or(0).min(WHOLE)
 }
 
-/// How the limit is divided among gateways that want this much each, of which the first is the own one. Returns the division of its part among
-/// its data planes.
+/// Divides the limit among gateways with the given demands, the local gateway first. Returns the division of the local
+/// gateway's allocation among its data planes.
 #[must_use]
 pub fn divide(quota: Quota, gateways: Vec<u64>, planes: Vec<u64>) -> Division {
     let own = gateways.first().copied().unwrap_or(0);
     Division::of(Division::of(quota.rate(), gateways).part(own), planes)
 }
 
-/// What a data plane counts of one limit. Times are in milliseconds since the Unix epoch.
+/// A data plane's counter for one limit. Times are in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
     quota: Quota,
     part: Part,
-    /// Where in a period's fractions of a request it begins, so that data planes do not round in the same way.
+    /// A random offset for rounding fractional requests, so that data planes do not all round in the same way.
     phase: u64,
     index: u64,
     used: u64,
     allowed: u64,
     /// Requests since the last report.
-    came: u64,
-    /// What was reported as used.
-    told: u64,
-    /// What was told before the present gateway was asked: others count it.
+    arrived: u64,
+    /// The value of `used` at the last report.
+    reported: u64,
+    /// The usage reported before attaching to the current gateway. The gateways already count it.
     before: u64,
-    /// Since when the requests came.
+    /// The start of the interval in which the arrivals are counted.
     since: u64,
     wanted: u64,
 }
 
 impl Count {
-    /// Nothing yet. `random` decides how parts of a request are rounded.
+    /// Creates an empty counter. `random` determines how fractional requests are rounded.
     #[must_use]
     pub fn new(quota: Quota, random: u64, now: u64) -> Self {
         let allowed = u64::from(quota.requests);
         let (phase, index) = (random % WHOLE, quota.index(now));
-        let (used, came, told, before, wanted) = (0, 0, 0, 0, 0);
-        Self { quota, part: Part::ALL, phase, index, used, allowed, came, told, before, since: now, wanted }
+        let (used, arrived, reported, before, wanted) = (0, 0, 0, 0, 0);
+        Self { quota, part: Part::ALL, phase, index, used, allowed, arrived, reported, before, since: now, wanted }
     }
 
-    /// Lets a request through.
+    /// Admits a request if the allocation allows it.
     ///
     /// # Errors
-    /// How many milliseconds are left of the period.
+    /// The milliseconds left in the period, if the allocation is used up.
     pub fn take(&mut self, now: u64) -> Result<(), u64> {
-        self.came += 1;
+        self.arrived += 1;
         self.begin(now);
         if self.used >= self.allowed {
             return Err((self.index + 1) * self.quota.period - now);
@@ -154,27 +155,27 @@ impl Count {
         Ok(())
     }
 
-    /// Takes back the last request that was let through: another limit refused it.
+    /// Refunds the last admitted request, because another limit refused it.
     pub fn give_back(&mut self) {
         self.used = self.used.saturating_sub(1);
     }
 
-    /// Whether others should hear soon what was used: of a long period, much can be used within a second.
+    /// Whether usage should be reported early: much of a long period's limit can be used within one second.
     #[must_use]
     pub fn has_news(&self) -> bool {
-        self.quota.period >= LONG_PERIOD && self.used >= self.told + (u64::from(self.quota.requests) / 8).max(1)
+        self.quota.period >= LONG_PERIOD && self.used >= self.reported + (u64::from(self.quota.requests) / 8).max(1)
     }
 
-    /// Starts the period of `now`. What others use of it is not known yet.
+    /// Moves to the period of `now`, if that is a new one. The usage of other data planes in it is not known yet.
     fn begin(&mut self, now: u64) {
         let index = self.quota.index(now);
         if index != self.index {
-            (self.index, self.used, self.told, self.before) = (index, 0, 0, 0);
+            (self.index, self.used, self.reported, self.before) = (index, 0, 0, 0);
             self.allowed = self.whole_part();
         }
     }
 
-    /// Its part of a whole period. What is left over of a request counts in the next one.
+    /// Returns this data plane's allowance for a whole period. A fractional request carries over to the next period.
     fn whole_part(&self) -> u64 {
         let before = |index: u64| {
             let all = u128::from(index) * u128::from(self.quota.requests) * u128::from(self.part.share);
@@ -183,20 +184,20 @@ impl Count {
         u64::try_from(before(self.index + 1) - before(self.index)).unwrap_or(u64::MAX)
     }
 
-    /// What there is to tell; `None` if no requests came lately.
+    /// Returns the usage to report; `None` if no requests arrived recently.
     pub fn report(&mut self, now: u64) -> Option<Usage> {
         self.begin(now);
         let passed = now.saturating_sub(self.since);
-        let rate = self.came.saturating_mul(ONE_A_SECOND * 1_000) / passed.max(1_000);
+        let rate = self.arrived.saturating_mul(ONE_A_SECOND * 1_000) / passed.max(1_000);
         if passed < MEASURED_FOR {
-            // One request after a millisecond is no demand for a thousand a second.
+            // Do not extrapolate: one request after a millisecond is not a demand of a thousand per second.
             self.wanted = self.wanted.max(rate);
         } else {
-            // Less demand is believed slowly, because requests come in bursts.
+            // Demand decays slowly, because requests come in bursts.
             self.wanted = rate.max(self.wanted / 4 * 3);
-            (self.since, self.came) = (now, 0);
+            (self.since, self.arrived) = (now, 0);
         }
-        self.told = self.used;
+        self.reported = self.used;
         let Self { quota, index, used, before, wanted, .. } = *self;
         let used = used.saturating_sub(before);
         (wanted > ONE_A_SECOND / 1_000).then_some(Usage { quota, index, used, wanted })
@@ -205,27 +206,27 @@ impl Count {
     /// Call this when the data plane attaches to a gateway, also to the same one again. The gateways still count the usage that was reported
     /// before, so that only later usage is reported.
     pub fn ask_anew(&mut self) {
-        self.before = self.told;
+        self.before = self.reported;
     }
 
-    /// Takes over its part, which is at most the whole.
+    /// Applies a new allocation, capped at the whole limit.
     pub fn follow(&mut self, part: Part) {
         self.part = Part { share: part.share.min(WHOLE), ..part };
         if self.quota.period < LONG_PERIOD {
-            // What others use of it is known only when it is over.
+            // In a short period, the usage of other data planes is known only after it ends.
             self.allowed = self.whole_part();
         } else if part.index == self.index {
-            // A gateway that has just started has not heard of it.
+            // A gateway that has just started does not know the usage reported earlier.
             let elsewhere = part.elsewhere.max(self.before).saturating_add(self.used.saturating_sub(self.before));
             let left = u64::from(self.quota.requests).saturating_sub(elsewhere);
             self.allowed = self.used + (left * self.part.share + self.phase) / WHOLE;
         }
     }
 
-    /// Whether it can be forgotten: nothing was used of the present period, and nobody asks.
+    /// Whether the counter can be dropped: the current period has no usage, and there is no demand.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        self.wanted <= ONE_A_SECOND / 1_000 && self.came == 0 && self.used == 0
+        self.wanted <= ONE_A_SECOND / 1_000 && self.arrived == 0 && self.used == 0
     }
 }
 
@@ -254,7 +255,7 @@ mod tests {
         }
     }
 
-    /// Data planes that report each second, and get as many requests as given. Returns what all let through in each period.
+    /// Simulates data planes with the given demand that report every second. Returns the total admitted in each period.
     fn run(quota: Quota, seconds: u64, demand: impl Fn(usize, u64) -> u64, planes: usize) -> Vec<u64> {
         let mut counts: Vec<Count> = (0..planes).map(|at| Count::new(quota, at as u64 * 77_777, 0)).collect();
         let mut passed = vec![0; usize::try_from(seconds * 1_000 / quota.period).expect("few")];
@@ -284,10 +285,10 @@ mod tests {
         let quota = Quota { requests: 100, period: 1_000 };
         let passed = run(quota, 20, |_, _| 200, 3);
         assert!(passed[2..].iter().all(|passed| (99..=101).contains(passed)), "{passed:?}");
-        // One that wants little gets it, and the others the rest.
+        // A data plane with low demand gets all of it, and the others share the rest.
         let passed = run(quota, 20, |at, _| if at == 0 { 10 } else { 200 }, 3);
         assert!(passed[2..].iter().all(|passed| (98..=101).contains(passed)), "{passed:?}");
-        // Requests move from one to the other.
+        // The demand moves from one data plane to the other.
         let passed = run(quota, 30, |at, second| if (second / 10) % 2 == at as u64 { 200 } else { 0 }, 2);
         assert!(passed[5..10].iter().all(|passed| *passed >= 75), "{passed:?}");
     }
@@ -340,7 +341,7 @@ mod tests {
         count.ask_anew();
         assert_eq!(count.take(2), Ok(()));
         assert_eq!(count.report(2_000).map(|usage| usage.used), Some(1));
-        // Its earlier gateway tells of the 600, or has forgotten them.
+        // The previous gateway either reports the 600 or has forgotten them.
         for elsewhere in [600, 0] {
             count.follow(Part { share: WHOLE, index: 0, elsewhere });
             assert_eq!(count.allowed, 1_000, "{elsewhere}");

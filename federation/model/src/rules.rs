@@ -1,4 +1,5 @@
-//! Rules for requests, by protocol: pure values that the gateway makes of its cluster's objects, and data planes follow.
+//! Routing rules by protocol: pure values that the gateway builds from its cluster's objects and that data planes
+//! apply.
 
 pub mod http;
 pub mod text;
@@ -10,32 +11,34 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::AppProtocol;
 use crate::name::{NameError, NamespacedName};
 
-/// The latest form of rules, for callers and about them. A sidecar says which one it understands, and gets only rules that this form can
-/// express: it would leave out a condition that it does not know, and let in more than a policy says.
+/// The latest version ("form") of the format of routing and authorization rules. A sidecar reports the version that it
+/// supports, and gets only rules that this version can express. Otherwise it would ignore unknown conditions, and admit
+/// more than a policy allows.
 pub const FORM: u32 = 5;
 
-/// Kinds of routes, in the order of precedence: those of the Gateway API, and Istio's.
+/// Route kinds in order of precedence: the Gateway API's, then Istio's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RouteKind {
     /// `GRPCRoute`.
     Grpc,
     /// `HTTPRoute`.
     Http,
-    /// `TLSRoute`: connections, by the server name that their clients ask for.
+    /// `TLSRoute`: connections, by TLS server name (SNI).
     Tls,
     /// `TCPRoute`: connections.
     Tcp,
-    /// `VirtualService` of Istio. Its rules have another order of precedence, so that it applies only where no other kind does.
+    /// Istio's `VirtualService`. Its rules have a different order of precedence, so it applies only where no other kind
+    /// does.
     Virtual,
 }
 
 impl RouteKind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Self; 5] = [Self::Grpc, Self::Http, Self::Tls, Self::Tcp, Self::Virtual];
-    /// Those of the Gateway API.
+    /// The Gateway API's kinds.
     pub const GATEWAY_API: [Self; 4] = [Self::Grpc, Self::Http, Self::Tls, Self::Tcp];
 
-    /// As manifests have it.
+    /// Returns the kind's name in manifests.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -47,7 +50,7 @@ impl RouteKind {
         }
     }
 
-    /// Whether its routes are for connections whose bytes pass unread, and not for requests.
+    /// Whether this kind routes opaque connections rather than requests.
     #[must_use]
     pub fn is_for_connections(self) -> bool {
         matches!(self, Self::Tls | Self::Tcp)
@@ -60,7 +63,7 @@ impl RouteKind {
     }
 }
 
-/// Whether routes for connections, or else those for requests, apply to ports of this protocol.
+/// Whether connection routes (if `for_connections`) or request routes apply to ports of this protocol.
 fn applies(for_connections: bool, protocol: AppProtocol) -> bool {
     match protocol {
         AppProtocol::Tcp => for_connections,

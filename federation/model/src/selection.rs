@@ -1,7 +1,8 @@
-//! Which instances of a service a session between clusters is for.
+//! The instances of a service that a cross-cluster session is addressed to.
 //!
-//! Gateways pass sessions on unopened, so that only the server name (SNI) can tell it: the label before the service's name does. Sidecars
-//! and gateways that do not know the other forms take the label for the host name of an instance.
+//! Gateways forward sessions without terminating TLS, so only the server name (SNI) can carry the selection: in the
+//! label before the service's name. Sidecars and gateways that do not know the other forms interpret the label as an
+//! instance's host name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,42 +16,45 @@ use crate::name::Label;
 /// Labels of pods.
 pub type Labels = BTreeMap<String, String>;
 
-/// Labels of a pod that other clusters know: `version`, and those that its Service names.
+/// Maximum number of a pod's labels that are advertised to other clusters: `version`, and the labels that its Service
+/// names.
 pub const LABELS_MAX: usize = 4;
 /// The longest name or value of such a label. Kubernetes allows longer names, which nobody is known to use for versions.
 pub const LABEL_TEXT_LEN_MAX: usize = 63;
-/// Variants of a service that other clusters know.
+/// Maximum number of variants of one service that are advertised to other clusters.
 pub const VARIANTS_PER_SERVICE_MAX: usize = 16;
-/// Variants of all services of a cluster that other clusters know.
+/// Maximum number of variants that one cluster advertises to other clusters.
 pub const VARIANTS_PER_CLUSTER_MAX: usize = 10_000;
 
-/// Sidecars of one service that other clusters know by name. Of a larger service, they know none: their gateways balance its sessions.
+/// Maximum number of sidecars of one service that are advertised to other clusters. A larger service advertises none,
+/// and gateways balance its sessions.
 pub const SIDECARS_PER_SERVICE_MAX: usize = 1_000;
-/// Sidecars of all services of a cluster that other clusters know by name: one for each service that a cluster may export.
+/// Maximum number of sidecars that one cluster advertises to other clusters: one for each service that a cluster may
+/// export.
 pub const SIDECARS_PER_CLUSTER_MAX: usize = 50_000;
 
-/// Groups of clients. Each group has sessions of its own, so that there are few; with 32, an instance gets at most a few per cent more than
-/// its part.
+/// The number of client groups. It is small because each group needs its own sessions; with 32, an instance gets at
+/// most a few per cent more than its share.
 const CLIENT_GROUPS: u64 = 32;
 
-/// Instances of a service with the same labels, as other clusters know them.
+/// The instances of a service that have the same advertised labels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Variant {
     /// The labels that they have in common.
     pub labels: Labels,
-    /// How much they can take.
+    /// Their capacity.
     pub capacity: Capacity,
 }
 
 /// The variants of a service in one cluster.
 pub type Variants = Arc<[Variant]>;
 
-/// Identifies a variant by its labels (FNV-1a). All versions have to compute the same.
+/// Identifies a variant by a hash of its labels (FNV-1a). All releases must compute the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VariantId(pub u64);
 
 impl VariantId {
-    /// That of instances with these labels.
+    /// Returns the ID of the variant with these labels.
     #[must_use]
     pub fn of(labels: &Labels) -> Self {
         let bytes = labels.iter().flat_map(|(name, value)| [name.as_bytes(), b"=", value.as_bytes(), b","]).flatten();
@@ -58,12 +62,13 @@ impl VariantId {
     }
 }
 
-/// Identifies a sidecar within its cluster by its address (FNV-1a), which other clusters need not know. All versions have to compute the same.
+/// Identifies a sidecar within its cluster by a hash of its address (FNV-1a), so other clusters need not know the
+/// address. All releases must compute the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SidecarId(pub u64);
 
 impl SidecarId {
-    /// That of the sidecar that takes sessions at `address`.
+    /// Returns the ID of the sidecar that accepts sessions at `address`.
     #[must_use]
     pub fn of(address: SocketAddr) -> Self {
         let port = address.port().to_be_bytes();
@@ -78,10 +83,10 @@ fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Sidecars of a service whose instances take work and are of one variant.
+/// The sidecars of a service's ready instances of one variant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SidecarGroup {
-    /// The variant; `None` for instances of none that other clusters know.
+    /// The variant; `None` for instances that belong to no advertised variant.
     pub variant: Option<VariantId>,
     /// Their ids, sorted.
     pub ids: Vec<SidecarId>,
@@ -90,26 +95,26 @@ pub struct SidecarGroup {
 /// The sidecars of a service in one cluster, by variant.
 pub type Sidecars = Arc<[SidecarGroup]>;
 
-/// Which instances are meant.
+/// The instances that a session is addressed to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Selection {
-    /// The one of a headless service with this host name.
+    /// The instance of a headless service with this host name.
     Instance(Label),
-    /// Any of a variant, or of all.
+    /// Any instance, optionally of one variant.
     Any {
         /// The variant.
         variant: Option<VariantId>,
         /// The group of clients that the session carries. Requests of one group go to one instance.
         clients: Option<u8>,
     },
-    /// The one with a certain sidecar. If it takes no work any more, any other one of the variant.
+    /// The instance with a specific sidecar or, if that is not ready, any other instance of the variant.
     Sidecar {
         /// The sidecar.
         id: SidecarId,
         /// The variant.
         variant: Option<VariantId>,
     },
-    /// As `Any`, of those without a sidecar.
+    /// Like `Any`, but only instances without a sidecar.
     Plain {
         /// The variant.
         variant: Option<VariantId>,
@@ -118,9 +123,9 @@ pub enum Selection {
     },
 }
 
-/// No host has a name that begins like this (RFC 5890 §2.3.1: reserved LDH labels).
+/// No host name has this prefix (RFC 5890 §2.3.1: reserved LDH labels).
 const PREFIX: &str = "is--";
-/// Stands for any variant, and for any clients.
+/// The wildcard for the variant and for the client group.
 const ALL: &str = "all";
 /// Precedes the id of a sidecar.
 const ONE: &str = "one-";
@@ -131,7 +136,7 @@ impl Selection {
     /// All instances.
     pub const ALL: Self = Self::Any { variant: None, clients: None };
 
-    /// The group of a client, which `hash` stands for.
+    /// Returns the group of the client with this `hash`.
     #[must_use]
     pub fn group_of(hash: u64) -> u8 {
         u8::try_from(hash % CLIENT_GROUPS).unwrap_or(0)
@@ -146,7 +151,7 @@ impl Selection {
         }
     }
 
-    /// Any instance of the same variant, unless the instance was named.
+    /// Widens the selection to any instance of the same variant, unless it names an instance by host name.
     #[must_use]
     pub fn widened(&self) -> Self {
         match self {
@@ -158,7 +163,7 @@ impl Selection {
         }
     }
 
-    /// This selection for one group of clients. `None` if this is one instance.
+    /// Narrows the selection to one client group. `None` if it is a single instance.
     #[must_use]
     pub fn for_clients(&self, group: u8) -> Option<Self> {
         let clients = Some(group);
@@ -169,8 +174,9 @@ impl Selection {
         }
     }
 
-    /// The label in the server name: `is--<variant>-<clients>`, the same with `-plain`, `is--one-<sidecar>-<variant>`, or a host name. `None` if all
-    /// instances are meant. Gateways that do not know a form close the connection.
+    /// Returns the label in the server name: `is--<variant>-<clients>`, the same with `-plain`,
+    /// `is--one-<sidecar>-<variant>`, or a host name. `None` if all instances are selected. Gateways that do not know a
+    /// form close the connection.
     #[must_use]
     pub fn label(&self) -> Option<Label> {
         let text = match self {
@@ -217,7 +223,7 @@ fn read_variant(text: &str) -> Option<Option<VariantId>> {
 impl From<Label> for Selection {
     fn from(label: Label) -> Self {
         let read = label.as_str().strip_prefix(PREFIX).and_then(Self::read);
-        // What only a later version understands is the name of no instance either.
+        // A form from a later release is treated as a host name, which matches no instance.
         read.unwrap_or(Self::Instance(label))
     }
 }

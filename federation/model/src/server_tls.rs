@@ -1,37 +1,38 @@
-//! TLS to applications that speak it themselves: instances without a sidecar, and hosts outside the federation.
+//! TLS origination to applications that terminate TLS themselves: instances without a sidecar, and external hosts.
 
 use std::hash::{Hash, Hasher};
 
 use serde::{Deserialize, Serialize};
 
-/// Names that a certificate can have.
+/// Maximum number of names that a server's certificate is checked against.
 pub const NAMES_MAX: usize = 16;
-/// The certificates of authorities, PEM.
+/// Maximum size of the CA certificates in PEM, in bytes.
 pub const ROOTS_BYTES_MAX: usize = 64 * 1024;
 
-/// How such an application is called.
+/// The TLS settings for connecting to such an application.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerTls {
     /// The server name in the TLS handshake; `None` for the host of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_name: Option<String>,
-    /// The certificate must be valid for one of these names; none: for the server name.
+    /// The certificate must be valid for one of these names or, if empty, for the server name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// The authorities of which its certificate must be, PEM; `None` for those that the machine trusts.
+    /// The trusted CA certificates in PEM; `None` for the system's trust store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roots: Option<String>,
 }
 
 impl ServerTls {
-    /// For an application that nobody can verify: it gets no request, also none in the clear.
+    /// Returns settings that trust no CA, for an application that cannot be verified: it gets no requests, not even in
+    /// plaintext.
     #[must_use]
     pub fn closed() -> Self {
         Self { roots: Some(String::new()), ..Self::default() }
     }
 }
 
-/// Without the certificates, which are long, and seldom all that differs.
+/// Skips the certificates, which are long and rarely the only difference.
 impl Hash for ServerTls {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.server_name.hash(state);

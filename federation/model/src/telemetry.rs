@@ -1,8 +1,8 @@
-//! What data planes tell of requests: their access log, traces, and sums of calls.
+//! The telemetry of data planes: access logs, traces, and call statistics.
 //!
-//! The gateway's configuration says what is logged and traced, and Istio's `Telemetry` objects change that for some workloads.
-//! The narrowest object has the last word: one that selects workloads goes before one for its namespace, and that before one for all
-//! namespaces. Of several that are equally narrow, the last by name counts.
+//! The gateway's configuration sets the defaults for logging and tracing, and Istio's `Telemetry` objects override them
+//! for selected workloads. The most specific object wins: a workload selector overrides a namespace-wide object, which
+//! overrides one for all namespaces. Among equally specific objects, the last by name wins.
 
 mod calls;
 mod expression;
@@ -26,14 +26,14 @@ pub use tracing::{Collector, SHARE_MAX, SpanRules, TAGS_MAX, Tag, Tracing};
 /// A value for each side of a workload's calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PerSide<T> {
-    /// For calls that it makes.
+    /// The value for outbound calls.
     pub client: T,
-    /// For calls that it gets.
+    /// The value for inbound calls.
     pub server: T,
 }
 
 impl<T: Clone> PerSide<T> {
-    /// The same for both.
+    /// Uses the same value for both sides.
     pub fn both(value: T) -> Self {
         Self { client: value.clone(), server: value }
     }
@@ -42,20 +42,20 @@ impl<T: Clone> PerSide<T> {
 /// A `Telemetry` object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Telemetry {
-    /// It is about the workloads that one of these selects.
+    /// The object applies to workloads that match any of these selectors.
     pub selects: Vec<Selector>,
-    /// Which requests are logged. `None`: it does not say.
+    /// The access log filter. `None` leaves it unchanged.
     pub logged: PerSide<Option<LogFilter>>,
-    /// How requests are traced.
+    /// The tracing overrides.
     #[serde(default)]
     pub traced: PerSide<SpanRules>,
-    /// What changes about metrics.
+    /// The metric overrides.
     #[serde(default)]
     pub measured: PerSide<Vec<MetricRule>>,
 }
 
 impl Telemetry {
-    /// How narrow it is.
+    /// Returns the object's specificity; higher is more specific.
     fn rank(&self) -> u8 {
         match self.selects.first() {
             Some(Selector::All) => 0,
@@ -65,17 +65,17 @@ impl Telemetry {
     }
 }
 
-/// Which requests get a line in the access log.
+/// Selects the requests that are written to the access log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LogFilter {
-    /// Those that failed: a status of 5xx, no response, or a response flag.
+    /// Failed requests: a 5xx status, no response, or a response flag.
     #[default]
     Errors,
-    /// All.
+    /// All requests.
     All,
-    /// None.
+    /// No requests.
     Off,
-    /// Those for which this holds.
+    /// Requests that match this expression.
     Matching(Arc<Expression>),
 }
 
@@ -115,11 +115,11 @@ impl<'de> Deserialize<'de> for LogFilter {
     }
 }
 
-/// How lines of the access log are written.
+/// The format of access log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// A JSON object with the keys of Istio's.
+    /// A JSON object with Istio's keys.
     #[default]
     Json,
     /// Istio's default line.
@@ -138,23 +138,23 @@ impl FromStr for LogFormat {
     }
 }
 
-/// What one data plane logs and traces.
+/// The telemetry settings of one data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// The filter for each side.
     pub logged: PerSide<LogFilter>,
     /// The format of the lines.
     pub format: LogFormat,
-    /// Whether lines have the query of a path. Queries often contain tokens.
+    /// Whether logged paths include the query. Queries often contain tokens.
     pub with_query: bool,
-    /// How requests are traced. `None`: not at all.
+    /// The tracing settings. `None` disables tracing.
     pub tracing: Option<Tracing>,
-    /// What is different about metrics of calls.
+    /// The overrides for call metrics.
     pub measured: PerSide<Vec<MetricRule>>,
 }
 
 impl Settings {
-    /// These settings with what `objects` say, which are all about the workload.
+    /// Returns these settings overridden by `objects`, all of which must apply to the workload.
     #[must_use]
     pub fn with<'a>(&self, objects: impl IntoIterator<Item = (&'a NamespacedName, &'a Telemetry)>) -> Self {
         let mut objects: Vec<_> = objects.into_iter().collect();
@@ -177,12 +177,12 @@ impl Settings {
     }
 }
 
-/// A finished request, as far as filters look at it.
+/// The attributes of a finished request that filters can test.
 #[derive(Clone, Copy, Debug)]
 pub struct LoggedRequest<'a> {
     /// The status of its response; 0 if none began.
     pub code: u16,
-    /// How long it took, in milliseconds.
+    /// The duration in milliseconds.
     pub milliseconds: u64,
     /// Its method.
     pub method: &'a str,
@@ -190,12 +190,12 @@ pub struct LoggedRequest<'a> {
     pub host: &'a str,
     /// The path without its query.
     pub path: &'a str,
-    /// Whether it came or went over mutual TLS.
+    /// Whether the connection used mutual TLS.
     pub is_mutual_tls: bool,
 }
 
 impl LogFilter {
-    /// Whether a request or connection is logged. Only expressions ask what it was.
+    /// Whether a request or connection is logged. `request` is called only for expression filters.
     #[must_use]
     pub fn takes<'a>(&self, has_failed: bool, request: impl FnOnce() -> LoggedRequest<'a>) -> bool {
         match self {

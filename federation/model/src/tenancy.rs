@@ -1,4 +1,4 @@
-//! The limits between namespaces: whose objects may concern others, and fair shares.
+//! Isolation between namespaces: which namespaces' objects may affect others, and fair shares of common limits.
 //!
 //! Teams share a cluster, and each team writes the objects of its own namespaces.
 
@@ -11,27 +11,28 @@ use crate::name::Label;
 /// Namespaces of the cluster's operators.
 const ROOT_NAMESPACES: [&str; 2] = ["isthmus-system", "istio-system"];
 
-/// Whether a namespace is the operators'. Its policies apply to the workloads of all namespaces.
+/// Whether a namespace is a root namespace, whose policies apply to the workloads of all namespaces.
 #[must_use]
 pub fn is_root(namespace: &Label) -> bool {
     ROOT_NAMESPACES.contains(&namespace.as_str())
 }
 
-/// Namespaces whose objects may concern clients of others: all requests from outside, and calls to external hosts. Root namespaces always may.
+/// Namespaces whose objects may affect the clients of others: all ingress requests, and calls to external hosts. Root
+/// namespaces are always trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "Vec<String>")]
 pub enum TrustedNamespaces {
-    /// All: one team writes the objects of all namespaces.
+    /// All namespaces, for clusters in which one team writes all objects.
     All,
-    /// These.
+    /// The listed namespaces.
     Listed(BTreeSet<Label>),
 }
 
 impl TrustedNamespaces {
-    /// The entry of a list that means all namespaces.
+    /// The list entry that means all namespaces.
     pub const ALL: &str = "*";
 
-    /// Whether the objects of a namespace may concern clients of others.
+    /// Whether the objects of a namespace may affect the clients of others.
     #[must_use]
     pub fn contains(&self, namespace: &Label) -> bool {
         match self {
@@ -56,19 +57,19 @@ impl From<TrustedNamespaces> for Vec<String> {
     }
 }
 
-/// A limit for all namespaces together, with a fair share for each. Below the limit, every namespace gets all that it wants. Above it, those
-/// that want most go short, so that none takes the places of others.
+/// A limit for all namespaces together, with a fair share for each. Below the limit, every namespace gets its full
+/// demand. Above it, the largest consumers are cut back, so that no namespace can crowd out the others.
 #[derive(Clone, Copy, Debug)]
 pub struct SharedLimit {
-    /// How much there is.
+    /// The total available.
     pub limit: usize,
     /// The things that are counted, in the plural: "ServiceEntries".
     pub unit: &'static str,
 }
 
 impl SharedLimit {
-    /// The items that get a place. `wanted` has the namespace of each item, and how much of the limit the item takes. An item that several
-    /// namespaces want counts once. Among equals, the least item comes first.
+    /// Returns the admitted items. `wanted` yields each item with its namespace and its size. An item that several
+    /// namespaces request counts once. On a tie, the item that sorts first wins.
     pub fn admit<'a, T: Ord + Clone>(&self, wanted: impl IntoIterator<Item = (&'a Label, T, usize)>) -> BTreeSet<T> {
         let mut waiting: BTreeMap<&Label, BTreeMap<T, usize>> = BTreeMap::new();
         for (namespace, item, size) in wanted {
@@ -79,7 +80,7 @@ impl SharedLimit {
             let (item, size) = waiting.get_mut(namespace)?.pop_first()?;
             Some((got, item, size, namespace))
         };
-        // The next turn is that of the namespace that has got least.
+        // The namespace that has been granted the least goes next.
         let mut turns = BTreeSet::new();
         turns.extend(namespaces.into_iter().filter_map(|namespace| next(namespace, 0)));
         let (mut admitted, mut left) = (BTreeSet::new(), self.limit);
@@ -91,7 +92,7 @@ impl SharedLimit {
         admitted
     }
 
-    /// The reason to report for an item of `namespace` that got no place.
+    /// Returns the reason to report for an item of `namespace` that was not admitted.
     #[must_use]
     pub fn left_out(&self, namespace: &Label) -> String {
         let Self { limit, unit } = self;

@@ -1,8 +1,8 @@
-//! How a data plane treats requests to a service.
+//! Traffic policy: a data plane's handling of requests to a service.
 //!
-//! The default is what a service gets that no rule speaks of: resilient, and careful with whoever is in trouble. A rule
-//! changes values here, and nothing in the code that goes by them. Where values come from elsewhere, [`TrafficPolicy::check`] holds
-//! them to their bounds: beyond those, what is sent or counted would make no sense, or overflow.
+//! The default applies to services without a rule: it is resilient, and avoids adding load to failing destinations. A
+//! rule changes only these values, not the code that uses them. [`TrafficPolicy::check`] validates values from outside
+//! sources: beyond its bounds, they would be meaningless or overflow.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -14,47 +14,48 @@ use crate::locality::Locality;
 use crate::name::Label;
 use crate::server_tls::ServerTls;
 
-/// What is counted in a row before a destination is left out, and what may be under way: more than any one process can have.
+/// Maximum for consecutive-failure thresholds and concurrency limits: more than any one process can reach.
 pub const COUNT_MAX: u64 = 1_000_000;
-/// Retries that requests and seconds earn: more than this is no ration.
+/// Maximum rate at which requests and seconds earn retries. A higher rate would not limit anything.
 pub const EARNED_MAX: u64 = 100_000;
-/// How long a destination is left out. Within a day, somebody looks.
+/// Maximum ejection time. An operator will investigate within a day.
 pub const EJECTED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a destination is left out at least: a shorter time would have passed before the next request.
+/// Minimum ejection time. A shorter ejection would end before the next request.
 pub const EJECTED_MIN: Duration = Duration::from_millis(1);
-/// How long a request pauses before it is sent again. Its client would not wait longer.
+/// Maximum backoff before a retry. The client would not wait longer.
 pub const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long it may take until all requests have come, or come back.
+/// Maximum duration of slow start and of failback.
 pub const ARRIVAL_MAX: Duration = Duration::from_secs(60 * 60);
-/// Localities among which a service divides its requests, and ports with a policy of their own.
+/// Maximum number of locality shares of a service, and of ports with their own policy.
 pub const PARTS_MAX: usize = 64;
-/// All of a whole.
+/// 100 %, in per mille.
 pub const WHOLE_PERMILLE: u32 = 1_000;
 
-/// How requests to a service are treated.
+/// The traffic policy of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficPolicy {
-    /// When a destination is left out.
+    /// Outlier detection: the conditions for ejecting a destination.
     pub outliers: OutlierDetection,
-    /// How much one data plane has under way.
+    /// The concurrency limits of one data plane.
     pub limits: CircuitBreaker,
-    /// What is sent again.
+    /// The retry budget.
     pub retries: RetryBudget,
-    /// How requests come to what has just come.
+    /// Slow start and failback.
     pub arrival: Warmup,
-    /// What requests of one client have in common, which then go to one instance.
+    /// The session affinity key: requests with the same value go to one instance.
     #[serde(default)]
     pub affinity: Option<Affinity>,
-    /// The region that takes over first where the own one cannot serve; `None` for any.
+    /// The first region to fail over to when the local one cannot serve; `None` for any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_region: Option<Label>,
-    /// How requests are divided among localities; empty: the nearest take what they can. Others than these get none.
+    /// The distribution of requests among localities; unlisted localities get none. If empty, the nearest take as much
+    /// as they can.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<LocalityShare>,
-    /// How instances without a sidecar are called that speak TLS themselves; `None`: in the clear.
+    /// TLS origination to instances without a sidecar; `None` for plaintext.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Arc<ServerTls>>,
-    /// Ports with a policy of their own, which has no ports.
+    /// Per-port policies, which cannot have per-port policies themselves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<u16, Arc<Self>>,
 }
@@ -66,14 +67,14 @@ pub struct LocalityShare {
     pub region: Option<Label>,
     /// The zone; `None` for all of the region.
     pub zone: Option<Label>,
-    /// Whether the own cluster is among them.
+    /// Whether the share includes the local cluster.
     pub own: bool,
-    /// How much, in per mille of all shares.
+    /// The share of all requests, in per mille.
     pub permille: u32,
 }
 
 impl LocalityShare {
-    /// How specifically it names the place of another cluster; `None` if that is elsewhere.
+    /// Returns how specifically the share matches another cluster's locality; `None` if it does not match.
     #[must_use]
     pub fn rank(&self, locality: &Locality) -> Option<u8> {
         match (&self.region, &self.zone) {
@@ -83,7 +84,7 @@ impl LocalityShare {
         }
     }
 
-    /// The share that `locality` belongs to: the most specific.
+    /// Returns the index of the most specific share that matches `locality`.
     #[must_use]
     pub fn of(shares: &[Self], locality: &Locality) -> Option<usize> {
         let ranked = shares.iter().enumerate().filter_map(|(index, share)| Some((share.rank(locality)?, index)));
@@ -91,33 +92,34 @@ impl LocalityShare {
     }
 }
 
-/// What requests have in common that go to the same instance.
+/// The request attribute that is the key for session affinity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Affinity {
     /// A header, by its lower-case name.
     Header(String),
-    /// A parameter of the query.
+    /// A query parameter.
     Query(String),
     /// A cookie.
     Cookie {
         /// Its name.
         name: String,
-        /// Clients without it get one for this path, and for so long. No time: until the browser is closed.
+        /// The path and lifetime of the cookie that is set for clients without one. A zero lifetime makes it a session
+        /// cookie.
         given: Option<(String, Duration)>,
     },
     /// The client's address.
     Address,
 }
 
-/// A value of a policy that makes no sense.
+/// A policy value that is out of bounds.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{value}: {least} to {most} is possible")]
 pub struct OutOfBounds {
-    /// Which value: its place in [`TrafficPolicy`].
+    /// The field's path in [`TrafficPolicy`].
     pub value: &'static str,
-    /// The least that it may be.
+    /// The minimum.
     pub least: u128,
-    /// The most.
+    /// The maximum.
     pub most: u128,
 }
 
@@ -129,10 +131,10 @@ impl TrafficPolicy {
         USUAL.clone()
     }
 
-    /// Whether every value is within its bounds.
+    /// Checks that every value is within its bounds.
     ///
     /// # Errors
-    /// The first that is not. Durations are told in milliseconds.
+    /// The first value that is out of bounds. Durations are reported in milliseconds.
     pub fn check(&self) -> Result<(), OutOfBounds> {
         let Self { outliers, limits, retries, arrival, affinity: _, next_region: _, tls: _, shares, ports } = self;
         let parts = (0, PARTS_MAX as u128);
@@ -175,28 +177,28 @@ impl TrafficPolicy {
     }
 }
 
-/// When a destination is left out, and for how long (outlier detection).
+/// Outlier detection: the conditions and durations of ejections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutlierDetection {
-    /// Failures in a row to reach it.
+    /// The consecutive connection failures that eject a destination.
     pub connect_failures: u32,
-    /// Failures in a row of sessions that broke while a request was on them.
+    /// The consecutive sessions broken during a request that eject a destination.
     pub resets: u32,
-    /// 5xx in a row.
+    /// The consecutive 5xx responses that eject a destination.
     pub server_errors: u32,
-    /// For how long at first. Each further time is twice as long.
+    /// The duration of the first ejection. Each further ejection lasts twice as long.
     pub first: Duration,
-    /// For how long at most, so that recovery is noticed.
+    /// The maximum duration of an ejection, so that recovery is noticed.
     pub longest: Duration,
-    /// How many of a service's destinations may be left out for answers that they gave, in per mille. There is no such
-    /// bound on those that cannot be reached.
+    /// The maximum share of a service's destinations that may be ejected for their responses, in per mille. Ejections
+    /// of unreachable destinations have no such limit.
     pub share_max_permille: u32,
 }
 
 impl Default for OutlierDetection {
-    /// An unreachable destination is certain; one broken session may be a restart; the application's own errors may be the
-    /// requests' fault, and when most instances give them, leaving those out leaves too few (Envoy's `consecutive_5xx` is 5 too).
-    /// The first ejection is short, because a restart looks like a failure.
+    /// A connection failure is conclusive, but one broken session may be a restart. Application errors may be caused by
+    /// the requests, and if most instances return them, ejecting those leaves too few (Envoy's `consecutive_5xx` is 5
+    /// too). The first ejection is short, because a restart looks like a failure.
     fn default() -> Self {
         Self {
             connect_failures: 1,
@@ -209,47 +211,49 @@ impl Default for OutlierDetection {
     }
 }
 
-/// How much one data plane has under way to a service (circuit breaking). What is more is refused at once: waiting would make
-/// a slow service slower.
+/// Circuit breaking: one data plane's concurrency limits for a service. The excess is refused at once, because queueing
+/// would make a slow service slower.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircuitBreaker {
-    /// Requests.
+    /// Maximum number of requests in flight.
     pub requests: usize,
-    /// TCP connections.
+    /// Maximum number of TCP connections.
     pub connections: usize,
-    /// Of both, those that wait for a session.
+    /// Maximum number of requests and connections that wait for a session.
     pub pending: usize,
-    /// Requests that are being sent again.
+    /// Maximum number of retries in flight.
     pub retries: usize,
 }
 
 impl Default for CircuitBreaker {
-    /// Four times what Envoy allows a cluster (1,024 each): a service here may stand for many clusters. Connections rest in the pools of
-    /// clients, of which a gateway serves many: four clients may have as many as one may.
+    /// Four times Envoy's limits for a cluster (1,024 each), because a service here may span many clusters. The
+    /// connection limit is higher: connections idle in the pools of clients, and a gateway serves many clients, so it
+    /// allows four clients their per-client maximum.
     fn default() -> Self {
         Self { requests: 4_096, connections: 16_384, pending: 4_096, retries: 512 }
     }
 }
 
-/// What is sent again. What was never sent goes elsewhere whatever this says, for nobody saw it; where nobody else is left, this says how
-/// often those that refused it are tried over.
+/// The retry budget. A request that was never sent goes to another destination regardless of the budget, because no
+/// upstream saw it. When no other destination is left, the budget limits how often those that refused the request are
+/// retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetryBudget {
-    /// Retries that a request earns, in per mille.
+    /// The retries that each request earns, in per mille.
     pub per_request_permille: u64,
-    /// Retries that a second earns, so that a service with little traffic is retried too.
+    /// The retries earned per second, so that requests to a service with little traffic are retried too.
     pub per_second: u64,
-    /// Retries that can be saved up, and what a service starts with: when a busy session breaks, everything on it is retried at
-    /// once.
+    /// The maximum and initial balance of retries: when a busy session breaks, all of its requests are retried at once.
     pub saved_max: u64,
-    /// The longest pause before the first. Pauses are drawn between nothing and this, which doubles.
+    /// The maximum backoff before the first retry. Each backoff is random between zero and this bound, which doubles
+    /// with each retry.
     pub pause: Duration,
-    /// The longest pause of all.
+    /// The cap on that bound.
     pub pause_max: Duration,
 }
 
 impl Default for RetryBudget {
-    /// A fifth of the requests and ten a second, as Linkerd's; pauses as Envoy's (25 ms, at most 250 ms).
+    /// A fifth of the requests plus ten per second, as in Linkerd; backoff as in Envoy (25 ms, at most 250 ms).
     fn default() -> Self {
         Self {
             per_request_permille: 200,
@@ -261,19 +265,20 @@ impl Default for RetryBudget {
     }
 }
 
-/// How requests come to what has just come, or come back.
+/// The ramp-up of traffic to new or recovered destinations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warmup {
-    /// How long until a destination that joined others, or is back, gets its full share (slow start).
+    /// The time until a new or recovered destination gets its full share (slow start).
     pub slow_start: Duration,
-    /// How long a nearer level has to be well before requests come back to it.
+    /// The time for which a nearer priority level must be healthy before traffic returns to it.
     pub failback_after: Duration,
-    /// How long until all have come back.
+    /// The time over which all traffic then returns.
     pub failback_within: Duration,
 }
 
 impl Default for Warmup {
-    /// Caches are cold and pools empty for some seconds; what fails right after its return has not taken everything then.
+    /// Caches are cold and pools empty for some seconds. A destination that fails again right after its return has not
+    /// yet received all traffic.
     fn default() -> Self {
         Self {
             slow_start: Duration::from_secs(10),

@@ -1,4 +1,4 @@
-//! Services that decide about requests: Envoy's `ext_authz`.
+//! External authorization services: Envoy's `ext_authz`.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use super::Pattern;
 use crate::name::ServiceName;
 use crate::rules::http::Field;
 
-/// Headers, and patterns of headers, in each list of [`HttpCheck`].
+/// Maximum number of headers or header patterns in each list of [`HttpCheck`].
 pub const HEADERS_MAX: usize = 64;
-/// How long a check may take: Envoy waits for 200 ms, and Istio for 600 s.
+/// Maximum timeout of a check. Envoy's default is 200 ms, and Istio's 600 s.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The most of a request's body that a service gets.
+/// Maximum number of request body bytes sent to an authorizer.
 pub const BODY_MAX: u32 = 64 * 1024;
 
-/// A service that decides about requests.
+/// An external service that allows or denies requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalAuthorizer {
     /// The service.
@@ -25,50 +25,50 @@ pub struct ExternalAuthorizer {
     pub port: u16,
     /// The protocol.
     pub protocol: CheckProtocol,
-    /// How long it may take.
+    /// The timeout of a check.
     pub timeout: Duration,
-    /// Whether requests pass while it does not answer.
+    /// Whether requests are allowed when the authorizer does not answer.
     pub fail_open: bool,
-    /// The status of requests that are denied because it does not answer.
+    /// The status of requests that are denied because the authorizer does not answer.
     pub status_on_error: u16,
-    /// What it gets of the request's body.
+    /// Settings for sending the request body to the authorizer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<BodyCheck>,
 }
 
-/// How much of a request's body is sent with the question.
+/// Settings for including the request body in a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BodyCheck {
-    /// Bytes; at most [`BODY_MAX`].
+    /// The size limit in bytes; at most [`BODY_MAX`].
     pub max_len: u32,
-    /// Whether only the beginning of a longer body is sent. Otherwise, such requests are refused.
+    /// Whether a longer body is sent truncated. Otherwise, such requests are refused.
     pub allow_partial: bool,
-    /// Whether gRPC services get it as bytes, and not as text.
+    /// Whether gRPC authorizers get the body as bytes rather than as a string.
     pub as_bytes: bool,
 }
 
 /// The protocol of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckProtocol {
-    /// By `envoy.service.auth.v3.Authorization/Check`.
+    /// A call of `envoy.service.auth.v3.Authorization/Check`.
     Grpc,
-    /// With a request of the same method and path. The status 200 permits it.
+    /// An HTTP request with the same method and path. Status 200 allows the original request.
     Http(HttpCheck),
 }
 
-/// What goes from one request to the other. Names of headers are in lower case.
+/// The data copied between the original request and an HTTP check. Header names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpCheck {
-    /// What precedes the path.
+    /// The prefix added to the path.
     pub path_prefix: String,
-    /// Further headers of the request that the service gets. It always gets `Host` and `Authorization`.
+    /// Additional request headers sent to the authorizer. `Host` and `Authorization` are always sent.
     pub from_request: Vec<Pattern>,
-    /// Headers that are written into the question.
+    /// Headers added to the check request.
     pub added: Vec<Field>,
-    /// Headers of its answer that the application gets.
+    /// Headers of the authorizer's response that are passed to the application.
     pub to_application: Vec<Pattern>,
-    /// Headers of its answer that the client gets with a refusal. None: all.
+    /// Headers of the authorizer's response that the client gets with a denial. Empty means all.
     pub to_refused: Vec<Pattern>,
-    /// Headers of its answer that the client gets with the application's response.
+    /// Headers of the authorizer's response that the client gets with the application's response.
     pub to_admitted: Vec<Pattern>,
 }

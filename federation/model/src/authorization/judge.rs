@@ -1,4 +1,4 @@
-//! The decision.
+//! Evaluates authorization policies for a request or connection.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -13,47 +13,47 @@ use crate::name::{NamespacedName, ServiceName};
 use crate::path::{PathError, RequestPath};
 use crate::spiffe::SpiffeId;
 
-/// Claims whose text is a list, with spaces between its items (RFC 8693 §4.2, and Keycloak's).
+/// Claims whose value is a space-separated list (RFC 8693 §4.2, and Keycloak's).
 const LISTS_WITH_SPACES: [&str; 2] = ["scope", "permission"];
 
-/// What a caller asks for.
+/// The attributes of a request or connection to authorize.
 #[derive(Clone, Copy)]
 pub struct AccessRequest<'a> {
-    /// Who calls; `None` when nobody vouches for the caller.
+    /// The caller's identity; `None` if it is unauthenticated.
     pub peer: Option<&'a SpiffeId>,
     /// The region of the caller's cluster.
     pub region: Option<&'a str>,
     /// The caller's address; `None` if it is hidden behind another cluster's gateway.
     pub address: Option<IpAddr>,
-    /// The address of the client for whom a gateway calls; else the caller's.
+    /// The original client's address if the caller is a gateway, otherwise the caller's.
     pub client_address: Option<IpAddr>,
-    /// The address of the workload that is called, if it is one.
+    /// The destination's address, if the destination is a workload.
     pub destination: Option<IpAddr>,
     /// The server name of the TLS handshake.
     pub server_name: Option<&'a str>,
-    /// The services that it may be for: one, unless only the port is known.
+    /// The possible target services: exactly one, unless only the port is known.
     pub services: &'a [ServiceName],
     /// The port of the application.
     pub port: u16,
-    /// What only a request of HTTP has; `None` for bytes.
+    /// The HTTP attributes; `None` for a TCP connection.
     pub http: Option<&'a dyn HttpRequest>,
 }
 
-/// A request, as far as rules ask for it.
+/// The attributes of an HTTP request that rules can match.
 pub trait HttpRequest {
-    /// Its method.
+    /// Returns the method.
     fn method(&self) -> &str;
-    /// Its path as it was sent, without its query.
+    /// Returns the path as it was sent, without the query.
     fn path(&self) -> &str;
-    /// Its host in lower case, and the port. `None` if it has none, as with HTTP/1.0.
+    /// Returns the lower-case host and the port. `None` if the request has no host, as with HTTP/1.0.
     fn host(&self) -> Option<(String, u16)>;
-    /// The values of a header, by its lower-case name.
+    /// Returns the values of a header, by its lower-case name.
     fn header(&self, name: &str) -> Vec<Cow<'_, str>>;
-    /// Its token, if it has a valid one.
+    /// Returns the request's token, if it has a valid one.
     fn token(&self) -> Option<&Token>;
 }
 
-/// That something may be passed on. Only [`judge`] makes one.
+/// Proof that the policies allow a request or connection. [`judge`] returns it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Permitted {
     path: Option<String>,
@@ -62,7 +62,7 @@ pub struct Permitted {
 }
 
 impl Permitted {
-    /// Both, of the same request: judged by its path if one of them is.
+    /// Merges two decisions about the same request. Keeps the normalized path if either has one.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         for check in other.checks {
@@ -73,46 +73,48 @@ impl Permitted {
         Self { path: self.path.or(other.path), audited: self.audited.or(other.audited), ..self }
     }
 
-    /// The services that have to permit it too.
+    /// Returns the external authorizers that must also allow the request.
     #[must_use]
     pub fn checks(&self) -> &[Arc<ExternalAuthorizer>] {
         &self.checks
     }
 
-    /// The first policy by which it is logged.
+    /// Returns the first `AUDIT` policy that matched.
     #[must_use]
     pub fn audited(&self) -> Option<&NamespacedName> {
         self.audited.as_ref()
     }
 
-    /// What to pass on in place of the path, where rules are about paths and it had dot segments: what was judged.
+    /// Returns the path to forward instead of the original, if rules compare paths and it had dot segments: the path
+    /// that was authorized.
     #[must_use]
     pub fn into_path(self) -> Option<String> {
         self.path
     }
 }
 
-/// Why it may not. Callers learn the name of the policy that refuses them, and not who else is let in.
+/// The reason for a denial. Callers learn the name of the policy that denies them, but not which other callers are
+/// allowed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
-    /// This policy denies it.
+    /// This `DENY` policy matched.
     #[error("AuthorizationPolicy {0} there denies it")]
     Denied(NamespacedName),
-    /// There are policies that allow something, and none of them this.
+    /// There are `ALLOW` policies, and none matched.
     #[error("no authorization policy there allows it")]
     NotAllowed,
-    /// There are policies about paths, and this is none that has one meaning.
+    /// Policies compare paths, and the path is malformed or ambiguous.
     #[error("authorization policies there are about paths: {0}")]
     Path(#[from] PathError),
 }
 
-/// Decides by the rules that are about the workload where it lands.
+/// Evaluates the policies that apply to the destination workload.
 ///
 /// # Errors
 /// The [`Denial`].
 pub fn judge<'a>(
     rules: impl IntoIterator<Item = (&'a NamespacedName, &'a Arc<AccessRules>)>,
-    asking: &AccessRequest<'_>,
+    access: &AccessRequest<'_>,
 ) -> Result<Permitted, Denial> {
     let rules: Vec<_> = rules.into_iter().collect();
     if rules.is_empty() {
@@ -124,16 +126,16 @@ pub fn judge<'a>(
         Action::Custom(_) => true,
         Action::Audit => false,
     });
-    let path = asking.http.filter(|_| about_paths).map(|http| RequestPath::read(http.path())).transpose()?;
-    // Policies that only log refuse no path.
+    let path = access.http.filter(|_| about_paths).map(|http| RequestPath::read(http.path())).transpose()?;
+    // `AUDIT` policies never cause a path to be rejected.
     let is_audited = |says: &AccessRules| says.action == Action::Audit && says.is_about_paths();
-    let for_audit = asking.http.filter(|_| path.is_none() && rules.iter().any(|(_, says)| is_audited(says)));
+    let for_audit = access.http.filter(|_| path.is_none() && rules.iter().any(|(_, says)| is_audited(says)));
     let for_audit = for_audit.and_then(|http| RequestPath::read(http.path()).ok());
-    let judged = path.as_ref().or(for_audit.as_ref()).map(RequestPath::with_all_slashes);
+    let compared_path = path.as_ref().or(for_audit.as_ref()).map(RequestPath::with_all_slashes);
     let request = Request {
-        principal: asking.peer.map(ToString::to_string),
-        asking,
-        path: judged.as_deref().or(asking.http.map(HttpRequest::path)),
+        principal: access.peer.map(ToString::to_string),
+        access,
+        path: compared_path.as_deref().or(access.http.map(HttpRequest::path)),
     };
     let mut denies = rules.iter().filter(|(_, says)| says.action == Action::Deny);
     if let Some((name, _)) = denies.find(|(_, says)| request.matches(says)) {
@@ -154,21 +156,21 @@ pub fn judge<'a>(
     }
     let audited = rules.iter().find(|(_, says)| says.action == Action::Audit && request.matches(says));
     let audited = audited.map(|(name, _)| NamespacedName::clone(name));
-    drop(judged);
+    drop(compared_path);
     Ok(Permitted { path: path.and_then(RequestPath::into_changed), checks, audited })
 }
 
-/// What rules compare with.
+/// A request, prepared for comparison with rules.
 struct Request<'a> {
-    asking: &'a AccessRequest<'a>,
+    access: &'a AccessRequest<'a>,
     /// The peer's SPIFFE ID.
     principal: Option<String>,
-    /// In canonical form with all slashes, if any rule asks for it.
+    /// The path; in canonical form with repeated slashes kept, if any rule compares paths.
     path: Option<&'a str>,
 }
 
 impl Request<'_> {
-    /// Whether one of the rules holds. What is in doubt holds, unless it would let the caller in.
+    /// Whether any rule matches. An ambiguous case counts as a match, except in an `ALLOW` policy.
     fn matches(&self, says: &AccessRules) -> bool {
         let denies = says.action != Action::Allow;
         says.rules.iter().any(|rule| self.is(rule, denies))
@@ -182,37 +184,37 @@ impl Request<'_> {
 
     fn is_from(&self, source: &Source, denies: bool) -> bool {
         let Source { principals, namespaces, clusters, addresses, client_addresses, token_principals } = source;
-        let workload = self.asking.peer.and_then(SpiffeId::as_workload);
+        let workload = self.access.peer.and_then(SpiffeId::as_workload);
         let namespace = workload.map(|workload| workload.namespace.as_str());
         let principal = self.principal.as_deref();
-        // A gateway calls for clients that nobody vouches for. Unless a rule names it, its identity admits nobody.
-        let is_vouched_for = workload.is_some() || names_gateway(principals, principal);
-        let cluster = self.asking.peer.filter(|_| denies || is_vouched_for);
+        // A gateway forwards requests of unauthenticated clients. Its identity grants access only if the rule names it.
+        let is_authenticated = workload.is_some() || names_gateway(principals, principal);
+        let cluster = self.access.peer.filter(|_| denies || is_authenticated);
         let cluster = cluster.map(|peer| peer.trust_domain.cluster.as_str());
         if !is_known(namespaces, namespace, denies)
             || !is_known(clusters, cluster, denies)
-            || !is_in(addresses, self.asking.address, denies)
-            || !is_in(client_addresses, self.asking.client_address, denies)
+            || !is_in(addresses, self.access.address, denies)
+            || !is_in(client_addresses, self.access.client_address, denies)
             || !self.has_token(token_principals, Token::principal, denies)
         {
             return false;
         }
-        if is_vouched_for {
+        if is_authenticated {
             return is_known(principals, principal, denies);
         }
         is_known(principals, None, denies) || (denies && is_known(principals, principal, denies))
     }
 
     fn has_token(&self, wanted: &ValueMatch<Pattern>, property: impl Fn(&Token) -> Option<&str>, denies: bool) -> bool {
-        match self.asking.http {
+        match self.access.http {
             Some(http) => is_known(wanted, http.token().and_then(property), denies),
             None => denies || wanted.is_any(),
         }
     }
 
     fn is_for(&self, Operation { services, ports, methods, paths, hosts }: &Operation, denies: bool) -> bool {
-        let asking = self.asking;
-        let of_http = match asking.http {
+        let access = self.access;
+        let of_http = match access.http {
             Some(http) => {
                 let path = self.path.unwrap_or_else(|| http.path());
                 is_method(methods, http.method(), denies)
@@ -221,21 +223,21 @@ impl Request<'_> {
             }
             None => denies || (methods.is_any() && paths.is_any() && hosts.is_any()),
         };
-        of_http && ports.holds(|port| *port == asking.port) && is_service(services, asking.services, denies)
+        of_http && ports.holds(|port| *port == access.port) && is_service(services, access.services, denies)
     }
 
     fn meets(&self, condition: &Condition, denies: bool) -> bool {
         let (property, wanted) = match condition {
             Condition::Source(source) => return self.is_from(source, denies),
             Condition::Operation(operation) => return self.is_for(operation, denies),
-            Condition::Destination(wanted) => return is_in(wanted, self.asking.destination, denies),
+            Condition::Destination(wanted) => return is_in(wanted, self.access.destination, denies),
             Condition::Text(property, wanted) => (property, wanted),
         };
-        match (property, self.asking.http) {
-            (Property::ServerName, _) => is_known(wanted, self.asking.server_name, denies),
+        match (property, self.access.http) {
+            (Property::ServerName, _) => is_known(wanted, self.access.server_name, denies),
             (Property::Region, _) => {
-                let is_vouched_for = self.asking.peer.and_then(SpiffeId::as_workload).is_some();
-                is_known(wanted, self.asking.region.filter(|_| denies || is_vouched_for), denies)
+                let is_authenticated = self.access.peer.and_then(SpiffeId::as_workload).is_some();
+                is_known(wanted, self.access.region.filter(|_| denies || is_authenticated), denies)
             }
             (Property::Header(_) | Property::Claim(_), None) => denies || wanted.is_any(),
             (Property::Header(name), Some(http)) => is_header(wanted, &http.header(name), denies),
@@ -252,7 +254,7 @@ impl Request<'_> {
     }
 }
 
-/// Whether one of the patterns is about gateways, and about this one.
+/// Whether any pattern explicitly refers to gateways and matches this one.
 fn names_gateway(wanted: &ValueMatch<Pattern>, principal: Option<&str>) -> bool {
     let is_named =
         |pattern: &Pattern| pattern.text().contains("/gateway") && principal.is_some_and(|id| pattern.matches(id));
@@ -268,7 +270,7 @@ fn is_known(wanted: &ValueMatch<Pattern>, text: Option<&str>, denies: bool) -> b
     }
 }
 
-/// The same for an address.
+/// Like [`is_known`], for an address.
 fn is_in(wanted: &ValueMatch<IpNet>, address: Option<IpAddr>, denies: bool) -> bool {
     match address {
         Some(address) => wanted.holds(|network| network.contains(&address.to_canonical())),
@@ -276,7 +278,7 @@ fn is_in(wanted: &ValueMatch<IpNet>, address: Option<IpAddr>, denies: bool) -> b
     }
 }
 
-/// The same for a claim, which can have several texts.
+/// Like [`is_known`], for a claim, which can have several values.
 fn has_claim<'a>(wanted: &ValueMatch<Pattern>, texts: impl Iterator<Item = &'a str> + Clone, denies: bool) -> bool {
     if texts.clone().next().is_none() {
         return holds_for_unknown(wanted, denies);
@@ -288,8 +290,9 @@ fn holds_for_unknown<T>(wanted: &ValueMatch<T>, denies: bool) -> bool {
     wanted.is_any() || (denies && wanted.any_of.is_empty())
 }
 
-/// Whether a header has a value. Of several fields of the name, some applications read the first, some the last, and some all of them
-/// with commas between: one reading is enough to deny, and all have to be allowed. A header that is not there has none of the values.
+/// Whether a header matches. If it is repeated, applications read the first value, the last, or all joined by commas:
+/// one matching interpretation is enough to deny, and all must match to allow. A missing header matches none of the
+/// values.
 fn is_header(wanted: &ValueMatch<Pattern>, fields: &[Cow<'_, str>], denies: bool) -> bool {
     let joined = (fields.len() > 1).then(|| fields.join(","));
     let readings = || fields.iter().map(|field| &**field).chain(joined.as_deref());
@@ -301,24 +304,25 @@ fn is_header(wanted: &ValueMatch<Pattern>, fields: &[Cow<'_, str>], denies: bool
         && !wanted.none_of.iter().any(|pattern| is(pattern, !denies))
 }
 
-/// Whether a host is meant, by itself or with its port.
+/// Whether the host matches, with or without its port.
 fn is_host(wanted: &ValueMatch<Pattern>, host: Option<(String, u16)>, denies: bool) -> bool {
     let Some((host, port)) = host else { return holds_for_unknown(wanted, denies) };
     let with_port = format!("{host}:{port}");
     wanted.holds(|pattern| pattern.matches(&host) || pattern.matches(&with_port))
 }
 
-/// Of several services that may be meant, one is enough to deny, and all have to be allowed. So it is for the ways to read a path.
+/// Whether the service matches. Of several possible services, one match is enough to deny, and all must match to allow,
+/// as for the interpretations of a path.
 fn is_service(wanted: &ValueMatch<ServiceName>, services: &[ServiceName], denies: bool) -> bool {
-    let mut meant = services.iter().map(|service| wanted.holds(|one| one == service));
+    let mut matching = services.iter().map(|service| wanted.holds(|one| one == service));
     match services {
         [] => wanted.is_any() || denies,
-        _ if denies => meant.any(|meant| meant),
-        _ => meant.all(|meant| meant),
+        _ if denies => matching.any(|matching| matching),
+        _ => matching.all(|matching| matching),
     }
 }
 
-/// Some applications take a method in lower case for the one in upper case.
+/// Whether the method matches. Some applications treat a lower-case method as the upper-case one.
 fn is_method(wanted: &ValueMatch<Pattern>, method: &str, denies: bool) -> bool {
     let upper = method.to_ascii_uppercase();
     let (of, not) = if denies { (upper.as_str(), method) } else { (method, upper.as_str()) };
@@ -328,6 +332,7 @@ fn is_method(wanted: &ValueMatch<Pattern>, method: &str, denies: bool) -> bool {
 
 fn is_path(wanted: &ValueMatch<Pattern>, path: &str, denies: bool) -> bool {
     let of = wanted.any_of.is_empty() || wanted.any_of.iter().any(|pattern| pattern.matches_path(path, denies));
-    // What is excluded from a denial has to be it in every reading; from a permission, in none.
+    // An exclusion from a `DENY` rule must match in every interpretation; one from an `ALLOW` rule applies if it
+    // matches in any.
     of && !wanted.none_of.iter().any(|pattern| pattern.matches_path(path, !denies))
 }

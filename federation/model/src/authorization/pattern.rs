@@ -1,8 +1,9 @@
-//! Texts that rules compare with, as Istio has them: the whole, a beginning (`a*`), an end (`*a`), or anything (`*`). Paths can also be
-//! templates, with `{*}` for one segment and `{**}` for any number of them. There is no other sign with a meaning, so that no dot stands
-//! for another character.
+//! String patterns of rules, as in Istio: exact, prefix (`a*`), suffix (`*a`) or presence (`*`). Paths can also be
+//! templates, with `{*}` for one segment and `{**}` for any number of them. No other character is special, so a dot
+//! matches only a dot.
 //!
-//! What could never match is refused when it is read: a rule that denies and never matches is worse than none.
+//! A pattern that could never match is rejected when it is parsed: a `DENY` rule that never matches is worse than no
+//! rule.
 
 use std::fmt;
 
@@ -13,33 +14,33 @@ use crate::name::{Label, NameError};
 use crate::path;
 use crate::spiffe::SpiffeId;
 
-/// The longest text. Paths are the longest ones.
+/// Maximum length of a pattern, in bytes. Path patterns are the longest.
 pub const PATTERN_BYTES_MAX: usize = 1_024;
-/// What every SPIFFE ID begins with.
+/// The prefix of every SPIFFE ID.
 const SCHEME: &str = "spiffe://";
 
-/// Texts of a kind.
+/// A pattern that matches strings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Pattern {
-    /// This one.
+    /// Exactly this string.
     Exact(String),
-    /// Those that begin with this.
+    /// Strings with this prefix.
     Prefix(String),
-    /// Those that end with this.
+    /// Strings with this suffix.
     Suffix(String),
-    /// Any that is not empty.
+    /// Any non-empty string.
     Any,
-    /// Paths in which `{*}` stands for one segment, and `{**}` for what is left.
+    /// A path template in which `{*}` matches one segment, and `{**}` any number of them.
     Template(String),
 }
 
-/// A text that could never match, or that is no pattern.
+/// A pattern that is malformed or could never match.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct PatternError(String);
 
 impl PatternError {
-    /// `why` goes on after the quoted text: "is not a port number".
+    /// Creates an error in which `why` follows the quoted text: "is not a port number".
     pub fn new(text: &str, why: impl fmt::Display) -> Self {
         Self(format!("{text:?} {why}"))
     }
@@ -103,7 +104,7 @@ impl Pattern {
         }
     }
 
-    /// Reads a pattern of paths, whose text has to be as paths are when they are compared ([`crate::path`]).
+    /// Reads a pattern of paths, which must be in the canonical form in which paths are compared ([`crate::path`]).
     ///
     /// # Errors
     /// [`PatternError`].
@@ -128,7 +129,7 @@ impl Pattern {
         }
     }
 
-    /// Reads a pattern of hosts, in whatever case. With a colon, it is about the port too.
+    /// Reads a case-insensitive pattern of hosts. With a colon, it matches the port too.
     ///
     /// # Errors
     /// [`PatternError`].
@@ -136,7 +137,7 @@ impl Pattern {
         Self::read(&text.to_ascii_lowercase())
     }
 
-    /// Reads a pattern of texts that can be anything, such as values of headers and claims.
+    /// Reads a pattern of arbitrary strings, such as header values and claims.
     ///
     /// # Errors
     /// [`PatternError`].
@@ -174,7 +175,7 @@ impl Pattern {
         Ok(pattern)
     }
 
-    /// Whether it means `text`, byte for byte.
+    /// Whether the pattern matches `text`, byte for byte.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
         match self {
@@ -186,7 +187,7 @@ impl Pattern {
         }
     }
 
-    /// What it compares with.
+    /// Returns the pattern's text, without a leading or trailing `*`.
     pub(super) fn text(&self) -> &str {
         match self {
             Self::Exact(text) | Self::Prefix(text) | Self::Suffix(text) | Self::Template(text) => text,
@@ -194,10 +195,11 @@ impl Pattern {
         }
     }
 
-    /// Whether it means the canonical `path`: in one of the ways in which it can be read, or in all.
+    /// Whether the pattern matches the canonical `path`: in any interpretation if `in_one`, otherwise in all.
     pub(super) fn matches_path(&self, path: &str, in_one: bool) -> bool {
         let whole = self.matches(path);
-        // Nor may a plain path pass a pattern that is not plain, if a reader takes the one for the other.
+        // The shortcut needs a plain pattern too: an application may treat a plain path as equal to a pattern that is
+        // not plain.
         if whole == in_one || (is_plain(path) && is_plain(self.text())) {
             return whole;
         }
@@ -206,7 +208,7 @@ impl Pattern {
             Self::Prefix(start) => {
                 let (path, start_read) = (reading.of(path), reading.of(start));
                 let rest = path.strip_prefix(start_read.as_slice());
-                // A segment that was cut is a whole one.
+                // A segment whose parameters were stripped must match as a whole segment.
                 rest.is_some_and(|rest| !reading.cuts_end_of(start) || matches!(rest, [] | [b'/', ..]))
             }
             Self::Suffix(end) => {
@@ -245,7 +247,7 @@ fn check_length(text: &str) -> Result<(), PatternError> {
     Ok(())
 }
 
-/// Whether a path fits a template. What precedes `{**}` has no further choice, so that each byte is looked at once.
+/// Whether a path matches a template. The part before `{**}` needs no backtracking, so each byte is examined once.
 fn fits(template: &[u8], path: &[u8]) -> bool {
     let (mut template, mut path) = (template, path);
     loop {
@@ -344,9 +346,9 @@ mod tests {
         }
         assert!(Pattern::of_methods("get").is_err() && Pattern::of_labels("Shop").is_err());
         assert!(Pattern::of_paths(&format!("/{}", "a".repeat(PATTERN_BYTES_MAX))).is_err());
-        let told = Pattern::of_paths("/a//b").map_err(|error| error.to_string());
-        assert_eq!(told, Err("\"/a//b\" matches no path: their canonical form is as in \"/a/b\"".to_owned()));
-        let told = Pattern::of_labels("Shop").map_err(|error| error.to_string()).expect_err("in upper case");
-        assert_eq!(told.matches("Shop").count(), 1, "{told}");
+        let message = Pattern::of_paths("/a//b").map_err(|error| error.to_string());
+        assert_eq!(message, Err("\"/a//b\" matches no path: their canonical form is as in \"/a/b\"".to_owned()));
+        let message = Pattern::of_labels("Shop").map_err(|error| error.to_string()).expect_err("in upper case");
+        assert_eq!(message.matches("Shop").count(), 1, "{message}");
     }
 }

@@ -1,11 +1,12 @@
-//! The ways in which an application may read a path, where readers differ: some decode what is percent-encoded, or take a backslash for
-//! a slash; some cut parameters off segments; some take several slashes for one.
+//! The interpretations of a path on which applications differ: some decode percent-encoding or treat a backslash as a
+//! slash, some strip path parameters from segments, and some merge repeated slashes.
 //!
-//! Pattern and path are read in the same way before they are compared, so that a pattern with such a character means what it says.
+//! Pattern and path are interpreted in the same way before they are compared, so that patterns can contain these
+//! characters too.
 
 use std::borrow::Cow;
 
-/// Every way. The first, as it is written, is the canonical form itself.
+/// All interpretations. The first leaves a canonical path unchanged.
 pub(super) const READINGS: [Reading; 8] = {
     const fn reading(number: u8) -> Reading {
         Reading { decodes: number & 2 != 0, cuts: number & 1 != 0, merges: number & 4 == 0 }
@@ -13,29 +14,29 @@ pub(super) const READINGS: [Reading; 8] = {
     [reading(0), reading(1), reading(2), reading(3), reading(4), reading(5), reading(6), reading(7)]
 };
 
-/// Whether all readers read `path` in the same way.
+/// Whether all interpretations of `path` are the same.
 pub(super) fn is_plain(path: &str) -> bool {
     !path.contains(['%', '\\', ';']) && !path.contains("//")
 }
 
-/// One way.
+/// One interpretation of a path.
 pub(super) struct Reading {
-    /// Percent-encoded characters are themselves, and a backslash is a slash.
+    /// Percent-encoding is decoded, and a backslash is a slash.
     decodes: bool,
     /// A segment ends at its first semicolon.
     cuts: bool,
-    /// Several slashes are one.
+    /// Repeated slashes are merged.
     merges: bool,
 }
 
 impl Reading {
-    /// Whether it cuts the last segment of `text`.
+    /// Whether this interpretation strips parameters from the last segment of `text`.
     pub(super) fn cuts_end_of(&self, text: &str) -> bool {
         let whole = Self { cuts: false, ..*self }.of(text);
         self.cuts && whole.rsplit(|byte| *byte == b'/').next().is_some_and(|segment| segment.contains(&b';'))
     }
 
-    /// What a reader sees of `text`, which is a path or a part of one.
+    /// Applies this interpretation to `text`, which is a path or a part of one.
     pub(super) fn of(&self, text: &str) -> Vec<u8> {
         let text = if self.decodes { Cow::Owned(decoded(text.as_bytes())) } else { Cow::Borrowed(text.as_bytes()) };
         let mut read = Vec::with_capacity(text.len());

@@ -1,4 +1,4 @@
-//! Istio's order, what is not known, and what hostile callers write.
+//! Tests of Istio's evaluation order, unknown attributes, and hostile input.
 
 mod properties;
 
@@ -56,11 +56,11 @@ fn deny(rules: Vec<Rule>) -> AccessRules {
     AccessRules { action: Action::Deny, rules }
 }
 
-/// What is asked by whom; of HTTP if there is a method.
+/// A caller's identity and, for HTTP, the method and path.
 #[derive(Clone, Copy)]
 struct Ask<'a>(Option<&'a str>, Option<(&'a str, &'a str)>);
 
-/// A request of HTTP with that method and path, and perhaps more.
+/// An HTTP request for tests.
 #[derive(Default)]
 struct Http<'a> {
     method: &'a str,
@@ -92,7 +92,7 @@ impl HttpRequest for Http<'_> {
     }
 }
 
-/// A caller of whom nothing is known.
+/// Returns a request from a caller with no known attributes.
 fn unknown(services: &[ServiceName]) -> AccessRequest<'_> {
     AccessRequest {
         peer: None,
@@ -194,7 +194,7 @@ fn who_shows_no_identity_is_nobody_and_is_let_in_by_no_identity() {
     assert!(stranger.may(&[deny(vec![from_principals(&[PAGE])])]), "it is not known to be that one");
     assert!(!stranger.may(&[deny(vec![not(&["*"])])]), "only who shows an identity");
     assert!(stranger.may(&[allow(vec![to(Operation { ports: ValueMatch::of([PORT]), ..Operation::default() })])]));
-    // A gateway is of no namespace.
+    // A gateway has no namespace.
     let shop = from(Source { namespaces: ValueMatch::of(labels(&["*"])), ..Source::default() });
     assert!(!Ask(Some(GATEWAY), None).may(&[allow(vec![shop.clone()])]));
     assert!(Ask(Some(GATEWAY), None).may(&[deny(vec![shop])]));
@@ -301,7 +301,7 @@ fn what_is_allowed_by_its_path_is_so_in_every_reading_and_is_passed_on_as_it_was
     for path in ["/public", "/publicity", "/public%2Fx", "/public;/x", "/public\\x", "/a@b", "/v/x"] {
         assert!(!Ask::get(path).may(&rules), "{path}");
     }
-    // Where no rule is about paths, they are nobody's business here.
+    // If no rule compares paths, the path is neither checked nor changed.
     let rules = [allow(vec![from_principals(&[PAGE])])];
     assert_eq!(Ask::get("/a/..;/b").of(&rules).map(Permitted::into_path), Ok(None));
 }
@@ -350,7 +350,7 @@ fn a_policy_has_a_size() {
     assert_eq!(allow(vec![rule; SIZE_MAX / 5 + 1]).check(), Err(TooLarge(4_100)));
 }
 
-/// What a condition does in an ALLOW policy, and in a DENY policy: whether the caller is let in.
+/// Returns whether the caller is admitted with the condition in an `ALLOW` policy, and in a `DENY` policy.
 fn outcomes(condition: &Condition, asking: &AccessRequest<'_>) -> (bool, bool) {
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "p".to_owned() };
     let may = |action| {

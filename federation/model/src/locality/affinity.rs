@@ -1,9 +1,10 @@
-//! Session affinity: which instance a client stays with.
+//! Session affinity: the mapping of clients to instances.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// How well a client and an instance match. A client belongs to the instance with the highest score, so that only the clients of an instance
-/// that comes or goes move (rendezvous hashing). All gateways of a release have the same scores.
+/// Returns the rendezvous hash of a client and an instance. A client uses the instance with the highest score, so
+/// adding or removing an instance moves only that instance's clients. All gateways of one release compute the same
+/// scores.
 pub fn score(client: impl Hash, instance: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     (client, instance).hash(&mut hasher);

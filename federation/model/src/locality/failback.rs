@@ -1,7 +1,7 @@
-//! Back to a nearer level: after a while, and then little by little.
+//! Failback: traffic returns to a nearer priority level after a delay, and then gradually.
 //!
-//! A level loses its share at once, and gets it back slowly, as long as a level that carries it meanwhile still can: what
-//! has just recovered may not have.
+//! A level loses its share at once but regains it slowly, as long as farther levels can still carry the traffic: a
+//! level that has just recovered may fail again.
 
 use std::time::Duration;
 
@@ -9,31 +9,32 @@ use crate::locality::Proximity;
 use crate::locality::plan::{LocalityPlan, WHOLE};
 use crate::traffic::Warmup;
 
-/// The shares of a plan, and for how long what is held back has been well.
+/// The shares of a plan, and the time for which the held-back levels have been healthy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
     levels: Vec<(Proximity, u32)>,
     /// `None` when nothing is held back.
-    calm_for: Option<Duration>,
+    healthy_for: Option<Duration>,
 }
 
 impl Shares {
-    /// Of requests that go no further away than `proximity`.
+    /// Returns the share of requests that go no farther than `proximity`.
     fn within(&self, proximity: Proximity) -> u32 {
         self.levels.iter().filter(|(level, _)| *level <= proximity).map(|(_, share)| *share).sum()
     }
 
-    /// Whether the plan will be another one after a while, without anything else changing.
+    /// Whether a failback is in progress, so that the plan changes with time alone.
     #[must_use]
     pub fn are_moving(&self) -> bool {
-        self.calm_for.is_some()
+        self.healthy_for.is_some()
     }
 }
 
-/// Holds `plan` back to what may be given to its nearer levels `elapsed` after `before` was decided. Returns what it came to.
+/// Limits the shares of the nearer levels in `plan` to the failback allowed `elapsed` after `before` was computed.
+/// Returns the resulting shares.
 pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, arrival: &Warmup) -> Shares {
-    let calm_for = before.calm_for.map_or(Duration::ZERO, |calm| calm + elapsed);
-    let gain = if before.levels.is_empty() { WHOLE } else { allowed(calm_for, elapsed, arrival) };
+    let healthy_for = before.healthy_for.map_or(Duration::ZERO, |healthy| healthy + elapsed);
+    let gain = if before.levels.is_empty() { WHOLE } else { allowed(healthy_for, elapsed, arrival) };
     let (mut wanted, mut assigned) = (0, 0);
     let (mut held, mut lost) = (false, false);
     let mut further: u32 = plan.levels.iter().map(|level| level.able).sum();
@@ -41,7 +42,7 @@ pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, ar
         wanted += level.share;
         further -= level.able;
         let had = before.within(level.proximity);
-        // What those further away cannot take is not held back, nor is anything when there are none.
+        // Hold back only as much as farther levels can take, and nothing if there are none.
         let within = wanted.min(had.saturating_add(gain).max(WHOLE.saturating_sub(further)));
         held |= within < wanted;
         lost |= within < had;
@@ -49,18 +50,18 @@ pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, ar
         assigned = within;
     }
     let levels: Vec<_> = plan.levels.iter().map(|level| (level.proximity, level.share)).collect();
-    Shares { levels, calm_for: held.then_some(if lost { Duration::ZERO } else { calm_for }) }
+    Shares { levels, healthy_for: held.then_some(if lost { Duration::ZERO } else { healthy_for }) }
 }
 
-/// How much a nearer level may gain in the last `elapsed`.
-fn allowed(calm_for: Duration, elapsed: Duration, arrival: &Warmup) -> u32 {
-    // The difference of two sums, so that nothing is lost however often it is asked.
+/// Returns the share that a nearer level may gain during the last `elapsed`.
+fn allowed(healthy_for: Duration, elapsed: Duration, arrival: &Warmup) -> u32 {
+    // Subtract two cumulative values, so that frequent calls lose nothing to rounding.
     let within = arrival.failback_within.as_micros().max(1);
-    let by_then = |calm_for: Duration| {
-        let ramped = calm_for.saturating_sub(arrival.failback_after).as_micros();
+    let by_then = |healthy_for: Duration| {
+        let ramped = healthy_for.saturating_sub(arrival.failback_after).as_micros();
         u32::try_from(u128::from(WHOLE) * ramped / within).unwrap_or(WHOLE)
     };
-    by_then(calm_for).saturating_sub(by_then(calm_for.saturating_sub(elapsed))).min(WHOLE)
+    by_then(healthy_for).saturating_sub(by_then(healthy_for.saturating_sub(elapsed))).min(WHOLE)
 }
 
 #[cfg(test)]
@@ -81,7 +82,7 @@ mod tests {
         LocalityPlan { levels: shares.iter().map(level).collect() }
     }
 
-    /// The share of the nearest level, step by step.
+    /// Returns the share of the nearest level after each step.
     fn walk(steps: &[(&[(Proximity, u32)], u64)]) -> Vec<u32> {
         let mut shares = Shares::default();
         let mut seen = Vec::new();

@@ -1,9 +1,9 @@
-//! The way out: from what a client asked for to an ordered choice of destinations.
+//! Outbound routing: from the name or address that a client called to an ordered list of destinations.
 //!
-//! [`View::find_host`] and [`View::find_address`] name the service; [`plan`] decides, by locality
-//! and health, which share of requests goes to which level of destinations. A [`LocalityPlan`] is valid until the
-//! view or the set of unusable destinations changes, so a data plane keeps it between requests. Which
-//! destination within a level is the balancer's choice, for it knows the load.
+//! [`View::find_host`] and [`View::find_address`] find the service. [`plan`] decides, by locality and health, which
+//! share of requests goes to each priority level. A [`LocalityPlan`] is valid until the view or the set of ejected
+//! destinations changes, so a data plane caches it between requests. The balancer picks the destination within a level,
+//! because it knows the load.
 
 mod remote;
 
@@ -21,36 +21,36 @@ use crate::selection::Selection;
 use crate::traffic::LocalityShare;
 use crate::view::{Coverage, Extent, RemoteBackend, Service, View};
 
-/// How much more than its share a level is trusted to take before traffic spills (Envoy's
-/// overprovisioning factor), in per mille: a level keeps all traffic until under 1/1.4 of it is healthy.
+/// Envoy's overprovisioning factor, in per mille: a level keeps all traffic until less than 1/1.4 of it is healthy, and
+/// then traffic spills to the next.
 pub const OVERPROVISIONING_PERMILLE: u64 = 1_400;
-/// A level of which less than this is free of suspicion is used whole, suspected or not, when there is not enough elsewhere
-/// (Envoy's panic threshold of 50 %), in per mille.
+/// Envoy's panic threshold of 50 %, in per mille. If less than this part of a level is not ejected, and the other
+/// levels lack the capacity, the level's ejections are ignored.
 pub const PANIC_PERMILLE: u64 = 500;
 /// All of the traffic, in the unit of shares.
 pub const WHOLE: u32 = 1_000;
-/// Capacity of one instance in the unit that levels are weighed in, so that a cluster's capacity can be
-/// divided among its gateways without losing small ones. Sums stay below 2^63: a thousand gateways that each
-/// claim 2^32 instances, times this, times [`OVERPROVISIONING_PERMILLE`].
+/// The capacity of one instance in the unit in which levels are weighed. The scale lets a small cluster's capacity be
+/// divided among its gateways without rounding to zero. Sums stay below 2^63: a thousand gateways that each claim 2^32
+/// instances, times this, times [`OVERPROVISIONING_PERMILLE`].
 const INSTANCE: u64 = 1_000;
 
-/// What a view says about a name or an address.
+/// The result of looking up a name or an address in a view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// A service of the federation with this port.
     Service(Arc<Service>, ServicePort),
     /// The service exists, the port does not.
     NoSuchPort(Arc<Service>),
-    /// A name of the federation that no cluster exports, or an address that is no service's.
+    /// A federation name that no cluster exports, or an address that belongs to no service.
     NotFound,
-    /// The view is partial and was not asked about it yet.
+    /// The view is partial and has not requested this name or address yet.
     Unasked(LookupKey),
     /// Not a name of the federation at all.
     NotOurs,
 }
 
 impl Lookup {
-    /// The same for the service's global name or address, which have only the ports that clusters export.
+    /// Restricts the result to exported ports, the only ones that a service's global name and address have.
     fn if_offered(self) -> Self {
         match self {
             Self::Service(service, found) if service.offered_ports().all(|port| *port != found) => {
@@ -61,7 +61,7 @@ impl Lookup {
     }
 }
 
-/// What a partial view has to be asked for.
+/// A name or address that a partial view must request from its gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LookupKey {
     /// A service by name.
@@ -71,8 +71,8 @@ pub enum LookupKey {
 }
 
 impl View {
-    /// The service that `host`:`port` means to a client in `namespace`. `host` is without port and brackets. The federation's name of a
-    /// service exists if a cluster exports it, the names within the own cluster in any case.
+    /// Resolves `host`:`port` for a client in `namespace`. `host` has no port and no brackets. A service's federation
+    /// name exists only if a cluster exports it; its cluster-local names always exist.
     #[must_use]
     pub fn find_host(&self, host: &str, port: u16, namespace: Option<&Label>) -> Lookup {
         if let Some(name) = ServiceName::from_host(host) {
@@ -85,17 +85,18 @@ impl View {
             return self.find_instance(&name, port);
         }
         match ServiceName::from_cluster_host(host, namespace).map(|name| self.find_service(&name, port)) {
-            // It may be an external host.
+            // The name may belong to an external host.
             None | Some(Lookup::NotFound) => Lookup::NotOurs,
             Some(found) => found,
         }
     }
 
-    /// The service with one instance only. `port` is the instance's own, as for clients that connect to its address.
+    /// Returns the service narrowed to one instance. `port` is the instance's own port, as for clients that connect to
+    /// its address.
     fn find_instance(&self, name: &InstanceName, port: u16) -> Lookup {
         let found = self.find_service(&name.service, port);
         let (Lookup::Service(service, _) | Lookup::NoSuchPort(service)) = found else { return found };
-        // From here on, the address alone says which one is meant.
+        // Later stages identify the instance by its address alone, so the address must be unique.
         let is_only = |instance: &&NamedInstance| {
             service.instances().filter(|(_, other)| other.address == instance.address).count() == 1
         };
@@ -109,7 +110,7 @@ impl View {
         }
     }
 
-    /// The service by name, exported or not.
+    /// Looks up a service by name, exported or not.
     #[must_use]
     pub fn find_service(&self, name: &ServiceName, port: u16) -> Lookup {
         match self.services.get(name) {
@@ -126,7 +127,7 @@ impl View {
         }
     }
 
-    /// The service whose virtual address this is, or that of an instance with a sidecar.
+    /// Looks up a service by its virtual address, or by the address of an instance with a sidecar.
     #[must_use]
     pub fn find_address(&self, address: SocketAddr) -> Lookup {
         if let Some(name) = self.vips.get(&address.ip()) {
@@ -146,37 +147,37 @@ impl View {
     }
 }
 
-/// Somewhere that a request can be sent.
+/// A destination for requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstream {
-    /// An instance in the own cluster.
+    /// An instance in the local cluster.
     Local(Endpoint),
     /// Another cluster, through one of its gateways.
     Remote {
-        /// The offer.
+        /// The cluster's export of the service.
         backend: Arc<RemoteBackend>,
-        /// Which gateway.
+        /// The gateway's node ID.
         node: NodeId,
         /// Its east-west address.
         east_west: SocketAddr,
-        /// Which instances are meant.
+        /// The instances addressed behind the gateway.
         selection: Selection,
-        /// How many there are, at least one.
+        /// The number of these instances, at least one.
         instances: u32,
     },
 }
 
-/// A destination's identity across views; what load, ejections and pools are kept under.
+/// A destination's identity across views: the key for load, ejections and connection pools.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum UpstreamKey {
-    /// An instance in the own cluster, by the address that is connected to.
+    /// An instance in the local cluster, by the address that is dialed.
     Local(SocketAddr),
-    /// A gateway of another cluster, and which instances behind it are meant.
+    /// A gateway of another cluster, and the instances addressed behind it.
     Remote(ClusterName, SocketAddr, Selection),
 }
 
 impl UpstreamKey {
-    /// The address that is connected to.
+    /// Returns the address that is dialed.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         match self {
@@ -184,7 +185,8 @@ impl UpstreamKey {
         }
     }
 
-    /// How well a client and the destination match ([`score`]). A sidecar stays the same one whichever gateway leads there.
+    /// Returns the affinity [`score`] of a client for this destination. A remote sidecar has the same score through
+    /// every gateway.
     #[must_use]
     pub fn score(&self, client: impl Hash) -> u64 {
         match self {
@@ -193,7 +195,7 @@ impl UpstreamKey {
         }
     }
 
-    /// The gateway that leads there, if it leads to other destinations too.
+    /// Returns the key of this destination's gateway, if the gateway serves other destinations too.
     #[must_use]
     pub fn gateway(&self) -> Option<Self> {
         match self {
@@ -212,7 +214,7 @@ impl UpstreamKey {
 }
 
 impl Upstream {
-    /// Its identity. `port` is the service port.
+    /// Returns the destination's key. `port` is the service port.
     #[must_use]
     pub fn key(&self, port: u16) -> UpstreamKey {
         match self {
@@ -226,8 +228,8 @@ impl Upstream {
         }
     }
 
-    /// The same for one client, which `hash` stands for: other clusters send it to the same instance each time. `None` if this is an instance,
-    /// or the gateway cannot.
+    /// Narrows the destination to the group of the client with this `hash`, which the remote cluster always sends to
+    /// the same instance. `None` if the destination is a single instance, or the gateway does not support affinity.
     #[must_use]
     pub fn for_client(&self, hash: u64) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
@@ -237,7 +239,7 @@ impl Upstream {
         keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
     }
 
-    /// How much it should get, relative to others of its level.
+    /// Returns the load-balancing weight, relative to other destinations of the level.
     #[must_use]
     pub fn weight(&self) -> u32 {
         match self {
@@ -247,29 +249,30 @@ impl Upstream {
     }
 }
 
-/// Destinations of one nearness and their share of the traffic.
+/// A priority level: the destinations at one proximity and their share of the traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Priority {
-    /// How near.
+    /// The proximity of the destinations.
     pub proximity: Proximity,
-    /// Share of all requests, of [`WHOLE`].
+    /// The share of all requests, out of [`WHOLE`].
     pub share: u32,
-    /// The share that it could take.
+    /// The largest share that the level could take.
     pub able: u32,
     /// Usable destinations. Never empty.
     pub destinations: Vec<Upstream>,
 }
 
-/// Where requests for one service port go.
+/// The distribution of requests for one service port over priority levels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalityPlan {
-    /// Nearest first; of each share in turn, if a policy divides the requests. Empty when nothing can serve.
+    /// The levels, nearest first; grouped by locality share if a policy divides the requests. Empty if no destination
+    /// can serve.
     pub levels: Vec<Priority>,
 }
 
 impl LocalityPlan {
-    /// The order in which one request tries the levels: the level that `random` falls on by share, then
-    /// the others, nearest first.
+    /// Returns the order in which one request tries the levels: first the level that `random` selects, weighted by
+    /// share, then the others, nearest first.
     pub fn order(&self, random: u32) -> impl Iterator<Item = &Priority> {
         let mut point = random % WHOLE;
         let first = self.levels.iter().position(|level| {
@@ -283,14 +286,15 @@ impl LocalityPlan {
     }
 }
 
-/// Plans requests for `port` of `service`. `here` is the client's zone or node, whichever the service's preference is about.
+/// Plans requests for `port` of `service`. `here` is the client's zone or node, whichever the service prefers.
 ///
-/// `usable` says whether a destination is free of suspicion (not ejected). Suspicion is ignored where it would leave too little: of a level
-/// most of which is suspected, when the others cannot take all of the rest ([`PANIC_PERMILLE`]); and everywhere when nothing else is left. So
-/// are probes that failed. A request that may fail beats one that must.
+/// `usable` returns whether a destination is not ejected. Ejections are ignored where they would leave too little
+/// capacity: in a level that is mostly ejected, when the other levels cannot take the rest ([`PANIC_PERMILLE`]), and in
+/// all levels when nothing else is left. In that last case failed probes are ignored too: a request that may fail is
+/// better than one that must.
 ///
-/// Where a policy divides the requests among localities, each of these is planned by itself. What one cannot take goes to the others, and
-/// suspicion holds as long as anything is left.
+/// If a policy divides the requests among localities, each locality is planned separately. Traffic that one cannot take
+/// goes to the others, and ejections apply as long as any destination is left.
 pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
     let divided: Vec<u32> = service.shares(port).iter().map(|share| share.permille).collect();
     let shares = if divided.is_empty() { &[WHOLE][..] } else { &divided };
@@ -310,14 +314,14 @@ fn plan_by(candidates: &[Candidate], shares: &[u32], port: u16, usable: impl Fn(
         return plan;
     }
     let panicking = panicking(candidates, &usable);
-    let bearable = |index: usize| {
+    let healthy_or_panicking = |index: usize| {
         let candidate = &candidates[index];
         candidate.reachable && (usable[index] || panicking.contains(&candidate.proximity))
     };
-    spread(candidates, shares, bearable).0
+    spread(candidates, shares, healthy_or_panicking).0
 }
 
-/// The levels of which less than [`PANIC_PERMILLE`] is free of suspicion.
+/// Returns the levels in which less than [`PANIC_PERMILLE`] of the ready capacity is not ejected.
 fn panicking(candidates: &[Candidate], usable: &[bool]) -> Vec<Proximity> {
     let reachable = || candidates.iter().zip(usable).filter(|(candidate, _)| candidate.reachable);
     let ready = |of: Proximity, only_usable: bool| -> u64 {
@@ -328,19 +332,20 @@ fn panicking(candidates: &[Candidate], usable: &[bool]) -> Vec<Proximity> {
 }
 
 struct Candidate {
-    /// Which of the shares it belongs to.
+    /// The index of the locality share that the candidate belongs to.
     share: usize,
     proximity: Proximity,
     destination: Upstream,
     /// Whether its gateway is not known to be down.
     reachable: bool,
-    /// Instances behind it, all, in units of [`INSTANCE`]. Gateways of one cluster have equal parts of it.
+    /// All instances behind the destination, in units of [`INSTANCE`]. A cluster's gateways get equal parts of its
+    /// instances.
     total: u64,
-    /// Instances behind it that take work, likewise.
+    /// The ready instances behind the destination, in the same unit.
     ready: u64,
 }
 
-/// Whether instances of the own cluster that do not answer probes are left out.
+/// Whether local instances that fail health probes are excluded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Probes {
     Count,
@@ -354,8 +359,8 @@ fn candidates(
     probes: Probes,
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<Candidate> {
-    // Only a cluster that exports a service contributes instances to it (KEP-1645), the own one included. One that nobody exports is there
-    // for its own cluster.
+    // Only a cluster that exports a service contributes instances to it (KEP-1645), the local cluster included. A
+    // service that no cluster exports is still available within its own cluster.
     let is_offered = service.exported_here || !service.federated;
     let local = service
         .endpoints
@@ -391,7 +396,7 @@ fn candidates(
     all
 }
 
-/// Gives each of the `shares` to its candidates. Whether all of them together are short of what is needed.
+/// Distributes each of the `shares` among its candidates. Also returns whether any share exceeded their capacity.
 fn spread(candidates: &[Candidate], shares: &[u32], healthy: impl Fn(usize) -> bool) -> (LocalityPlan, bool) {
     let mut levels = Vec::new();
     let divided = shares.iter().enumerate().filter(|(_, whole)| **whole > 0);
@@ -401,7 +406,8 @@ fn spread(candidates: &[Candidate], shares: &[u32], healthy: impl Fn(usize) -> b
     (LocalityPlan { levels }, unassigned > 0)
 }
 
-/// Gives each level of one share what it can take of what nearer levels could not, in proportion to its health. Returns the rest.
+/// Distributes one share over the levels, nearest first: each takes as much of the remainder as its health allows.
+/// Returns the unassigned rest.
 fn fill(
     levels: &mut Vec<Priority>,
     candidates: &[Candidate],
@@ -431,7 +437,7 @@ fn fill(
     unassigned
 }
 
-/// When all levels together cannot take everything, each gets more in proportion to what it takes.
+/// Scales the shares up proportionally when all levels together cannot take all traffic.
 fn share_out_rest(levels: &mut [Priority], unassigned: u64) {
     let assigned: u64 = levels.iter().map(|level| u64::from(level.share)).sum();
     if unassigned == 0 || assigned == 0 {

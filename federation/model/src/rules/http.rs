@@ -1,11 +1,12 @@
-//! Where a request of HTTP goes by what it says: rules of routes, and which of them holds.
+//! HTTP routing: routes, their rules, and the choice of the rule for a request.
 //!
-//! The words and the order of precedence are the Gateway API's (`HTTPRoute`, `gateway.networking.k8s.io/v1`). A route is valid by
-//! construction: whoever reads one, from a manifest or from a message, holds it to [`valid`]. Of several rules that match,
-//! the most special one holds, whatever file it is from; [`Routes`] and [`ServiceRoutes`] have them in that order.
+//! The terms and the order of precedence are the Gateway API's (`HTTPRoute`, `gateway.networking.k8s.io/v1`). A route
+//! is valid by construction: code that reads one from a manifest or a message checks it with [`valid`]. If several
+//! rules match, the most specific wins, whichever file it comes from; [`Routes`] and [`ServiceRoutes`] keep them in
+//! that order.
 //!
-//! A route is for requests from outside, by the gateway that takes them, or for those of the own cluster's clients to a
-//! service (Gateway API for mesh, "GAMMA"), or for both.
+//! A route applies to ingress requests at a gateway, to requests from the local cluster's clients to a service (Gateway
+//! API for mesh, "GAMMA"), or to both.
 
 mod callers;
 mod host;
@@ -36,102 +37,102 @@ pub use service::{
 };
 pub use table::{Matched, Request, Routes};
 
-/// Parents of one route, as the Gateway API has it.
+/// Maximum number of parents of one route, as in the Gateway API.
 pub const PARENTS_MAX: usize = 32;
-/// Rules of one route, as the Gateway API has it.
+/// Maximum number of rules in one route, as in the Gateway API.
 pub const RULES_MAX: usize = 16;
-/// Rules of one VirtualService.
+/// Maximum number of rules in one `VirtualService`.
 pub const VIRTUAL_RULES_MAX: usize = 256;
-/// Matches of one rule.
+/// Maximum number of matches in one rule.
 pub const MATCHES_MAX: usize = 64;
-/// Headers, and parameters, of one match.
+/// Maximum number of headers, and of query parameters, in one match.
 pub const CONDITIONS_MAX: usize = 16;
-/// Backends of one rule.
+/// Maximum number of backends in one rule.
 pub const BACKENDS_MAX: usize = 16;
-/// Host names of one route.
+/// Maximum number of host names in one route.
 pub const HOSTNAMES_MAX: usize = 16;
-/// Statuses after which a rule sends a request again, and entries of each list of [`Cors`].
+/// Maximum number of retry statuses in a rule, and of entries in each list of [`Cors`].
 pub const LIST_MAX: usize = 64;
-/// Further attempts that a rule can ask for.
+/// Maximum number of retries that a rule can specify.
 pub const RETRIES_MAX: u32 = 5;
-/// The most that a backend can weigh.
+/// Maximum weight of a backend.
 pub const WEIGHT_MAX: u32 = 1_000_000;
 
-/// Rules for hosts.
+/// A route: rules for a set of hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpRoute {
-    /// What it is for.
+    /// The gateways and services that the route attaches to.
     pub parents: Vec<Parent>,
-    /// The hosts; none means all. Of a service's, only those of a TLSRoute have a meaning.
+    /// The host names; empty means all. With a service as parent, they matter only in a `TLSRoute`.
     pub hostnames: Vec<HostPattern>,
-    /// What to do with requests.
+    /// The rules for requests.
     pub rules: Arc<[Rule]>,
-    /// When it was created, in seconds since the Unix epoch; `i64::MAX` if unknown. Between equal matches, the older route
+    /// The creation time in seconds since the Unix epoch; `i64::MAX` if unknown. Between equal matches, the older route
     /// has precedence.
     pub created: i64,
     /// The service, if it is the route's only parent. Clients that follow the route call this service in any case.
     pub only_parent: Option<ServiceName>,
-    /// The Gateway objects that take it, if there are such objects. Policies can be about them.
+    /// The Gateway objects that accept the route, if there are any. Policies can target them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<NamespacedName>,
-    /// Whether the first rule that matches holds, as in Istio, and not the most special one.
+    /// Whether the first matching rule wins, as in Istio, rather than the most specific one.
     #[serde(default)]
     pub in_order: bool,
-    /// What to do with requests from outside, if that is something else.
+    /// The rules for ingress requests, if they differ from `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_rules: Option<Arc<[Rule]>>,
-    /// The namespaces whose clients follow it where they call a service; `None` for all.
+    /// The namespaces whose clients use the route when they call a service; `None` for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Arc<[Label]>>,
-    /// Rules for connections, beside those for requests.
+    /// Rules for connections, in addition to the rules for requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub connections: Vec<ConnectionRule>,
 }
 
-/// A rule for connections whose bytes pass unread.
+/// A rule for opaque connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionRule {
-    /// The ports of services that it is for; none means all.
+    /// The service ports that the rule applies to; empty means all.
     pub ports: Vec<u16>,
-    /// The server names that clients ask for in their TLS handshake; none means any connection.
+    /// The TLS server names (SNI) to match; empty means any connection.
     pub hosts: Vec<HostPattern>,
-    /// Where they go: one rule.
+    /// The single rule that selects the backends.
     pub rules: Arc<[Rule]>,
 }
 
-/// What a route is for.
+/// The gateway or service that a route attaches to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Parent {
-    /// What comes to a gateway from outside.
+    /// Ingress traffic at a gateway.
     Gateway {
         /// The gateway's name.
         gateway: String,
-        /// One of its listeners; none means all.
+        /// One of its listeners; `None` means all.
         section: Option<Scheme>,
     },
-    /// Requests of the own cluster's clients to a service. If the service is in another namespace, the route applies only to clients in the
-    /// route's namespace: otherwise, its author could redirect the requests of others.
+    /// Requests from the local cluster's clients to a service. If the service is in another namespace, the route
+    /// applies only to clients in the route's namespace: otherwise, its author could redirect other teams' requests.
     Service {
         /// The service.
         service: ServiceName,
-        /// One of its ports; none means all.
+        /// One of its ports; `None` means all.
         port: Option<u16>,
     },
 }
 
-/// How a client speaks HTTP: each is a listener of a gateway, of that name.
+/// A URI scheme. Each is also the name of a gateway's listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scheme {
-    /// In the clear.
+    /// Plaintext HTTP.
     Http,
-    /// Over TLS.
+    /// HTTP over TLS.
     Https,
 }
 
 impl Scheme {
-    /// As URIs have it.
+    /// Returns the scheme as written in URIs.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -140,7 +141,7 @@ impl Scheme {
         }
     }
 
-    /// The port that an authority without one means.
+    /// Returns the port of an authority that has no explicit port.
     #[must_use]
     pub fn default_port(self) -> u16 {
         match self {
@@ -151,13 +152,13 @@ impl Scheme {
 }
 
 impl HttpRoute {
-    /// All rules, also those for requests from outside and for connections.
+    /// Returns all rules, including the ingress and connection rules.
     pub fn all_rules(&self) -> impl Iterator<Item = &Rule> {
         let connections = self.connections.iter().flat_map(|one| one.rules.iter());
         self.rules.iter().chain(self.ingress_rules.iter().flat_map(|rules| rules.iter())).chain(connections)
     }
 
-    /// The services that it is for. One may come twice.
+    /// Returns the parent services, possibly with duplicates.
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
         self.parents.iter().filter_map(|parent| match parent {
             Parent::Service { service, .. } => Some(service),
@@ -166,38 +167,38 @@ impl HttpRoute {
     }
 }
 
-/// What is done with requests that match.
+/// A routing rule: its matches, and the handling of requests that match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// It holds where one of these does.
+    /// The rule applies if any of these matches.
     pub matches: Vec<Match>,
-    /// What is changed in requests.
+    /// Changes to request headers.
     pub request_headers: HeaderChange,
-    /// What is changed in responses.
+    /// Changes to response headers.
     pub response_headers: HeaderChange,
-    /// What the request's path becomes.
+    /// The path rewrite.
     pub rewrite: Option<PathRewrite>,
-    /// What the request's host becomes.
+    /// The host rewrite.
     pub host: Option<String>,
-    /// Where requests go.
+    /// The action: forward, redirect or respond.
     pub action: Action,
-    /// How long a request may take until its response has begun. None: as long as it takes.
+    /// The timeout until the response begins. `None` means no timeout.
     pub timeout: Option<Duration>,
-    /// The same for each attempt.
+    /// The same timeout for each attempt.
     pub attempt_timeout: Option<Duration>,
-    /// When a request is sent again. None: as usual.
+    /// The retry policy. `None` uses the default behaviour.
     pub retry: Option<Retry>,
-    /// Which pages of other origins may use the responses. None: the application says it.
+    /// The CORS policy. `None` leaves CORS to the application.
     pub cors: Option<Arc<Cors>>,
     /// Services that get copies of requests (`RequestMirror`). The weight is the share of copied requests, out of [`WEIGHT_MAX`].
     pub mirrors: Vec<Backend>,
-    /// What goes wrong on purpose.
+    /// Fault injection.
     #[serde(default)]
     pub fault: Option<Arc<Fault>>,
-    /// How many requests it lets through.
+    /// The rate limits.
     #[serde(default)]
     pub limits: Arc<[RateLimit]>,
-    /// Who decides which requests it lets through (`ExternalAuth`).
+    /// The external authorizer (`ExternalAuth`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authorizer: Option<Arc<ExternalAuthorizer>>,
     /// Services that change requests and responses.
@@ -210,7 +211,7 @@ fn is_empty(processors: &Arc<[Processor]>) -> bool {
 }
 
 impl Rule {
-    /// A rule that does nothing but that.
+    /// Creates a rule with only matches and an action.
     #[must_use]
     pub fn new(matches: Vec<Match>, action: Action) -> Self {
         Self {
@@ -232,7 +233,7 @@ impl Rule {
         }
     }
 
-    /// The first form of rules that can express it ([`FORM`](crate::rules::FORM)).
+    /// Returns the first version of the rule format that can express the rule ([`FORM`](crate::rules::FORM)).
     #[must_use]
     pub fn form(&self) -> u32 {
         let is_regex = |condition: &Condition| matches!(condition.value, TextMatch::Regex(_));
@@ -264,7 +265,7 @@ impl Rule {
         if is_later { 2 } else { 0 }
     }
 
-    /// The backends of requests and of their copies.
+    /// Returns the backends, including mirrors.
     pub fn backends(&self) -> impl Iterator<Item = &Backend> {
         let forwarded = match &self.action {
             Action::Forward(backends) => backends.as_slice(),
@@ -273,7 +274,7 @@ impl Rule {
         forwarded.iter().chain(&self.mirrors)
     }
 
-    /// The same, mutable.
+    /// Like [`backends`](Self::backends), but mutable.
     pub fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
         let forwarded = match &mut self.action {
             Action::Forward(backends) => backends.as_mut_slice(),
@@ -282,7 +283,7 @@ impl Rule {
         forwarded.iter_mut().chain(&mut self.mirrors)
     }
 
-    /// The backend that a request gets whose random number is `random`. None if none weighs anything, or the rule does not forward.
+    /// Picks a backend by weight, using `random`. `None` if all weights are zero, or the rule does not forward.
     #[must_use]
     pub fn backend(&self, random: u64) -> Option<&Backend> {
         let Action::Forward(backends) = &self.action else { return None };
@@ -298,55 +299,56 @@ impl Rule {
     }
 }
 
-/// Faults that test how clients deal with them. Shares are out of [`WEIGHT_MAX`].
+/// Injected faults, for testing how clients handle them. Shares are out of [`WEIGHT_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// How long requests wait before they are sent, and which share of them.
+    /// The delay before forwarding, and the share of requests that are delayed.
     pub delay: Option<(Duration, u32)>,
-    /// The status that requests get in place of a response, and which share of them.
+    /// The status returned instead of forwarding, and the share of requests that are aborted.
     pub abort: Option<(u16, u32)>,
 }
 
-/// When a request is sent again.
+/// A rule's retry policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
-    /// How often at most.
+    /// Maximum number of retries.
     pub attempts: u32,
-    /// After which statuses, whatever the method is. 504 stands for an attempt that took too long, and 502 for one without a response.
+    /// The statuses that are retried, regardless of the method. 504 includes an attempt that timed out, and 502 one
+    /// without a response.
     pub codes: Vec<u16>,
-    /// The shortest pause before each.
+    /// The minimum backoff before each retry.
     pub pause: Duration,
 }
 
-/// Which pages of other origins may use the responses (the Fetch standard's CORS protocol).
+/// A CORS policy: the origins whose pages may use the responses (Fetch standard).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cors {
-    /// The origins. `*` means all.
+    /// The allowed origins. `*` means all.
     pub origins: Vec<TextMatch>,
     /// Whether pages may send cookies and other credentials.
     pub credentials: bool,
-    /// Methods that they may use. `*` means all.
+    /// The allowed methods. `*` means all.
     pub methods: Vec<String>,
-    /// Headers that they may send. `*` means all.
+    /// The allowed request headers. `*` means all.
     pub headers: Vec<String>,
-    /// Headers that they may read. `*` means all.
+    /// The response headers exposed to pages. `*` means all.
     pub exposed: Vec<String>,
-    /// How long a browser may remember this, in seconds.
+    /// The time for which a browser may cache a preflight response, in seconds.
     pub max_age: u32,
 }
 
-/// Where requests go.
+/// The action of a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// To one of these, by weight. To none if all weigh nothing.
+    /// Forwards to one of these backends, by weight; to none if all weights are zero.
     Forward(Vec<Backend>),
-    /// Back to the client, with another location.
+    /// Redirects the client.
     Redirect(Redirect),
-    /// Nowhere: this is the response.
+    /// Responds directly.
     Respond(DirectResponse),
 }
 
-/// A response that a rule gives itself.
+/// A fixed response that the data plane sends itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectResponse {
     /// Its status.
@@ -355,42 +357,43 @@ pub struct DirectResponse {
     pub body: String,
 }
 
-/// Stands for the port that the client called; if the backend has only one port, for that one.
+/// A placeholder for the port that the client called, or for the backend's port if it has only one.
 pub const CALLED_PORT: u16 = 0;
 
-/// A service that requests go to.
+/// A service that requests are forwarded to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
-    /// Which.
+    /// The service's name.
     pub service: ServiceName,
     /// Its port, or [`CALLED_PORT`].
     pub port: u16,
-    /// A part of its instances; none means all.
+    /// A subset of its instances; `None` means all.
     #[serde(default)]
     pub subset: Option<Label>,
-    /// Its part of all weights is its part of the requests.
+    /// The weight. Its fraction of the sum of weights is the backend's share of requests.
     pub weight: u32,
-    /// What is changed for it, beside what the rule changes.
+    /// Header changes for this backend, in addition to the rule's.
     pub headers: Option<Arc<BackendHeaders>>,
 }
 
-/// What is changed for one backend.
+/// Header changes for one backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendHeaders {
-    /// In requests.
+    /// Changes to request headers.
     pub request: HeaderChange,
-    /// In responses.
+    /// Changes to response headers.
     pub response: HeaderChange,
 }
 
 impl Backend {
-    /// A backend that gets requests as they are.
+    /// Creates a backend without a subset or header changes.
     #[must_use]
     pub fn new(service: ServiceName, port: u16, weight: u32) -> Self {
         Self { service, port, subset: None, weight, headers: None }
     }
 
-    /// What stands for a backend that is not valid: no such service exists, so that its part of the requests gets 500.
+    /// Returns the placeholder for an invalid backend. No such service exists, so its share of requests gets status
+    /// 500.
     ///
     /// # Panics
     /// Never: the name is valid.
@@ -401,24 +404,25 @@ impl Backend {
     }
 }
 
-/// What a request has to be, all of it.
+/// Conditions on a request, all of which must be met.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Match {
-    /// Its path.
+    /// The path.
     pub path: PathMatch,
-    /// Its method.
+    /// The method.
     pub method: Option<String>,
-    /// Its headers, by lower-case name.
+    /// Required headers, by lower-case name.
     pub headers: Vec<Condition>,
-    /// Parameters of its query.
+    /// Required query parameters.
     pub query: Vec<Condition>,
-    /// Headers that it must not have.
+    /// Headers that must not match.
     #[serde(default)]
     pub without: Vec<Condition>,
     /// The port that was called.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// The workloads that it is for; `None` for all. Sidecars only get matches that are for their workload, and without this.
+    /// The calling workloads that the match applies to; `None` for all. A sidecar gets only the matches for its
+    /// workload, with this field cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub callers: Option<Arc<Callers>>,
 }
@@ -431,7 +435,7 @@ impl Default for Match {
     }
 }
 
-/// A name and the value that it has to have.
+/// A header or query parameter name, and its required value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     /// The name.
@@ -440,7 +444,7 @@ pub struct Condition {
     pub value: TextMatch,
 }
 
-/// A header that is written.
+/// A header to write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Field {
     /// Its name.
@@ -449,27 +453,27 @@ pub struct Field {
     pub value: String,
 }
 
-/// What is changed in headers. Names are in lower case.
+/// Changes to headers. Names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeaderChange {
-    /// Written in place of what is there.
+    /// Headers that replace existing values.
     pub set: Vec<Field>,
-    /// Written beside what is there.
+    /// Headers that are appended to existing values.
     pub add: Vec<Field>,
-    /// Taken out.
+    /// Headers to remove.
     pub remove: Vec<String>,
 }
 
-/// Where a client is sent.
+/// The target and status of a redirect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redirect {
-    /// Another scheme.
+    /// The new scheme.
     pub scheme: Option<Scheme>,
-    /// Another host.
+    /// The new host.
     pub host: Option<String>,
-    /// The port. None: that of `scheme` if it says one, else the listener's.
+    /// The port. If `None`, the default port of `scheme` if that is set, otherwise the listener's port.
     pub port: Option<u16>,
-    /// Another path.
+    /// The path rewrite.
     pub path: Option<PathRewrite>,
     /// 301, 302, 303, 307 or 308.
     pub status: u16,

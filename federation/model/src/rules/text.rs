@@ -1,4 +1,4 @@
-//! Texts that rules compare with.
+//! String matches and regular expressions of rules.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,28 +7,28 @@ use regex_lite::RegexBuilder;
 pub use regex_lite::escape;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Memory of one regular expression: several hundred characters, or a few counted repetitions.
+/// Maximum memory of one compiled regular expression: several hundred characters, or a few counted repetitions.
 const REGEX_BYTES_MAX: usize = 16 * 1024;
-/// Groups of one, with the whole: what a match needs grows with them.
+/// Maximum number of capture groups, including the whole match. The cost of matching grows with their number.
 const GROUPS_MAX: usize = 17;
-/// The longest text that is compared with one, which takes some milliseconds at worst.
+/// The longest input of a regular expression. Matching it takes a few milliseconds at worst.
 const TEXT_BYTES_MAX: usize = 4 * 1024;
-/// Places of a text that a [`Replacement`] replaces. Each may take as long as a comparison.
+/// Maximum number of occurrences that a [`Replacement`] replaces. Each may take as long as a full match.
 const REPLACED_MAX: usize = 16;
-/// Parts of what was found that it can repeat in each of them.
+/// Maximum number of group references in the text of a replacement.
 const REPEATED_MAX: usize = 16;
 
-/// What a text has to be.
+/// A condition on a string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TextMatch {
-    /// This, to the byte.
+    /// Exactly this string, byte for byte.
     Exact(String),
-    /// What the expression describes, as a whole.
+    /// A regular expression that must match the whole string.
     Regex(Regex),
 }
 
 impl TextMatch {
-    /// As it is written.
+    /// Returns the string or expression as it was written.
     #[must_use]
     pub fn text(&self) -> &str {
         match self {
@@ -37,7 +37,7 @@ impl TextMatch {
         }
     }
 
-    /// Whether `text` is what it has to be.
+    /// Whether `text` matches.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
         match self {
@@ -47,26 +47,27 @@ impl TextMatch {
     }
 }
 
-/// A regular expression that has to match a whole text, as those of Istio. The time for a match is linear in the length of the text.
+/// A regular expression that must match the whole input, as in Istio. Matching time is linear in the length of the
+/// input.
 #[derive(Clone, Debug)]
 pub struct Regex {
     written: String,
     whole: regex_lite::Regex,
 }
 
-/// Why a text is no regular expression.
+/// The reason why a regular expression is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it is not a regular expression that can be used: {0}")]
 pub struct RegexError(String);
 
 impl Regex {
-    /// As it is written.
+    /// Returns the expression as it was written.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.written
     }
 
-    /// Whether it matches all of `text`, which has at most 4,096 bytes.
+    /// Whether the expression matches all of `text`. An input longer than 4,096 bytes never matches.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
         text.len() <= TEXT_BYTES_MAX && self.whole.is_match(text)
@@ -77,7 +78,7 @@ impl FromStr for Regex {
     type Err = RegexError;
 
     fn from_str(written: &str) -> Result<Self, RegexError> {
-        // By itself first: `a)|(b` would be valid within a group.
+        // Compile the expression alone first: `a)|(b` would be valid within a group.
         compile(written)?;
         Ok(Self { written: written.to_owned(), whole: compile(&format!("^(?:{written})$"))? })
     }
@@ -92,21 +93,22 @@ fn compile(text: &str) -> Result<regex_lite::Regex, RegexError> {
     Ok(built)
 }
 
-/// A text in place of what a regular expression finds, as Istio's `uriRegexRewrite`: `\1` stands for its first group, `\0` for all of it.
+/// A regex substitution, as in Istio's `uriRegexRewrite`: `\1` refers to the first group, and `\0` to the whole match.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "(String, String)", into = "(String, String)")]
 pub struct Replacement {
     finds: regex_lite::Regex,
     text: String,
-    /// The same text in the form of the library.
+    /// The replacement text in the syntax of `regex_lite`.
     template: String,
 }
 
 impl Replacement {
-    /// Puts `text` in place of what `finds` matches.
+    /// Creates a substitution that replaces matches of `finds` with `text`.
     ///
     /// # Errors
-    /// When `finds` is no regular expression, or `text` names a group that it does not have.
+    /// When `finds` is not a valid regular expression, or `text` refers to a missing group or has more than 16
+    /// references.
     pub fn new(finds: &str, text: &str) -> Result<Self, RegexError> {
         let finds = compile(finds)?;
         let (mut template, mut rest, mut repeated) = (String::new(), text, 0);
@@ -147,7 +149,7 @@ impl Replacement {
         text.len() <= TEXT_BYTES_MAX
     }
 
-    /// Replaces the first 16 places that match.
+    /// Replaces the first 16 matches.
     #[must_use]
     pub fn apply(&self, text: &str) -> String {
         self.finds.replacen(text, REPLACED_MAX, self.template.as_str()).into_owned()

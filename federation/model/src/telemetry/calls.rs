@@ -1,15 +1,15 @@
-//! Who calls whom, for people who look at it now: sums of a few seconds, without codes and addresses.
+//! The live call graph: totals per caller and destination over a few seconds, without status codes or addresses.
 
 /// Upper bounds of durations, in milliseconds: the buckets of `istio_request_duration_milliseconds`.
 pub const DURATION_BOUNDS: [f64; 15] =
     [0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1_000.0, 2_500.0, 5_000.0, 10_000.0, 30_000.0];
-/// Buckets with the one above the last bound.
+/// The number of buckets, including the one above the last bound.
 pub const DURATION_BUCKETS: usize = DURATION_BOUNDS.len() + 1;
 
 /// A caller and a destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Edge {
-    /// The caller as `namespace/app`; empty if nobody vouches for it.
+    /// The caller as `namespace/app`; empty if it is unauthenticated.
     pub source: Box<str>,
     /// The caller's cluster.
     pub source_cluster: Box<str>,
@@ -17,25 +17,25 @@ pub struct Edge {
     pub service: Box<str>,
     /// The cluster of the instance that responded; empty if none did.
     pub cluster: Box<str>,
-    /// Its version.
+    /// The version of that instance.
     pub version: Box<str>,
     /// Whether these are connections, and not requests.
     pub is_tcp: bool,
 }
 
-/// How many calls there were, and how they ended.
+/// Counts of calls, failures and durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// All.
+    /// All calls.
     pub count: u32,
-    /// Those that failed: with a status of 5xx, a gRPC status that means the same, or without a response.
+    /// Failed calls: a 5xx status, an equivalent gRPC status, or no response.
     pub failed: u32,
-    /// All by their duration, in the buckets of [`DURATION_BOUNDS`].
+    /// A histogram of all calls by duration, in the buckets of [`DURATION_BOUNDS`].
     pub durations: [u32; DURATION_BUCKETS],
 }
 
 impl Tally {
-    /// Adds others.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
         self.failed = self.failed.saturating_add(other.failed);
@@ -54,8 +54,8 @@ impl Tally {
         Self { count: share(self.count), failed: share(self.failed), durations: self.durations.map(share) }
     }
 
-    /// The duration in milliseconds that a share of the calls did not exceed: somewhere within its bucket, as Prometheus estimates it.
-    /// `None` without any call that has a duration.
+    /// Returns the quantile `share` of the durations in milliseconds, interpolated within its bucket as in Prometheus.
+    /// `None` if no call has a duration.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let total: u64 = self.durations.iter().map(|count| u64::from(*count)).sum();

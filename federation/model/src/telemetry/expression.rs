@@ -12,7 +12,7 @@ use super::LoggedRequest;
 
 /// The longest expression, in bytes.
 pub const EXPRESSION_LEN_MAX: usize = 1_024;
-/// Parentheses and negations within each other.
+/// Maximum nesting depth of parentheses and negations.
 const DEPTH_MAX: usize = 16;
 
 /// A condition about a finished request.
@@ -32,7 +32,7 @@ enum Node {
     MutualTls,
 }
 
-/// What an expression can ask for.
+/// A request attribute that an expression can test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Property {
     /// The status; 0 if no response began.
@@ -45,7 +45,7 @@ pub enum Property {
     Host,
     /// The path without its query.
     Path,
-    /// Whether it came or went over mutual TLS.
+    /// Whether the connection used mutual TLS.
     MutualTls,
 }
 
@@ -71,7 +71,7 @@ enum Comparison {
 }
 
 impl Comparison {
-    /// The longer ones first, as they begin with the shorter ones.
+    /// Longer operators come first, because shorter ones are their prefixes.
     const ALL: [(&'static str, Self); 6] = [
         ("==", Self::Equal),
         ("!=", Self::NotEqual),
@@ -91,27 +91,27 @@ enum TextTest {
     Contains,
 }
 
-/// Why a text is no expression.
+/// The reason why an expression cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpressionError {
-    /// It is too long.
+    /// The expression is too long.
     #[error("an expression has at most {EXPRESSION_LEN_MAX} bytes")]
     TooLong,
-    /// It is nested too deeply.
+    /// The expression is nested too deeply.
     #[error("more than {DEPTH_MAX} parentheses and negations are within each other")]
     TooDeep,
-    /// Something else was expected.
+    /// A syntax error.
     #[error("expected {expected} before {rest:?}")]
     Unexpected {
-        /// What could stand there.
+        /// The tokens that are valid at this position.
         expected: &'static str,
-        /// What does.
+        /// The input at this position, up to 40 characters.
         rest: String,
     },
 }
 
 impl Expression {
-    /// Whether it holds for a request.
+    /// Whether the expression is true for a request.
     #[must_use]
     pub fn holds(&self, request: &LoggedRequest<'_>) -> bool {
         self.root.holds(request)
@@ -177,7 +177,7 @@ impl Node {
     }
 }
 
-/// Reads from the left; each function takes what it is named after.
+/// A recursive-descent parser. Each method consumes the construct that it is named after.
 struct Parser<'a> {
     rest: &'a str,
     depth: usize,
@@ -274,7 +274,7 @@ impl<'a> Parser<'a> {
         Ok(number)
     }
 
-    /// In milliseconds.
+    /// Parses a duration, and returns it in milliseconds.
     fn duration(&mut self) -> Result<u64, ExpressionError> {
         const FORM: &str = "a duration such as duration(\"500ms\")";
         self.take("duration", FORM)?;
@@ -315,7 +315,7 @@ impl<'a> Parser<'a> {
         Ok(Node::Text(property, test, text))
     }
 
-    /// A text in single or double quotes, without escapes.
+    /// Parses a string in single or double quotes, without escapes.
     fn text(&mut self) -> Result<String, ExpressionError> {
         const FORM: &str = "a text in quotes, without backslashes";
         self.skip_blanks();
@@ -326,7 +326,7 @@ impl<'a> Parser<'a> {
         Ok(inner[..end].to_owned())
     }
 
-    /// By itself, or compared with `true` or `false`.
+    /// Parses the optional comparison of `connection.mtls` with `true` or `false`.
     fn mutual_tls(&mut self) -> Result<Node, ExpressionError> {
         let is_equal = if self.takes("==") {
             true

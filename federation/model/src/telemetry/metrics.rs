@@ -1,10 +1,10 @@
-//! Which metrics of calls are left out, and which labels they lack.
+//! Overrides that disable call metrics or remove their labels.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Metrics of calls: as `Telemetry` objects name them, and as Prometheus does.
+/// The call metrics, by their names in `Telemetry` objects and in Prometheus.
 pub const METRICS: [(&str, &str); 8] = [
     ("REQUEST_COUNT", "istio_requests"),
     ("REQUEST_DURATION", "istio_request_duration_milliseconds"),
@@ -15,21 +15,21 @@ pub const METRICS: [(&str, &str); 8] = [
     ("TCP_SENT_BYTES", "istio_tcp_sent_bytes"),
     ("TCP_RECEIVED_BYTES", "istio_tcp_received_bytes"),
 ];
-/// Labels that one metric can lack: more than there are.
+/// Maximum number of labels removed from one metric: more than any metric has.
 pub const REMOVED_LABELS_MAX: usize = 32;
 
-/// What objects say about one metric.
+/// The overrides for one metric.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricRule {
-    /// Its name in Prometheus, without the ending of counters.
+    /// The metric's name in Prometheus, without the `_total` suffix of counters.
     pub metric: String,
-    /// Whether it is left out. `None`: an object does not say.
+    /// Whether the metric is disabled. `None` if unspecified.
     pub is_disabled: Option<bool>,
-    /// Labels that it lacks.
+    /// The labels to remove.
     pub removed: BTreeSet<String>,
 }
 
-/// Adds what a further object says, which has the last word.
+/// Merges the overrides of another object, which take precedence.
 pub(super) fn follow(rules: &mut Vec<MetricRule>, further: &[MetricRule]) {
     for rule in further {
         match rules.iter_mut().find(|known| known.metric == rule.metric) {

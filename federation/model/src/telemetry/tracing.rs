@@ -1,4 +1,4 @@
-//! How requests are traced.
+//! Tracing settings.
 
 use std::sync::Arc;
 
@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 
 use super::PerSide;
 
-/// All requests, as a share of them is written.
+/// The sampling rate that selects all requests, in millionths.
 pub const SHARE_MAX: u32 = 1_000_000;
-/// Tags that objects add to one span.
+/// Maximum number of tags that `Telemetry` objects add to one span.
 pub const TAGS_MAX: usize = 32;
 
-/// Where spans go, and which there are.
+/// The tracing settings of a data plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tracing {
     /// The collector.
     pub collector: Arc<Collector>,
-    /// The share of traces that are sampled, of those that begin here, in millionths.
+    /// The sampling rate for traces that begin here, in millionths.
     pub sample: PerSide<u32>,
     /// Whether spans are reported.
     pub reports: PerSide<bool>,
-    /// Further attributes of spans.
+    /// Additional span attributes.
     pub tags: PerSide<Arc<[Tag]>>,
 }
 
@@ -31,7 +31,7 @@ pub struct Collector {
     pub host: String,
     /// Its port.
     pub port: u16,
-    /// Whether it gets OTLP by gRPC, and not by HTTP.
+    /// Whether OTLP is sent over gRPC rather than HTTP.
     pub is_grpc: bool,
 }
 
@@ -40,25 +40,25 @@ pub struct Collector {
 pub struct Tag {
     /// Its name.
     pub name: String,
-    /// The header of the request that has its value.
+    /// The request header that provides the value.
     pub header: Option<String>,
     /// The value, if there is no such header.
     pub value: String,
 }
 
-/// What a `Telemetry` object says about spans. `None`: it does not say.
+/// The tracing overrides of a `Telemetry` object. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanRules {
     /// The share of traces that are sampled, in millionths.
     pub sample: Option<u32>,
     /// Whether spans are reported.
     pub reports: Option<bool>,
-    /// Further attributes.
+    /// Additional span attributes.
     pub tags: Option<Arc<[Tag]>>,
 }
 
 impl Tracing {
-    /// Usual spans for a collector.
+    /// Creates the default settings for a collector and a sampling rate.
     #[must_use]
     pub fn new(collector: Collector, sample: u32) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl Tracing {
         }
     }
 
-    /// Follows what an object says.
+    /// Applies the overrides of one object.
     pub(super) fn follow(&mut self, rules: &PerSide<SpanRules>) {
         let sides = [
             (&rules.client, &mut self.sample.client, &mut self.reports.client, &mut self.tags.client),

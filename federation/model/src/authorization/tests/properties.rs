@@ -1,4 +1,4 @@
-//! What holds for every path and policy.
+//! Properties that hold for every path and policy.
 
 use proptest::prelude::*;
 
@@ -6,8 +6,8 @@ use super::*;
 use crate::path::canonical;
 
 proptest! {
-    /// However the rest of a path is written: what an application that decodes everything and cuts parameters would take for
-    /// something below `/admin` is not let through by a rule that denies it.
+    /// A rule that denies `/admin` blocks every spelling that an application would resolve below `/admin` if it decoded
+    /// everything and stripped path parameters.
     #[test]
     fn no_eager_reader_gets_to_what_is_denied(path in "/([ad]|min|/|[.;\\\\]|%2[eEfF]|%5[cC]|%3[bB]|%61dmin|admin){0,10}") {
         let rules = [deny(vec![to_paths(&["/admin", "/admin/*"])])];
@@ -20,7 +20,7 @@ proptest! {
         prop_assert_ne!(segments.first(), Some(&"admin"), "{} by {}", passed_on, path);
     }
 
-    /// More that denies, or less that allows, lets nobody in.
+    /// Adding a `DENY` policy never admits a caller that was denied without it.
     #[test]
     fn a_further_denial_lets_nobody_in(path in "/[ab]{0,2}", kind in 0..4_u8, stranger in any::<bool>()) {
         let extra = match kind {

@@ -1,8 +1,8 @@
-//! Destinations in one other cluster.
+//! The destinations in one remote cluster.
 //!
-//! Its gateways pass sessions on to the sidecars that these name, so that each sidecar is a destination of its own, as in the own cluster.
-//! Instances without a sidecar are one destination at each gateway, which balances their requests itself. So are all instances of a cluster
-//! whose gateways tell of no sidecars.
+//! Its gateways forward each session to the sidecar that the session names, so each sidecar is a separate destination,
+//! as in the local cluster. Instances without a sidecar form one destination per gateway, which balances their requests
+//! itself. The same goes for all instances of a cluster whose gateways advertise no sidecars.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,11 +15,12 @@ use crate::registry::node::NodeId;
 use crate::selection::{Selection, SidecarId};
 use crate::view::{Gateway, RemoteBackend, RemoteCluster, Service};
 
-/// Sidecars among which a caller divides the clients of a service with session affinity. Each needs a session. For larger services, the gateways
-/// divide groups of clients.
-const KEPT_SIDECARS_MAX: usize = 16;
+/// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity; each
+/// needs a session. For larger services, the remote gateways assign client groups to instances.
+const AFFINITY_SIDECARS_MAX: usize = 16;
 
-/// The candidates for `port` of a service in the cluster of `backend`, which belong to `share`. `usable`: see [`plan`](super::plan).
+/// Returns the candidates for `port` of a service in the cluster of `backend`, all in `share`. For `usable`, see
+/// [`plan`](super::plan).
 pub(super) fn candidates(
     service: &Service,
     port: u16,
@@ -52,11 +53,11 @@ pub(super) fn candidates(
             },
         }
     };
-    let ways = Ways::find(cluster, usable);
-    let sidecars = if ways.0.is_empty() { Vec::new() } else { sidecars(service, port, backend) };
+    let via = SidecarGateways::find(cluster, usable);
+    let sidecars = if via.0.is_empty() { Vec::new() } else { sidecars(service, port, backend) };
     let one = Capacity { ready: 1, total: 1 };
     let selection = |id| Selection::Sidecar { id, variant: backend.variant };
-    let named = sidecars.iter().filter_map(|id| Some(candidate(ways.to(*id)?, &selection(*id), one, 1)));
+    let named = sidecars.iter().filter_map(|id| Some(candidate(via.to(*id)?, &selection(*id), one, 1)));
     let mut all: Vec<Candidate> = named.collect();
     let known = u32::try_from(all.len()).unwrap_or(u32::MAX);
     let rest = Capacity {
@@ -69,7 +70,7 @@ pub(super) fn candidates(
         None => Selection::Any { variant: backend.variant, clients: None },
     };
     if known == 0 || rest.total > 0 {
-        // An older gateway takes the name of a part without sidecars for that of an instance.
+        // An older gateway would mistake the label of `Selection::Plain` for an instance's host name.
         let is_known = |gateway: &Gateway| known == 0 || cluster.knows_sidecars_at(gateway.east_west);
         let gateways = one_per_address(cluster, is_known);
         all.extend(gateways.iter().map(|gateway| candidate(*gateway, &selection, rest, gateways.len())));
@@ -77,7 +78,8 @@ pub(super) fn candidates(
     all
 }
 
-/// Some gateways of a cluster. Those behind one load balancer are one destination, which works as long as one of them does.
+/// Returns the gateways that pass the filter, one per address. Gateways behind one load balancer are one destination,
+/// which is up as long as one of them is.
 fn one_per_address(cluster: &RemoteCluster, is_meant: impl Fn(&Gateway) -> bool) -> Vec<(&NodeId, &Gateway)> {
     let mut found: Vec<(&NodeId, &Gateway)> = Vec::new();
     for gateway in cluster.gateways.iter().filter(|(_, gateway)| is_meant(gateway)) {
@@ -90,27 +92,27 @@ fn one_per_address(cluster: &RemoteCluster, is_meant: impl Fn(&Gateway) -> bool)
     found
 }
 
-/// The instance of a headless service that is called, if it is in this cluster.
+/// Returns the called instance of a headless service, if it is in this cluster.
 fn instance(service: &Service, cluster: &RemoteCluster) -> Option<Selection> {
     let called = service.instance?;
     let mut there = service.headless.as_ref()?.get(&cluster.name)?.iter();
     there.find(|instance| instance.address == called).map(|instance| Selection::Instance(instance.hostname.clone()))
 }
 
-/// The sidecars that are destinations of their own.
+/// Returns the sidecars that are separate destinations.
 fn sidecars(service: &Service, port: u16, backend: &RemoteBackend) -> Vec<SidecarId> {
     if service.instance.is_some() {
         return Vec::new();
     }
     let sidecars: Vec<SidecarId> = backend.own_sidecars().collect();
-    let are_clients_kept = service.keeps_clients || service.policy(port).affinity.is_some();
-    if are_clients_kept && sidecars.len() > KEPT_SIDECARS_MAX { Vec::new() } else { sidecars }
+    let has_affinity = service.keeps_clients || service.policy(port).affinity.is_some();
+    if has_affinity && sidecars.len() > AFFINITY_SIDECARS_MAX { Vec::new() } else { sidecars }
 }
 
-/// The gateways that know sidecars: those free of suspicion, if there are any.
-struct Ways<'a>(Vec<(&'a NodeId, &'a Gateway)>);
+/// The gateways that can forward to a named sidecar, narrowed to reachable and non-ejected ones if there are any.
+struct SidecarGateways<'a>(Vec<(&'a NodeId, &'a Gateway)>);
 
-impl<'a> Ways<'a> {
+impl<'a> SidecarGateways<'a> {
     fn find(cluster: &'a RemoteCluster, usable: &dyn Fn(&UpstreamKey) -> bool) -> Self {
         let mut known: Vec<_> =
             cluster.gateways.iter().filter(|(_, gateway)| cluster.knows_sidecars_at(gateway.east_west)).collect();
@@ -125,7 +127,8 @@ impl<'a> Ways<'a> {
         Self(known)
     }
 
-    /// The gateway for sessions to a sidecar: the same one as long as it works. Each gateway is that for a part of the sidecars.
+    /// Returns the gateway for sessions to a sidecar, which stays the same while it is healthy. The sidecars are spread
+    /// over all gateways.
     fn to(&self, sidecar: SidecarId) -> Option<(&'a NodeId, &'a Gateway)> {
         self.0.iter().copied().max_by_key(|(_, gateway)| score(sidecar, gateway.east_west))
     }

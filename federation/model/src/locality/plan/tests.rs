@@ -13,7 +13,7 @@ use crate::view::{Gateway, RemoteCluster, Site};
 
 const PORT: u16 = 9080;
 
-/// For clients whose place is not known.
+/// Plans for a client whose zone and node are unknown.
 fn plan(service: &Service, port: u16, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
     super::plan(service, port, None, usable)
 }
@@ -41,7 +41,7 @@ fn endpoint(host: u8, ready: bool) -> Endpoint {
     }
 }
 
-/// A remote cluster with a gateway per element of `reaches`, all on its own `number`.
+/// Returns a remote cluster with one gateway per element of `reaches`. `number` makes its name and addresses unique.
 fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready: u32, total: u32) -> RemoteBackend {
     let gateway = |(index, reach): (usize, &Reach)| {
         let index = u8::try_from(index).expect("few gateways");
@@ -157,7 +157,7 @@ fn a_policy_divides_the_requests_among_localities() {
     assert_eq!(of(10), [(SameCluster, 700), (OtherRegion, 200), (OtherRegion, 100)], "r4 gets none");
     assert_eq!(of(5), [(SameCluster, 621), (OtherRegion, 253), (OtherRegion, 126)]);
     assert_eq!(of(0), [(OtherRegion, 667), (OtherRegion, 333)]);
-    // Who calls the own cluster's instances gets no others.
+    // A call restricted to the local cluster never goes to another.
     let traffic = Arc::new(TrafficPolicy { shares: vec![share("r2", 1_000)], ..TrafficPolicy::default() });
     let elsewhere = Arc::new(Service { traffic, ..divided });
     assert_eq!(shares(&plan(&elsewhere, PORT, all_usable)), [(OtherRegion, 1_000)]);
@@ -288,7 +288,7 @@ fn weights_divide_a_cluster_among_its_gateways_and_are_never_zero() {
     assert_eq!(weights(&[Up], u32::MAX), [u32::MAX]);
 }
 
-/// The backend, whose gateways pass sessions on to `sidecars` of one variant, and to some of another.
+/// Makes the backend's gateways forward to named sidecars: `sidecars` of one variant, and `others` of another.
 fn with_sidecars(backend: RemoteBackend, sidecars: u64, others: u64) -> RemoteBackend {
     let mut cluster = RemoteCluster::clone(&backend.cluster);
     cluster.gateways.values_mut().for_each(|gateway| gateway.knows_sidecars = true);
@@ -439,7 +439,7 @@ fn a_partial_view_asks_for_what_it_does_not_know() {
     assert_eq!(view.find_host("unknown.shop.svc.clusterset.local", PORT, None), asks);
     assert_eq!(view.find_address((no_vip, PORT).into()), Lookup::NotFound);
     assert_eq!(view.find_address((unknown_vip, PORT).into()), Lookup::Unasked(LookupKey::Address(unknown_vip)));
-    // It is in the view, so there is nothing to ask: the federation does not know the name.
+    // The service is in the view, so there is nothing to request: it has no federation name.
     assert_eq!(view.find_host("internal.shop.svc.clusterset.local", PORT, None), Lookup::NotFound);
 }
 
@@ -473,7 +473,7 @@ proptest! {
         }
         prop_assert!(plan.levels.is_sorted_by(|a, b| a.proximity < b.proximity));
         prop_assert!(plan.levels.iter().all(|level| !level.destinations.is_empty()));
-        // Something takes work somewhere: then there is a plan.
+        // There is a plan exactly if some instance is ready.
         let ready = service.endpoints.iter().any(|endpoint| endpoint.ready)
             || service.remotes.iter().any(|r| r.capacity.ready > 0 && !r.cluster.gateways.is_empty());
         prop_assert_eq!(plan.levels.is_empty(), !ready);

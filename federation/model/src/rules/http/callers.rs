@@ -1,4 +1,4 @@
-//! Matches that are for the requests of some workloads only.
+//! Matches that apply only to requests from selected workloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,12 +17,12 @@ pub struct Callers {
     pub namespace: Option<Label>,
     /// Labels that their pods have.
     pub labels: BTreeMap<String, String>,
-    /// The addresses of the pods with these labels. They are looked up when the catalog is made.
+    /// The addresses of the pods with these labels, looked up when the catalog is built.
     pub addresses: BTreeSet<IpAddr>,
 }
 
 impl Callers {
-    /// Whether the workload at this address is one of them.
+    /// Whether the workload at this address is selected.
     #[must_use]
     pub fn include(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> bool {
         let is_there =
@@ -31,20 +31,21 @@ impl Callers {
     }
 }
 
-/// The rules with matches as `change` has them. Where that is `None`, the match is left out, and so is a rule without any.
+/// Maps every match of the rules through `change`. Drops matches for which it returns `None`, and rules that are left
+/// without matches.
 pub(super) fn with_matches(rules: &[Rule], change: impl Fn(&Match) -> Option<Match>) -> Arc<[Rule]> {
     let changed =
         rules.iter().map(|rule| Rule { matches: rule.matches.iter().filter_map(&change).collect(), ..rule.clone() });
     changed.filter(|rule| !rule.matches.is_empty()).collect()
 }
 
-/// Whether any match is for some workloads only.
+/// Whether any match is restricted to selected callers.
 pub(super) fn select_callers(rules: &[Rule]) -> bool {
     rules.iter().flat_map(|rule| &rule.matches).any(|one| one.callers.is_some())
 }
 
 impl HttpRoute {
-    /// Whether some of its matches are for some workloads only.
+    /// Whether any of the route's matches is restricted to selected callers.
     #[must_use]
     pub fn selects_callers(&self) -> bool {
         select_callers(&self.rules) || self.connections.iter().any(|one| select_callers(&one.rules))

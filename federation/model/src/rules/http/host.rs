@@ -1,4 +1,4 @@
-//! Names of hosts that routes are for.
+//! Host name patterns of routes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::Label;
 
-/// A host name, or all below one.
+/// An exact or wildcard host name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum HostPattern {
-    /// This name.
+    /// Exactly this name.
     Exact(String),
     /// Names that have one label or more before this one (`*.example.com`).
     Below(String),
 }
 
-/// A host name that is none.
+/// An invalid host name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a host name: use lower-case RFC 1123 labels joined by dots, with *. before them for all below")]
 pub struct HostError(pub String);
@@ -46,7 +46,7 @@ impl fmt::Display for HostPattern {
 }
 
 impl HostPattern {
-    /// The name, if it is one.
+    /// Returns the name, unless the pattern is a wildcard.
     #[must_use]
     pub fn exact(&self) -> Option<&str> {
         match self {
@@ -55,7 +55,7 @@ impl HostPattern {
         }
     }
 
-    /// How special it is: names before patterns, and longer ones before shorter ones.
+    /// Returns the specificity: exact names rank above wildcards, and longer names above shorter ones.
     #[must_use]
     pub fn rank(&self) -> (bool, usize) {
         match self {
@@ -64,7 +64,7 @@ impl HostPattern {
         }
     }
 
-    /// The names that both mean.
+    /// Returns the intersection of the two patterns; `None` if it is empty.
     #[must_use]
     pub fn and(&self, other: &Self) -> Option<Self> {
         match (self, other) {
@@ -75,7 +75,7 @@ impl HostPattern {
         }
     }
 
-    /// Whether `host`, in lower case and without a dot at its end, is meant.
+    /// Whether `host`, in lower case and without a trailing dot, matches.
     #[must_use]
     pub fn matches(&self, host: &str) -> bool {
         match self {

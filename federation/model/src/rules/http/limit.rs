@@ -7,33 +7,33 @@ use serde::{Deserialize, Serialize};
 
 use super::Match;
 
-/// Limits that one rule can have.
+/// Maximum number of rate limits in one rule.
 pub const LIMITS_MAX: usize = 16;
 
-/// How many requests are let through in a period.
+/// A limit on the number of requests admitted per period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
-    /// Rules whose limits have the same name share one count.
+    /// The limit's name. Limits with the same name share one counter, even across rules.
     pub name: String,
-    /// Which requests count.
+    /// The requests that count against the limit.
     pub of: Match,
-    /// Only those of clients in all of these networks. A workload beside its sidecar is in none.
+    /// Only clients in all of these networks count. A sidecar's own workload is in no network.
     pub networks: Vec<IpNet>,
-    /// Headers of which each value has a count of its own. Requests without them do not count.
+    /// Headers whose values each get a separate counter. Requests without them do not count.
     pub per_headers: Vec<String>,
-    /// Whether each client address has a count of its own.
+    /// Whether each client address has a separate counter.
     pub per_address: bool,
-    /// How many.
+    /// The requests allowed per period.
     pub requests: u32,
-    /// In which time.
+    /// The length of the period.
     pub period: Duration,
-    /// Whether all gateways and sidecars of the federation let this many through together, and not each of them.
+    /// Whether the limit applies to all gateways and sidecars of the federation together, rather than to each.
     #[serde(default)]
     pub federated: bool,
 }
 
 impl RateLimit {
-    /// The namespace of its policy, with which its name begins.
+    /// Returns the namespace of the limit's policy, which is the prefix of its name.
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.name.split_once('/').map_or("", |(namespace, _)| namespace)

@@ -1,31 +1,31 @@
-//! Paths that rules compare with, and write.
+//! Path matches and path rewrites.
 
 use serde::{Deserialize, Serialize};
 
 use crate::path::after_segments;
 use crate::rules::text::{Regex, Replacement};
 
-/// What the canonical path has to be ([`crate::path`]).
+/// A condition on the canonical path ([`crate::path`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathMatch {
-    /// This.
+    /// Exactly this path.
     Exact(String),
-    /// This, or below it, segment by segment.
+    /// A prefix of whole segments.
     Prefix(String),
-    /// What begins with this, letter by letter, as in Istio.
+    /// A plain string prefix, as in Istio.
     Start(String),
-    /// What the expression describes, as a whole.
+    /// A regular expression that must match the whole path.
     Regex(Regex),
 }
 
 impl PathMatch {
-    /// Whether it holds for every path.
+    /// Whether every path matches.
     #[must_use]
     pub fn is_any(&self) -> bool {
         matches!(self, Self::Prefix(prefix) if prefix == "/")
     }
 
-    /// Whether `path`, in its canonical form, is meant.
+    /// Whether the canonical `path` matches.
     #[inline]
     #[must_use]
     pub fn matches(&self, path: &str) -> bool {
@@ -37,7 +37,7 @@ impl PathMatch {
         }
     }
 
-    /// As it is written.
+    /// Returns the path or expression as it was written.
     #[must_use]
     pub fn text(&self) -> &str {
         match self {
@@ -47,32 +47,32 @@ impl PathMatch {
     }
 }
 
-/// What `path` has after `prefix`, which is whole segments of it.
+/// Returns the rest of `path` after `prefix`, if the prefix matches whole segments.
 fn after_prefix<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
-    // Valid ones have one slash at their end at most.
+    // A valid prefix has at most one trailing slash.
     let rest = path.strip_prefix(prefix.strip_suffix('/').unwrap_or(prefix))?;
     (rest.is_empty() || rest.starts_with('/')).then_some(rest)
 }
 
-/// What a path becomes.
+/// A rewrite of the request's path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathRewrite {
-    /// This.
+    /// Replaces the whole path.
     Full(String),
-    /// What matched by prefix becomes this, and the rest stays.
+    /// Replaces the matched prefix and keeps the rest.
     Prefix(String),
-    /// What an expression finds in it becomes another text.
+    /// Replaces the matches of a regular expression.
     Replace(Replacement),
 }
 
 impl PathRewrite {
-    /// Whether a path is short enough.
+    /// Whether the path is short enough for this rewrite.
     #[must_use]
     pub fn takes(&self, written: &str) -> bool {
         !matches!(self, Self::Replace(replacement) if !replacement.takes(written))
     }
 
-    /// What a path becomes where `matched` held for its canonical form. What did not match stays as it is `written`.
+    /// Rewrites a path whose canonical form satisfied `matched`. The unmatched part stays as it is `written`.
     #[must_use]
     pub fn apply(&self, matched: &PathMatch, written: &str) -> String {
         match (self, matched) {
@@ -90,10 +90,10 @@ impl PathRewrite {
                 // Istio's users write `/` for `/old/` and for `/old` alike.
                 Some(rest) if replacement.ends_with('/') => format!("{replacement}{}", rest.trim_start_matches('/')),
                 Some(rest) => format!("{replacement}{rest}"),
-                // The canonical path began with it, and this one is written in another way.
+                // The canonical path has this prefix, but the client spelled it differently.
                 None => format!("{}{}", replacement.trim_end_matches('/'), after_segments(start, written)),
             },
-            // Of a path that matched as a whole, nothing is left.
+            // The whole path matched, so there is no rest to keep.
             (Self::Prefix(replacement), PathMatch::Exact(_) | PathMatch::Regex(_)) => replacement.clone(),
         }
     }

@@ -1,4 +1,4 @@
-//! Services that change requests and responses on their way: Envoy's `ext_proc`.
+//! External processors, which modify requests and responses in transit: Envoy's `ext_proc`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::ServiceName;
 
-/// Processors of one rule.
+/// Maximum number of processors in one rule.
 pub const PROCESSORS_MAX: usize = 8;
 
 /// A service that gets the requests of a rule, and their responses.
@@ -16,17 +16,17 @@ pub struct Processor {
     pub service: ServiceName,
     /// Its port.
     pub port: u16,
-    /// How long it may take for each message.
+    /// The timeout for each message.
     pub timeout: Duration,
-    /// Whether requests pass while it does not answer.
+    /// Whether requests continue when the processor does not answer.
     pub fail_open: bool,
-    /// What it gets of requests.
+    /// The parts of requests that the processor gets.
     pub request: Processed,
-    /// What it gets of responses.
+    /// The parts of responses that the processor gets.
     pub response: Processed,
 }
 
-/// What a processor gets of a message.
+/// The parts of a message that are sent to a processor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Processed {
     /// Nothing.
@@ -34,6 +34,6 @@ pub enum Processed {
     Nothing,
     /// The headers.
     Headers,
-    /// These, and then the whole body.
+    /// The headers, and then the whole body.
     Whole,
 }

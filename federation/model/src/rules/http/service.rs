@@ -1,9 +1,9 @@
-//! The routes of services: what the own cluster's clients go by where they call one.
+//! Service routes, which apply when the local cluster's clients call a service.
 //!
-//! They are rules of those who call, applied at their side, and say nothing about who may: nothing that has to be kept out
-//! hangs on them.
+//! These rules are applied on the caller's side and are not access control: no security decision depends on them.
 //!
-//! The caller's side applies them because it chooses the upstream anyway. The landing side could not send a request on to another cluster.
+//! The caller's side applies them because it chooses the upstream anyway. The receiving side could not forward a
+//! request to another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,39 +23,39 @@ use crate::name::{Label, ServiceName};
 use crate::rules::{RouteKind, RouteName, applies};
 use crate::spiffe::WorkloadName;
 
-/// Matches of all routes that one namespace has for one service. A request may be compared with each of them; the Gateway API allows 128 of a single
-/// route.
+/// Maximum number of matches in all routes that one namespace has for one service. A request may be compared with each
+/// of them; the Gateway API allows 128 in a single route.
 pub const MATCHES_PER_SERVICE_MAX: usize = 1_024;
-/// The text in all routes of one service: 256 bytes for each match. A sidecar is told all of it in one message, with its other
-/// services.
+/// Maximum bytes of text in all routes of one service: 256 per match. A sidecar receives all of it in one message,
+/// together with its other services.
 pub const TEXT_PER_SERVICE_MAX: usize = 256 * 1024;
 
-/// The routes of one service, in the order of precedence. A copy costs nothing, and neither do none.
+/// The routes of one service, in order of precedence. Cheap to clone, and an empty table allocates nothing.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceRoutes(Option<Arc<Table>>);
 
 #[derive(Debug)]
 struct Table {
     routes: Vec<ServiceRoute>,
-    /// What follows from the routes for requests.
+    /// The matches of the request routes, in order of precedence.
     entries: Vec<Entry<Arc<[u16]>>>,
     form: u32,
-    /// Whether some matches are for some workloads only.
+    /// Whether any match is restricted to selected callers.
     selects_callers: bool,
 }
 
-/// A route, as far as it is about one service.
+/// The part of a route that applies to one service.
 #[derive(Clone, Debug)]
 pub struct ServiceRoute {
-    /// The service's ports that it is for, sorted; none means all.
+    /// The service ports that the route applies to, sorted; empty means all.
     pub ports: Arc<[u16]>,
-    /// What to do with requests.
+    /// The rules.
     pub rules: Arc<[Rule]>,
     /// `None` for routes of requests. For routes of connections (TLSRoute, TCPRoute), the TLS server names; empty means any.
     pub server_names: Option<Arc<[HostPattern]>>,
     /// As in [`HttpRoute`].
     pub in_order: bool,
-    /// As in [`HttpRoute`]. Sidecars get only those that they follow.
+    /// As in [`HttpRoute`]. Sidecars get only the routes that apply to them.
     pub clients: Option<Arc<[Label]>>,
 }
 
@@ -72,7 +72,7 @@ impl ServiceRoute {
         self.clients.as_ref().is_none_or(|clients| clients.contains(namespace))
     }
 
-    /// How specific the matching server name is. `None` if the route does not match the connection.
+    /// Returns the specificity of the best matching server name. `None` if the route does not match the connection.
     fn takes(&self, server_name: Option<&str>) -> Option<(bool, usize)> {
         let names = self.server_names.as_ref()?;
         let matching = names.iter().filter(|name| server_name.is_some_and(|asked| name.matches(asked)));
@@ -80,7 +80,7 @@ impl ServiceRoute {
     }
 }
 
-/// More routes than a service can have.
+/// The routes exceed the size limits of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "all routes of a service have {} matches and {} bytes of text at most",
@@ -111,19 +111,19 @@ impl PartialEq for ServiceRoutes {
 impl Eq for ServiceRoutes {}
 
 impl ServiceRoutes {
-    /// The table of `routes`, of which the earlier one holds where matches are equal.
+    /// Builds the table of `routes`. Between equal matches, the earlier route wins.
     ///
     /// # Errors
-    /// When they are more than a service can have.
+    /// When the routes exceed the size limits of one service.
     pub fn new(routes: Vec<ServiceRoute>) -> Result<Self, TooLarge> {
         let mut size = Size::default();
         if routes.iter().all(|route| size.takes(route)) { Ok(Self::of(routes)) } else { Err(TooLarge) }
     }
 
-    /// What matches nothing is left out: it says nothing.
+    /// Builds the table without a size check. Routes without matches have no effect and are dropped.
     fn of(routes: Vec<ServiceRoute>) -> Self {
-        let says_something = |route: &ServiceRoute| route.rules.iter().any(|rule| !rule.matches.is_empty());
-        let routes: Vec<_> = routes.into_iter().filter(says_something).flat_map(ServiceRoute::split).collect();
+        let has_matches = |route: &ServiceRoute| route.rules.iter().any(|rule| !rule.matches.is_empty());
+        let routes: Vec<_> = routes.into_iter().filter(has_matches).flat_map(ServiceRoute::split).collect();
         if routes.is_empty() {
             return Self(None);
         }
@@ -144,7 +144,7 @@ impl ServiceRoutes {
         Self(Some(Arc::new(Table { routes, entries: all, form, selects_callers })))
     }
 
-    /// The routes as the workload at this address follows them; `None` if they are the same for all.
+    /// Returns the routes for the calling workload at this address; `None` if they are the same for all callers.
     #[must_use]
     pub fn of_caller(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> Option<Self> {
         let table = self.0.as_ref().filter(|table| table.selects_callers)?;
@@ -163,7 +163,7 @@ impl ServiceRoutes {
         self.0.as_ref().map_or(&[], |table| &table.routes)
     }
 
-    /// The first form of rules that can express all of them.
+    /// Returns the first version of the rule format that can express all routes.
     #[must_use]
     pub fn form(&self) -> u32 {
         self.0.as_ref().map_or(0, |table| table.form)
@@ -178,8 +178,8 @@ impl ServiceRoutes {
 }
 
 impl ServiceRoutes {
-    /// `Some` if connections to a port follow routes: whether one of these needs the TLS server name. Routes for requests have precedence at
-    /// ports that may speak HTTP.
+    /// Returns `Some` if connection routes apply to the port, with whether any of them needs the TLS server name.
+    /// Request routes have precedence at ports that may speak HTTP.
     #[must_use]
     pub fn for_connections(&self, port: u16, protocol: AppProtocol) -> Option<bool> {
         if protocol != AppProtocol::Tcp && self.for_port(port).is_some() {
@@ -206,7 +206,7 @@ impl ServiceRoutes {
 }
 
 fn is_among(port: u16, ports: &[u16]) -> bool {
-    // Most routes name one. `contains` is a call for each match of each request.
+    // Most routes name one port. Testing it first avoids a call to `contains` for each match of each request.
     ports.is_empty() || ports[0] == port || ports[1..].contains(&port)
 }
 
@@ -224,14 +224,14 @@ impl<'a> PortRoutes<'a> {
         compare_paths(self.entries)
     }
 
-    /// The rule that holds for a request. `None`: no rule is for it.
+    /// Returns the rule for a request; `None` if no rule matches.
     #[must_use]
     pub fn find(&self, request: &impl Request) -> Option<Matched<'a>> {
         first(self.entries, |ports| is_among(self.port, ports), request).map(Entry::matched)
     }
 }
 
-/// How much some routes are.
+/// The accumulated size of routes.
 #[derive(Debug, Default)]
 struct Size {
     matches: usize,
@@ -239,7 +239,7 @@ struct Size {
 }
 
 impl Size {
-    /// Adds a route. Whether a service can have all that were added.
+    /// Adds a route. Returns whether the total is still within the limits of one service.
     fn takes(&mut self, route: &ServiceRoute) -> bool {
         let parts = route.ports.len().div_ceil(PARENTS_MAX).max(1);
         self.matches += parts * route.rules.iter().map(|rule| rule.matches.len()).sum::<usize>();
@@ -292,7 +292,7 @@ fn text_of(rule: &Rule) -> usize {
 /// The routes of a cluster by name, as its catalog has them.
 type Named = OrdMap<RouteName, Arc<HttpRoute>>;
 
-/// The routes that differ, each as it was before and as it is now.
+/// Returns the routes that changed, each with its old and new value.
 pub fn changed<'a>(
     before: &'a Named,
     now: &'a Named,
@@ -304,18 +304,19 @@ pub fn changed<'a>(
     })
 }
 
-/// All routes of a cluster by the services that they are for. A copy costs nothing.
+/// All routes of a cluster, by parent service. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct ByService(OrdMap<Place, ServiceRoute>);
 
-/// A service, and one of its routes by namespace, age, name and part; without one, its routes begin.
+/// A sort key: the service, then a route's namespace, creation time, name and part. `None` sorts before the service's
+/// first route.
 type Place = (ServiceName, Option<(Label, i64, RouteName, usize)>);
 
-/// Routes for a service, by the namespace of the clients that follow them. Namespaces without routes of their own are missing.
+/// The routes for a service, by client namespace. Namespaces without routes of their own are absent.
 pub type ByNamespace = BTreeMap<Label, ServiceRoutes>;
 
 impl ByService {
-    /// Those of a catalog.
+    /// Indexes the routes of a catalog.
     #[must_use]
     pub fn of(routes: &Named) -> Self {
         let mut all = Self::default();
@@ -323,7 +324,7 @@ impl ByService {
         all
     }
 
-    /// Takes over what changed in the catalog.
+    /// Applies the changes between two versions of the catalog's routes.
     pub fn follow(&mut self, before: &Named, now: &Named) {
         for (name, was, is) in changed(before, now) {
             let own = &name.name.namespace;
@@ -340,7 +341,7 @@ impl ByService {
         }
     }
 
-    /// The routes of a service that all clients follow: of more than it can have, the oldest.
+    /// Returns the routes of a service that apply to all clients. If they exceed the size limits, the oldest are kept.
     #[must_use]
     pub fn table(&self, service: &ServiceName) -> ServiceRoutes {
         let mut size = Size::default();
@@ -348,8 +349,9 @@ impl ByService {
         ServiceRoutes::of(routes.take_while(|route| size.takes(route)).cloned().collect())
     }
 
-    /// The routes for clients in namespaces that have routes of their own for the service, whose ports are `ports`, or for which some of the
-    /// service's routes are. At ports without a route of their own, the service's routes apply.
+    /// Returns the routes for each client namespace that has its own routes for the service, or that one of the
+    /// service's routes names. `ports` are the service's ports. At ports for which a namespace has no route of its own,
+    /// the service's routes apply.
     #[must_use]
     pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> ByNamespace {
         let own = &service.namespace;
@@ -386,7 +388,7 @@ impl ByService {
         self.places(service).filter(move |((of, ..), _)| of == namespace).map(|(_, route)| route)
     }
 
-    /// The routes that are more than their service can have, and are not used for it.
+    /// Returns the routes that are not used for a service because they exceed its size limits.
     pub fn left_out(&self) -> impl Iterator<Item = (&ServiceName, &RouteName)> {
         let (mut size, mut last) = (Size::default(), None);
         self.0.iter().filter_map(move |((service, place), route)| {
@@ -394,19 +396,20 @@ impl ByService {
             if last != Some((service, namespace)) {
                 (size, last) = (Size::default(), Some((service, namespace)));
             }
-            // Once it is too much, it stays so.
+            // The size only grows, so all later routes of this service and namespace are left out too.
             if size.takes(route) { None } else { Some((service, name)) }
         })
     }
 }
 
-/// What `route` says about one of its services: about requests, or connections if that is its kind, and then its rules for connections.
+/// Returns the parts of `route` for one parent service: first its main rules (for requests or connections, depending on
+/// `kind`), then its connection rules.
 fn parts(kind: RouteKind, route: &HttpRoute, of: &ServiceName) -> Vec<ServiceRoute> {
     let asked = route.parents.iter().filter_map(|parent| match parent {
         Parent::Service { service, port } if service == of => Some(*port),
         Parent::Service { .. } | Parent::Gateway { .. } => None,
     });
-    // One parent without a port is all ports.
+    // A parent without a port means all ports.
     let ports: Option<BTreeSet<u16>> = asked.collect();
     let ports = ports.unwrap_or_default();
     let connections = route.connections.iter().map(|one| ServiceRoute {

@@ -1,4 +1,4 @@
-//! Matches in the order of precedence, and all routes of one gateway.
+//! Route matches in order of precedence, and the route table of one gateway.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ use crate::name::NamespacedName;
 use crate::rules::RouteName;
 use crate::rules::text::TextMatch;
 
-/// Routes by host, each host's in the order of precedence. A copy costs nothing.
+/// Routes by host, in order of precedence for each host. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routes(Arc<Hosts>);
 
@@ -21,19 +21,19 @@ struct Hosts {
     exact: HashMap<String, Vec<Sectioned>>,
     below: HashMap<String, Vec<Sectioned>>,
     any: Vec<Sectioned>,
-    /// Rules for connections whose TLS is not opened here.
-    connections: Vec<Passed>,
+    /// Rules for TLS passthrough connections.
+    connections: Vec<Passthrough>,
 }
 
-/// A rule for connections, by the server names of their clients.
+/// A TLS passthrough rule for one server name pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Passed {
+struct Passthrough {
     host: HostPattern,
     rules: Arc<[Rule]>,
     gateways: Arc<[NamespacedName]>,
 }
 
-/// A match, and what of the ingress it is for.
+/// A match, with the ingress listeners and Gateway objects that it applies to.
 type Sectioned = Entry<Section>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,45 +42,45 @@ struct Section {
     gateways: Arc<[NamespacedName]>,
 }
 
-/// A rule that holds for a request.
+/// The rule that matched a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Matched<'a> {
     /// The rule.
     pub rule: &'a Rule,
-    /// Which path it holds by.
+    /// The path condition that matched.
     pub path: &'a PathMatch,
 }
 
-/// One match of one rule, and what of a parent it is for.
+/// One match of one rule, and the part of the parent (ports or listeners) that it applies to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Entry<P> {
     rules: Arc<[Rule]>,
     rule: usize,
     matched: usize,
-    /// Whether it stays where it is among the others.
+    /// Whether the entry keeps its position instead of being sorted by specificity.
     in_order: bool,
     beginning: Beginning,
     part: P,
 }
 
-/// The first bytes of the paths that a match can apply to. Most matches fail this comparison. With many services, the matches themselves are
-/// rarely in the processor's caches, and to read them would take longer than all comparisons.
+/// The first bytes of the paths that a match can apply to. Most matches fail this comparison. With many services, the
+/// matches themselves are rarely in the CPU caches, and loading them would take longer than all comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Beginning {
     text: [u8; BEGINNING_MAX],
     len: u8,
-    /// Whether it holds for every path.
+    /// Whether every path matches.
     is_any: bool,
 }
 
-/// Enough to tell most paths apart, and little enough to keep entries small.
+/// Enough bytes to distinguish most paths, and few enough to keep entries small.
 const BEGINNING_MAX: usize = 22;
 
 impl Beginning {
     fn of(path: &PathMatch) -> Self {
         let text = match path {
             PathMatch::Exact(text) | PathMatch::Start(text) => text.as_str(),
-            // It holds for the path without a slash at its end too.
+            // A prefix also matches the path without the trailing slash.
             PathMatch::Prefix(text) => text.trim_end_matches('/'),
             PathMatch::Regex(_) => "",
         };
@@ -97,22 +97,22 @@ impl Beginning {
     }
 }
 
-/// What a request says, as far as rules ask for it.
+/// The attributes of a request that rules can match.
 pub trait Request {
     /// The canonical path.
     fn path(&self) -> &str;
     /// The method.
     fn method(&self) -> &str;
-    /// Whether it was sent to this port.
+    /// Whether the request was sent to this port.
     fn has_port(&self, port: u16) -> bool;
-    /// Whether a header, by its lower-case name, has this value: of several, one after the other with commas between them.
+    /// Whether a header, by its lower-case name, matches `value`. The values of a repeated header are joined by commas.
     fn has_header(&self, name: &str, value: &TextMatch) -> bool;
     /// Whether the first parameter of this name in the query has this value.
     fn has_parameter(&self, name: &str, value: &TextMatch) -> bool;
 }
 
 impl Routes {
-    /// The routes that are for `gateway`.
+    /// Builds the table of the routes that attach to `gateway`.
     #[must_use]
     pub fn of(routes: &OrdMap<RouteName, Arc<HttpRoute>>, gateway: &str) -> Self {
         let mut hosts = Hosts::default();
@@ -130,8 +130,11 @@ impl Routes {
             if section.schemes.is_empty() {
                 continue;
             }
-            let passed =
-                |host, rules: &Arc<[Rule]>| Passed { host, rules: rules.clone(), gateways: section.gateways.clone() };
+            let passed = |host, rules: &Arc<[Rule]>| Passthrough {
+                host,
+                rules: rules.clone(),
+                gateways: section.gateways.clone(),
+            };
             let has_tls = section.schemes.contains(&Scheme::Https);
             if name.kind.is_for_connections() {
                 let named = route.hostnames.iter().filter(|_| has_tls);
@@ -139,7 +142,7 @@ impl Routes {
                 continue;
             }
             for connections in route.connections.iter().filter(|one| has_tls && !select_callers(&one.rules)) {
-                // Others may have the hosts that the route is not for.
+                // Keep only the route's own host names: others may belong to other routes.
                 let own = |host: &HostPattern| match route.hostnames.as_slice() {
                     [] => vec![host.clone()],
                     all => all.iter().filter_map(|own| own.and(host)).collect(),
@@ -164,28 +167,30 @@ impl Routes {
         Self(Arc::new(hosts))
     }
 
-    /// Whether there are none.
+    /// Whether there are no routes for requests.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.exact.is_empty() && self.0.below.is_empty() && self.0.any.is_empty()
     }
 
-    /// The rule that holds for a request to `host`, in lower case and without a dot at its end, on a listener; and the Gateway objects
-    /// that take its route. The most special host that there are rules for decides, also when none of them matches.
+    /// Returns the rule for a request to `host` on a listener, and the Gateway objects that accept its route. `host` is
+    /// in lower case and has no trailing dot. The most specific host name that has rules decides, even if none of them
+    /// matches.
     #[must_use]
     pub fn find(&self, scheme: Scheme, host: &str, request: &impl Request) -> Option<(Matched<'_>, &[NamespacedName])> {
         let entry = first(self.of_host(scheme, host), |section| section.schemes.contains(&scheme), request)?;
         Some((entry.matched(), &entry.part.gateways))
     }
 
-    /// Whether some connections are not for the gateway itself.
+    /// Whether there are TLS passthrough rules.
     #[must_use]
     pub fn pass_connections(&self) -> bool {
         !self.0.connections.is_empty()
     }
 
-    /// The rule for a connection whose client asks for this server name, if its TLS is not for the gateway, and the Gateway objects that take
-    /// its route. The most special name decides, also among those of routes for requests, then the oldest route.
+    /// Returns the TLS passthrough rule for a server name, and the Gateway objects that accept its route. `None` if the
+    /// gateway terminates TLS itself. The most specific name wins, including the names of request routes, and then the
+    /// oldest route.
     #[must_use]
     pub fn find_connection(&self, server_name: &str) -> Option<(&Rule, &[NamespacedName])> {
         let matching = self.0.connections.iter().filter(|passed| passed.host.matches(server_name));
@@ -206,7 +211,7 @@ impl Routes {
         self.served(scheme, host).map_or(&self.0.any, |(_, entries)| entries)
     }
 
-    /// What the most special host says that stands for `host`, and how special it is ([`HostPattern::rank`]).
+    /// Returns the rank ([`HostPattern::rank`]) and the entries of the most specific host name that matches `host`.
     fn served(&self, scheme: Scheme, host: &str) -> Option<((bool, usize), &[Sectioned])> {
         let are_served = |entries: &&Vec<Sectioned>| has_part(entries, |section| section.schemes.contains(&scheme));
         if let Some(exact) = self.0.exact.get(host).filter(are_served) {
@@ -223,7 +228,7 @@ impl Routes {
     }
 }
 
-/// All matches of a route's rules, except those for some workloads, which only sidecars follow.
+/// Returns all matches of a route's rules, except those restricted to selected callers, which only sidecars apply.
 pub(super) fn entries<P: Clone>(rules: &Arc<[Rule]>, in_order: bool, part: &P) -> impl Iterator<Item = Entry<P>> {
     let matches = rules.iter().enumerate().flat_map(|(rule, of)| {
         let for_all = of.matches.iter().enumerate().filter(|(_, one)| one.callers.is_none());
@@ -235,7 +240,8 @@ pub(super) fn entries<P: Clone>(rules: &Arc<[Rule]>, in_order: bool, part: &P) -
     })
 }
 
-/// Brings matches into the order of precedence. Stable: of equals, the oldest route, then the first by name, and of its rules the first.
+/// Sorts matches by precedence. The sort is stable: ties go to the oldest route, then the first by name, then its first
+/// rule.
 pub(super) fn order<P>(entries: &mut [Entry<P>]) {
     entries.sort_by_key(Entry::precedence);
 }
@@ -245,12 +251,12 @@ pub(super) fn compare_paths<P>(entries: &[Entry<P>]) -> bool {
     entries.iter().any(|entry| !entry.beginning.is_any)
 }
 
-/// Whether any match is for a part of the parent.
+/// Whether any match applies to the given part of the parent.
 pub(super) fn has_part<P>(entries: &[Entry<P>], is_meant: impl Fn(&P) -> bool) -> bool {
     entries.iter().any(|entry| is_meant(&entry.part))
 }
 
-/// The match that holds for a request to a part of the parent.
+/// Returns the first entry that matches a request to the given part of the parent.
 pub(super) fn first<'a, P>(
     entries: &'a [Entry<P>],
     is_meant: impl Fn(&P) -> bool,
@@ -275,8 +281,8 @@ impl<P> Entry<P> {
         &self.rules[self.rule].matches[self.matched]
     }
 
-    /// Exact paths first, then regular expressions, so that a prefix for all the rest does not hide them; then the longest path, what names a
-    /// method, the most headers, the most parameters.
+    /// Returns the sort key. Exact paths come first, then regular expressions, so that a catch-all prefix does not hide
+    /// them. Then the longest path wins, then a match with a method, the most headers, and the most query parameters.
     fn precedence(&self) -> impl Ord + use<P> {
         let condition = self.condition();
         if self.in_order {
@@ -293,7 +299,7 @@ impl<P> Entry<P> {
 }
 
 impl Match {
-    /// Whether a request is all that.
+    /// Whether a request meets all conditions.
     #[must_use]
     pub fn holds(&self, request: &impl Request) -> bool {
         self.path.matches(request.path()) && self.holds_beside_path(request)

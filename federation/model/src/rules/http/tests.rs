@@ -202,7 +202,7 @@ fn weights_share_requests_out() {
     assert_eq!(weighted(&[]).backend(7), None);
 }
 
-/// What the table finds is what looking at every rule finds.
+/// Finds the rule by checking every rule, as a reference for the table.
 fn slowly<'a>(all: &'a [HttpRoute], host: &str, asked: &Asked) -> Option<&'a Rule> {
     let specificity = |route: &HttpRoute| -> Option<usize> {
         if route.hostnames.is_empty() {
@@ -270,7 +270,7 @@ proptest! {
         prop_assert_eq!(fast, slowly(&all, host, &asked));
     }
 
-    /// Istio's order: the first rule of the first route, whatever is more special.
+    /// Istio's order: the first matching rule of the first route wins, even if another is more specific.
     #[test]
     fn of_rules_in_order_the_first_one_holds(
         all in prop::collection::vec(any_route(), 0..5),

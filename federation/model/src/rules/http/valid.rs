@@ -1,6 +1,6 @@
-//! What values in a route have to be, whether they were read from a manifest or from a message.
+//! Validation of the values in a route, whether they come from a manifest or from a message.
 //!
-//! Lengths come first: what is too long is neither looked at nor copied.
+//! Lengths are checked first, so an oversized value is neither parsed nor copied.
 
 use std::time::Duration;
 
@@ -14,50 +14,50 @@ pub const PATH_BYTES_MAX: usize = 1_024;
 pub const VALUE_BYTES_MAX: usize = 4_096;
 /// The longest name of a header or a parameter, as in the Gateway API.
 pub const NAME_BYTES_MAX: usize = 256;
-/// The longest body of a response that a rule gives itself.
+/// The longest body of a direct response.
 pub const BODY_BYTES_MAX: usize = 4_096;
-/// The longest that a request can be given.
+/// The longest request timeout.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The methods that a match can ask for.
+/// The methods that a match can specify.
 pub const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
-/// Why a value cannot be in a route. The text follows the value's name.
+/// The reason why a value is invalid in a route. The message follows the value's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     /// A text that is too long.
     #[error("it has more than {0} bytes")]
     TooLong(usize),
-    /// A path that is none.
+    /// An invalid path.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// A path in another form than the one in which paths are compared and passed on.
+    /// A path that is not in canonical form.
     #[error("it is not in its canonical form: write {0:?}")]
     NotCanonical(String),
-    /// A text that a path cannot contain.
+    /// Characters that a path cannot contain.
     #[error("it has characters that a path does not have: encode them as %3F for ?")]
     PathText,
     /// Not a method.
     #[error("it is none of {}", METHODS.join(", "))]
     Method,
-    /// Not the name of a field.
+    /// An invalid header name.
     #[error("it is not the name of a header")]
     HeaderName,
-    /// A field that frames messages, or that data planes vouch for.
+    /// A header that frames messages, or whose value data planes guarantee.
     #[error("it cannot be written by a route")]
     NotWritable,
-    /// A value that would end its field.
+    /// A value with characters that would terminate its header field.
     #[error("it has control characters")]
     Control,
     /// Not a host name.
     #[error("it is not a host name")]
     Host,
-    /// Not a status of responses.
+    /// Not a valid response status.
     #[error("it is no status of a response: use 200 to 599")]
     Response,
-    /// Not a status of redirections.
+    /// Not a redirect status.
     #[error("it is no redirection: use 301, 302, 303, 307 or 308")]
     Status,
-    /// Not a status after which a request can be sent again.
+    /// Not a status that can be retried.
     #[error("it is no status of a failure: use 400 to 599")]
     Failure,
     /// Too many retries.
@@ -69,13 +69,13 @@ pub enum Invalid {
     /// Not a method, the name of a header, or `*`.
     #[error("it is neither a name nor *")]
     Token,
-    /// No port.
+    /// An invalid port.
     #[error("it is no port")]
     Port,
-    /// Too much weight.
+    /// A weight above the maximum.
     #[error("it is more than {}", WEIGHT_MAX)]
     Weight,
-    /// Too much time.
+    /// A timeout above the maximum.
     #[error("it is more than 24 hours")]
     Timeout,
 }
@@ -84,22 +84,22 @@ fn at_most(text: &str, limit: usize) -> Result<(), Invalid> {
     if text.len() <= limit { Ok(()) } else { Err(Invalid::TooLong(limit)) }
 }
 
-/// A path that rules compare with, or write.
+/// Validates the path of a match or a rewrite.
 ///
 /// # Errors
-/// As of all functions here: what is wrong with the value.
+/// As for all functions in this module: the reason why the value is invalid.
 pub fn path(text: &str) -> Result<(), Invalid> {
     at_most(text, PATH_BYTES_MAX)?;
     let written = canonical(text)?;
     if written == text { Ok(()) } else { Err(Invalid::NotCanonical(written.into_owned())) }
 }
 
-/// A method.
+/// Validates a method.
 pub fn method(text: &str) -> Result<(), Invalid> {
     if METHODS.contains(&text) { Ok(()) } else { Err(Invalid::Method) }
 }
 
-/// A field's name, in lower case (RFC 9110 §5.1).
+/// Validates a header name (RFC 9110 §5.1), and returns it in lower case.
 pub fn header(name: &str) -> Result<String, Invalid> {
     at_most(name, NAME_BYTES_MAX)?;
     let token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
@@ -109,7 +109,8 @@ pub fn header(name: &str) -> Result<String, Invalid> {
     Ok(name.to_ascii_lowercase())
 }
 
-/// A field that rules may write, in lower case. What frames messages, and what data planes vouch for, is not theirs.
+/// Validates the name of a header that a rule writes, and returns it in lower case. Rules may not write headers that
+/// frame messages, or whose values data planes guarantee.
 pub fn writable(name: &str) -> Result<String, Invalid> {
     const OURS: [&str; 14] = [
         "connection",
@@ -134,24 +135,24 @@ pub fn writable(name: &str) -> Result<String, Invalid> {
     Ok(lower)
 }
 
-/// The path that a cookie is for (RFC 6265 §4.1.1).
+/// Validates a cookie's path (RFC 6265 §4.1.1).
 pub fn cookie_path(path: &str) -> Result<(), Invalid> {
     value(path)?;
     if path.contains(';') { Err(Invalid::Control) } else { Ok(()) }
 }
 
-/// The name of a query's parameter.
+/// Validates the name of a query parameter.
 pub fn parameter(name: &str) -> Result<(), Invalid> {
     at_most(name, NAME_BYTES_MAX)
 }
 
-/// The value of a field or a parameter.
+/// Validates the value of a header or a query parameter.
 pub fn value(text: &str) -> Result<(), Invalid> {
     at_most(text, VALUE_BYTES_MAX)?;
     if text.bytes().any(|byte| byte.is_ascii_control()) { Err(Invalid::Control) } else { Ok(()) }
 }
 
-/// The host of a redirection.
+/// Validates the host of a redirect.
 pub fn host(text: &str) -> Result<(), Invalid> {
     at_most(text, NAME_BYTES_MAX)?;
     match text.parse() {
@@ -160,38 +161,39 @@ pub fn host(text: &str) -> Result<(), Invalid> {
     }
 }
 
-/// The status of a response that a rule gives itself.
+/// Validates the status of a direct response.
 pub fn response(status: u16) -> Result<(), Invalid> {
     if (200..600).contains(&status) { Ok(()) } else { Err(Invalid::Response) }
 }
 
-/// The body of such a response.
+/// Validates the body of a direct response.
 pub fn body(text: &str) -> Result<(), Invalid> {
     at_most(text, BODY_BYTES_MAX)
 }
 
-/// The status of a redirection.
+/// Validates the status of a redirect.
 pub fn status(status: u16) -> Result<(), Invalid> {
     if [301, 302, 303, 307, 308].contains(&status) { Ok(()) } else { Err(Invalid::Status) }
 }
 
-/// A status after which a request is sent again.
+/// Validates a status that triggers a retry.
 pub fn failure(status: u16) -> Result<(), Invalid> {
     if (400..600).contains(&status) { Ok(()) } else { Err(Invalid::Failure) }
 }
 
-/// How often a request is sent again.
+/// Validates a number of retries.
 pub fn retries(attempts: u32) -> Result<(), Invalid> {
     if attempts <= RETRIES_MAX { Ok(()) } else { Err(Invalid::Retries) }
 }
 
-/// A regular expression for a path or a value.
+/// Compiles a regular expression for a path or a value.
 pub fn regex(text: &str) -> Result<Regex, Invalid> {
     at_most(text, PATH_BYTES_MAX)?;
     Ok(text.parse()?)
 }
 
-/// What an expression finds in a path, and the text in its place. What that may repeat of the path is fit for one.
+/// Compiles a regex rewrite of a path. Only `text` needs a character check: captured groups come from the path and are
+/// valid in one.
 pub fn replacement(finds: &str, text: &str) -> Result<Replacement, Invalid> {
     at_most(finds, PATH_BYTES_MAX)?;
     at_most(text, PATH_BYTES_MAX)?;
@@ -201,22 +203,22 @@ pub fn replacement(finds: &str, text: &str) -> Result<Replacement, Invalid> {
     Ok(Replacement::new(finds, text)?)
 }
 
-/// A method or the name of a header, or `*` for all.
+/// Validates a method or a header name, or `*` for all.
 pub fn token(text: &str) -> Result<(), Invalid> {
     header(text).map(drop).map_err(|_| Invalid::Token)
 }
 
-/// A port of a service.
+/// Validates a service port.
 pub fn port(port: u16) -> Result<(), Invalid> {
     if port > 0 { Ok(()) } else { Err(Invalid::Port) }
 }
 
-/// A backend's weight.
+/// Validates a backend's weight.
 pub fn weight(weight: u32) -> Result<(), Invalid> {
     if weight <= WEIGHT_MAX { Ok(()) } else { Err(Invalid::Weight) }
 }
 
-/// What a request is given.
+/// Validates a request timeout.
 pub fn timeout(timeout: Duration) -> Result<(), Invalid> {
     if timeout <= TIMEOUT_MAX { Ok(()) } else { Err(Invalid::Timeout) }
 }

@@ -107,8 +107,8 @@ fn what_is_too_much_is_left_out_from_the_first_that_does_not_fit() {
         let routes = all(routes);
         let by_service = ByService::of(&routes);
         assert_eq!(by_service.table(&service_name(SERVICE)).routes().len(), taken);
-        let told: Vec<_> = by_service.left_out().map(|(_, name)| name.clone()).collect();
-        assert_eq!(told, (taken..taken + left_out).map(named).collect::<Vec<_>>());
+        let reported: Vec<_> = by_service.left_out().map(|(_, name)| name.clone()).collect();
+        assert_eq!(reported, (taken..taken + left_out).map(named).collect::<Vec<_>>());
         let given = routes.values().map(|route| ServiceRoute {
             ports: Arc::from([]),
             rules: route.rules.clone(),
