@@ -1,4 +1,4 @@
-//! Virtual addresses of services that nobody offers any more: after a rest, others can have them.
+//! Releases the virtual addresses of withdrawn services for reuse, after a quarantine.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,40 +12,41 @@ use tokio_util::sync::CancellationToken;
 use crate::Handle;
 use crate::status::Role;
 
-/// How long an address rests. Clients that still have it must not reach another service: they ask DNS again within minutes.
-const REST: Duration = Duration::from_secs(3600);
-/// Numbers that are given out before any is released: the addresses of a /24, the smallest range of use. What is released keeps earlier versions from
-/// reading the registry.
-const PLENTY: usize = 200;
+/// How long an address is quarantined. Clients that cached it must not reach another service; they query DNS again
+/// within minutes.
+const QUARANTINE: Duration = Duration::from_secs(3600);
+/// Addresses that are assigned before any is released: those of a /24, the smallest useful range. After a release,
+/// earlier versions cannot read the registry.
+const RELEASE_FROM: usize = 200;
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// Services in one command.
+/// Maximum number of services in one command.
 const RELEASED_AT_ONCE: usize = 500;
 
-/// Since when services are seen to be withdrawn.
+/// The time at which each service was first seen withdrawn.
 #[derive(Default)]
-struct Resting(HashMap<ServiceName, Instant>);
+struct Quarantine(HashMap<ServiceName, Instant>);
 
-impl Resting {
-    /// The services that have rested.
+impl Quarantine {
+    /// Returns the services whose quarantine is over.
     fn due(&mut self, vips: &VipTable) -> Vec<ServiceName> {
         let now = Instant::now();
         let since = |service: &ServiceName| (service.clone(), self.0.get(service).copied().unwrap_or(now));
         self.0 = vips.retired().map(since).collect();
-        let surplus = vips.len().saturating_sub(PLENTY).min(RELEASED_AT_ONCE);
-        let rested = |service: &&ServiceName| self.0.get(*service).is_some_and(|since| now - *since >= REST);
-        vips.retired().filter(rested).take(surplus).cloned().collect()
+        let surplus = vips.len().saturating_sub(RELEASE_FROM).min(RELEASED_AT_ONCE);
+        let is_due = |service: &&ServiceName| self.0.get(*service).is_some_and(|since| now - *since >= QUARANTINE);
+        vips.retired().filter(is_due).take(surplus).cloned().collect()
     }
 }
 
-/// Releases addresses for as long as this replica leads the registry. A new leader has them rest anew.
+/// Releases addresses while this replica leads the registry. A new leader restarts the quarantine.
 pub async fn keep_free(handle: Handle, shutdown: CancellationToken) {
-    let mut resting = Resting::default();
+    let mut quarantine = Quarantine::default();
     while shutdown.run_until_cancelled(sleep(LOOK_INTERVAL)).await.is_some() {
         if handle.status().borrow().role != Role::Leader {
-            resting = Resting::default();
+            quarantine = Quarantine::default();
             continue;
         }
-        let services = resting.due(handle.registry().borrow().clone().vips());
+        let services = quarantine.due(handle.registry().borrow().clone().vips());
         if services.is_empty() {
             continue;
         }
@@ -65,23 +66,23 @@ mod tests {
     async fn an_address_rests_from_when_its_service_was_withdrawn() {
         let service = |name: &str| -> ServiceName { format!("shop/{name}").parse().expect("valid") };
         let (first, second) = (service("first"), service("second"));
-        let (mut vips, mut resting) = (VipTable::default(), Resting::default());
+        let (mut vips, mut quarantine) = (VipTable::default(), Quarantine::default());
         vips.assign(&first);
         vips.assign(&second);
-        (0..PLENTY).for_each(|number| vips.assign(&service(&format!("other-{number}"))));
+        (0..RELEASE_FROM).for_each(|number| vips.assign(&service(&format!("other-{number}"))));
         vips.retire(&first);
-        assert!(resting.due(&vips).is_empty());
-        tokio::time::advance(REST / 2).await;
+        assert!(quarantine.due(&vips).is_empty());
+        tokio::time::advance(QUARANTINE / 2).await;
         vips.retire(&second);
-        assert!(resting.due(&vips).is_empty());
-        tokio::time::advance(REST / 2).await;
-        assert_eq!(resting.due(&vips), std::slice::from_ref(&first));
-        // One that comes back and goes again rests anew.
+        assert!(quarantine.due(&vips).is_empty());
+        tokio::time::advance(QUARANTINE / 2).await;
+        assert_eq!(quarantine.due(&vips), std::slice::from_ref(&first));
+        // A service that returns and is withdrawn again restarts its quarantine.
         vips.assign(&first);
-        assert!(resting.due(&vips).is_empty());
+        assert!(quarantine.due(&vips).is_empty());
         vips.retire(&first);
-        assert!(resting.due(&vips).is_empty());
-        tokio::time::advance(REST / 2).await;
-        assert_eq!(resting.due(&vips), [second]);
+        assert!(quarantine.due(&vips).is_empty());
+        tokio::time::advance(QUARANTINE / 2).await;
+        assert_eq!(quarantine.due(&vips), [second]);
     }
 }

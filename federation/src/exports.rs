@@ -1,11 +1,12 @@
-//! Keeps the registry's record of the own cluster's exports equal to the own catalog.
+//! Keeps the registry's record of the local cluster's exports equal to the local catalog.
 //!
-//! There is no queue: what is left to write is the difference between the two, taken anew each time. So changes made
-//! without a quorum are written when there is one again, and only their sum. It is taken from where both agreed last:
-//! what other clusters change costs nothing here. A cluster that has been drained offers nothing. Of several gateways
-//! one speaks for the cluster ([`isthmus_model::speaker`]); when it is gone, the next one writes what it sees, which is
-//! the same as soon as both were given the same manifests. While some gateway of the federation does not understand settings of
-//! services, exports go without them.
+//! There is no queue: the pending writes are the difference between the two, recomputed each time. Changes made without
+//! a quorum are therefore coalesced, and written when the quorum returns. The difference starts from the last state in
+//! which both matched, so changes by other clusters cost nothing here. A drained cluster exports nothing.
+//!
+//! One of a cluster's gateways writes for it ([`isthmus_model::speaker`]). If it fails, the next one writes its own
+//! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
+//! service settings, exports omit them.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,12 +26,12 @@ use crate::node::Handle;
 use crate::raft::propose::ProposeError;
 use crate::raft::protocol::{self, SETTINGS};
 
-/// Writes under way at once: enough to fill a WAN's round trip, few enough not to crowd out other clusters.
+/// Concurrent writes: enough to fill a WAN round trip, few enough not to crowd out other clusters.
 const WRITES_AT_ONCE: usize = 16;
-/// Pause after a write that was not confirmed or was refused, and between looks at the clock while draining.
+/// Pause after an unconfirmed or refused write, and between checks of the time while draining.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps the exports agreed until told to stop, whenever gateway `own` speaks for its cluster.
+/// Syncs the exports until shutdown, whenever gateway `own` is its cluster's speaker.
 pub async fn keep(
     handle: Handle,
     own: NodeId,
@@ -41,7 +42,7 @@ pub async fn keep(
     let cluster = handle.cluster().clone();
     let mut registry = handle.registry();
     let nothing = Arc::new(LocalCatalog::default());
-    // What was offered and on record when both agreed last.
+    // The catalog and the registry's record when they last matched.
     let mut agreed: Option<(Arc<LocalCatalog>, Offered)> = None;
     let mut draining;
     loop {
@@ -86,7 +87,7 @@ pub async fn keep(
     }
 }
 
-/// The same export without settings. `None` if that is on record.
+/// Returns the same export without settings, or `None` if the registry already has that.
 fn without_settings(command: Command, record: &Offered) -> Option<Command> {
     let Command::SetExport { service, export } = command else { return Some(command) };
     let export = Export { settings: None, ..export };
@@ -94,7 +95,7 @@ fn without_settings(command: Command, record: &Offered) -> Option<Command> {
     (!is_known).then_some(Command::SetExport { service, export })
 }
 
-/// Writes all commands. Returns whether each was taken.
+/// Writes all commands. Returns whether all were accepted.
 async fn write(handle: &Handle, commands: Vec<Command>) -> bool {
     let writes = commands.into_iter().map(|command| async move {
         let what = match &command {

@@ -2,12 +2,12 @@
 //!
 //! | module | content |
 //! | --- | --- |
-//! | [`rpc`] | gRPC between gateways: the server, the client's channels, who is calling |
+//! | [`rpc`] | gRPC between gateways: the server, client channels, the caller's identity |
 //! | [`raft`] | the replicated registry: log, state machine, network, elections, snapshots, writes |
-//! | [`member`] | how a gateway founds, joins, restores or recovers a federation, and who signs its certificates |
-//! | [`node`] | one running replica: puts the parts together |
-//! | [`exports`], [`publish`] | the own catalog into the registry; the registry into the view that data planes read |
-//! | [`addresses`], [`signing`] | what the leader does by itself: releases addresses, requires signatures |
+//! | [`member`] | founding, joining, restoring and recovering a federation; signing of gateway certificates |
+//! | [`node`] | one running replica, assembled from these parts |
+//! | [`exports`], [`publish`] | writes the local catalog to the registry; builds the view that data planes read |
+//! | [`addresses`], [`signing`] | the leader's background tasks: releasing addresses, requiring signatures |
 //!
 //! Each row imports only from rows above it.
 //!
@@ -15,7 +15,8 @@
 //! `member::custody` (certificates) → [`raft::membership`] (learner, then voter). A catalog change: [`exports`] →
 //! [`raft::propose`] → [`raft::network`] → [`raft::store`] → `Registry::apply` → [`publish`].
 //!
-//! Health and capacity are not replicated: gateways tell each other directly, so that failover does not wait for a quorum.
+//! Health and capacity are not replicated: gateways exchange them directly, so that failover does not wait for a
+//! quorum.
 
 pub mod addresses;
 pub mod exports;

@@ -1,5 +1,5 @@
-//! How a gateway becomes a member and stays one: it founds a federation, joins with a token, restores a backup, or recovers
-//! what is left. Each way ends with the same [`Member`]: a node id, certified keys, and the roots.
+//! Membership of a gateway: it founds a federation, joins with a token, restores a backup, or recovers from its own
+//! replica. Each path ends with the same [`Member`]: a node id, certified keys, and the roots.
 //!
 //! `admission` and `custody` are the federation's side of a join: the token is redeemed, and the root signs.
 

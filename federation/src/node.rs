@@ -1,4 +1,4 @@
-//! A gateway's replica of the registry, running.
+//! A gateway's running replica of the registry.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -48,19 +48,19 @@ use crate::raft::{clocks, membership};
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{Peer, PeerAddress};
 
-/// A JSON command of the widest export: 64 ports and 64 identities, and room.
+/// The size of a JSON command for the largest export (64 ports and 64 identities), with headroom.
 const COMMAND_LEN_MAX: usize = 64 << 10;
 /// How long a gateway that is being replaced may hold on to the data directory.
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(5);
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a replica did not start.
+/// An error in starting a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its file did not open.
+    /// The registry file could not be opened.
     #[error(transparent)]
     Store(#[from] store::OpenError),
-    /// A registry that was there is not.
+    /// The registry file that this gateway had is missing.
     #[error(
         "the registry at {path}, which this gateway had, is gone. If a restore or a recovery was interrupted, run it again. \
          If the disk was lost and most voters are up, move the data directory away and join again with a new token. If most \
@@ -68,21 +68,21 @@ pub enum StartError {
          another gateway: isthmus registry discard"
     )]
     RegistryGone {
-        /// Where it was.
+        /// The file's path.
         path: String,
     },
-    /// There is one that is not this gateway's.
+    /// The registry file is not the one that this gateway had.
     #[error(
         "the registry at {path} is not the one that this gateway had: put the data directory together again as it was"
     )]
     RegistrySwapped {
-        /// Where it is.
+        /// The file's path.
         path: String,
     },
-    /// What belongs together could not be looked up, or noted.
+    /// The data directory could not be read or updated.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The timing makes no sense.
+    /// The Raft timing is invalid.
     #[error("raft timing: {0}: `heartbeat` must be below `election_min`, and that below `election_max`")]
     Timing(#[from] Box<openraft::ConfigError>),
     /// The Raft library stopped.
@@ -113,7 +113,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Writes.
+    /// Proposes a command and waits for its outcome.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -121,33 +121,34 @@ impl Handle {
         self.proposer.propose(command).await
     }
 
-    /// Tries once to write. `None` when it is not known whether that happened, or will.
+    /// Proposes a command once. `None` if it is unknown whether the write was or will be committed.
     #[cfg(feature = "simulation")]
     pub async fn try_to_propose(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
         self.proposer.try_once(command).await
     }
 
-    /// The agreed state, as it changes. Reads are local and may trail the leader.
+    /// Watches the committed state. Reads are local and may trail the leader.
     #[must_use]
     pub fn registry(&self) -> watch::Receiver<Arc<Registry>> {
         self.registry.clone()
     }
 
-    /// How the registry stands, as it changes.
+    /// Watches the registry's status.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<RegistryStatus> {
         self.status.clone()
     }
 
-    /// Lets another voter lead, before this gateway stops. Takes about a second, in which nothing is agreed.
+    /// Transfers leadership to another voter before this gateway stops. Takes about a second, during which nothing is
+    /// committed.
     ///
     /// # Errors
-    /// [`NotHandedOver`], after which the others elect one when this gateway is gone.
+    /// [`NotHandedOver`]; the other voters then elect a leader once this gateway is gone.
     pub async fn hand_over(&self) -> Result<NodeId, NotHandedOver> {
         self.election.hand_over().await
     }
 
-    /// Takes a look at the replicas.
+    /// Gives access to the replicas' progress.
     #[must_use]
     pub fn replicating(&self) -> &Replicating {
         &self.replicating
@@ -235,7 +236,7 @@ impl Replica {
             patience: timing.election_max,
         };
         tasks.spawn(status::keep(looking, publish, shutdown.clone()));
-        // Nobody is to see the status of a replica that has not looked at itself yet.
+        // Wait for the first real status, so that no caller sees the default one.
         let mut first = handle.status();
         let _ = first.wait_for(|status| status.node == member.node).await;
         tasks.spawn(clocks::keep(raft.clone(), clocks.clone(), shutdown.clone()));
@@ -248,7 +249,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Starts the tasks of a member beside replication.
+    /// Starts a member's tasks other than replication.
     async fn start_member_tasks(
         &self,
         member: &mut Member,
@@ -268,7 +269,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Signs and seals with the root's key, whenever it is sealed to this gateway.
+    /// Starts the task that signs and seals with the root key whenever that key is sealed to this gateway.
     fn keep_root(&self, member: &Member, shutdown: &CancellationToken) {
         let keeper = Keeper {
             node: member.node,
@@ -285,7 +286,7 @@ impl Replica {
         self.tasks.spawn(keeper.keep(leadership, self.handle.registry(), shutdown.clone()));
     }
 
-    /// Makes this replica the first of its registry, unless it is that already.
+    /// Initializes Raft with this replica as the only voter, unless it is already initialized.
     async fn initialize(&self, member: &Member) -> Result<(), StartError> {
         if self.raft.is_initialized().await.map_err(fatal)? {
             return Ok(());
@@ -297,7 +298,7 @@ impl Replica {
         self.raft.initialize(first).await.map_err(fatal)
     }
 
-    /// Reads and writes.
+    /// The handle for reading and writing the registry.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
@@ -382,7 +383,7 @@ async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled_back: Roll
     }
 }
 
-/// Notes the lineage of the registry as it comes to be known.
+/// Records the registry's lineage in the data directory whenever it changes.
 async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>, shutdown: CancellationToken) {
     loop {
         let noted = registry.borrow_and_update().clone();
@@ -398,8 +399,8 @@ async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>
     }
 }
 
-/// Sees to it that the federation is on record. After a restart it usually is as soon as the log is
-/// replayed; repeating the founding changes nothing.
+/// Proposes the founding until it is committed. After a restart, replaying the log usually suffices; repeating the
+/// founding changes nothing.
 async fn found(handle: Handle, founding: Command, data: DataDir, shutdown: CancellationToken) {
     while handle.registry.borrow().federation().is_none() {
         tokio::select! {
@@ -410,13 +411,13 @@ async fn found(handle: Handle, founding: Command, data: DataDir, shutdown: Cance
             },
         }
     }
-    // On record: from now on this gateway is a member like any other.
+    // With the founding committed, this gateway is an ordinary member.
     if let Err(error) = data.forget_founding() {
         tracing::warn!(%error, "a file that is not needed any more stays");
     }
 }
 
-/// Tells the registry when the own addresses or locality are not the recorded ones.
+/// Updates the registry whenever this gateway's addresses or locality differ from the recorded ones.
 async fn announce(
     handle: Handle,
     node: NodeId,
@@ -461,8 +462,8 @@ async fn announce(
     }
 }
 
-/// Opens the store that belongs to the gateway. One that had a registry never starts with an empty one: as a voter it
-/// would have forgotten what it acknowledged.
+/// Opens the gateway's store. A gateway that had a registry never starts with an empty one: as a voter it would have
+/// forgotten entries that it acknowledged.
 async fn own_store(member: &Member, disk: &Disk, interval: NonZeroU64) -> Result<(LogStore, StateMachine), StartError> {
     let (path, shown) = (member.data.registry(), || member.data.registry().display().to_string());
     let known = member.data.read_node()?.and_then(|file| file.registry);
@@ -477,7 +478,7 @@ async fn own_store(member: &Member, disk: &Disk, interval: NonZeroU64) -> Result
     if let Some(found) = found {
         member.data.update_node(|file| file.with_registry(found))?;
     }
-    // Of a recovery that was killed in its last step.
+    // Left over if a recovery was killed in its last step.
     member.data.remove(&member.data.recovery())?;
     Ok((log, machine.with_interval(interval)))
 }

@@ -1,4 +1,4 @@
-//! From everything a gateway knows to the one view that its data planes read.
+//! Combines a gateway's inputs into the one view that its data planes read.
 
 use std::sync::Arc;
 
@@ -13,25 +13,25 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::status::RegistryStatus;
 
-/// What a gateway knows, as it changes.
+/// The inputs of a gateway's view.
 pub struct Inputs {
-    /// Where it stands.
+    /// The gateway's site.
     pub site: Arc<Site>,
     /// Its range of virtual addresses.
     pub vip_range: Option<IpNet>,
-    /// The name by which routes know the gateways that take requests from outside, if they do.
+    /// The name by which routes refer to the ingress gateways, if ingress is enabled.
     pub ingress: Option<Arc<str>>,
-    /// Where other clusters' pods are.
+    /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
-    /// What is agreed.
+    /// The committed state.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// What its own cluster has.
+    /// The local cluster's catalog.
     pub catalog: watch::Receiver<Arc<LocalCatalog>>,
-    /// What its peers tell.
+    /// The latest reports of peer gateways.
     pub peers: watch::Receiver<Arc<PeerTable>>,
-    /// Own endpoints that do not answer.
+    /// Local endpoints that do not answer.
     pub failed: watch::Receiver<Arc<FailedEndpoints>>,
-    /// How the registry stands.
+    /// The registry's status.
     pub status: watch::Receiver<RegistryStatus>,
 }
 
@@ -66,8 +66,8 @@ impl Inputs {
     }
 }
 
-/// Starts publishing. The first view is built when this returns. Changes that come while a view is being
-/// built go into the next one together; a view that says nothing new is not published.
+/// Starts publishing. The first view is built when this returns. Changes that arrive while a view is being built are
+/// batched into the next one; an unchanged view is not published.
 #[must_use]
 pub fn start(mut inputs: Inputs, shutdown: CancellationToken) -> watch::Receiver<Arc<View>> {
     let mut builder = Builder::new(inputs.sources());

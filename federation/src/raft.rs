@@ -1,14 +1,14 @@
-//! The registry as a Raft group. Each file imports only from files that stand before it here:
+//! The registry as a Raft group. Each file imports only from files listed before it:
 //!
 //! | files | content |
 //! | --- | --- |
-//! | [`codec`], [`types`] | records that are understood whole; the Raft library's types |
-//! | [`problems`], [`peer_state`], [`protocol`], [`clocks`], [`lineage`], [`message`] | what replicas tell each other, and check, with every message |
+//! | [`codec`], [`types`] | lossless decoding of records; the Raft library's types |
+//! | [`problems`], [`peer_state`], [`protocol`], [`clocks`], [`lineage`], [`message`] | metadata that replicas send and check with every message |
 //! | [`signature`], [`store`], [`writer`], [`propose`] | signed commands; log and state machine on disk; group commit; writes through the leader |
-//! | [`replicas`], [`status`] | how the replicas stand |
-//! | [`snapshot`], [`config`] | snapshots: when they are built, and their transfer; what an operator sets |
-//! | [`leadership`], [`election`], [`membership`] | who may lead, and who does; who replicates and votes |
-//! | [`network`], [`service`] | Raft messages out, and in |
+//! | [`replicas`], [`status`] | replication progress and status |
+//! | [`snapshot`], [`config`] | building and transferring snapshots; the operator's settings |
+//! | [`leadership`], [`election`], [`membership`] | eligibility to lead; elections; learners and voters |
+//! | [`network`], [`service`] | outgoing and incoming Raft messages |
 
 pub mod clocks;
 pub mod codec;

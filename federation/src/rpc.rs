@@ -1,5 +1,5 @@
-//! gRPC between gateways: [`serve`] takes connections, [`dial`] opens them, [`caller`] says who is calling, and [`peer`]
-//! where a gateway is reached.
+//! gRPC between gateways: [`serve`] accepts connections, [`dial`] opens them, [`caller`] identifies the caller, and
+//! [`peer`] has a gateway's address.
 
 pub mod caller;
 pub mod dial;

@@ -1,4 +1,4 @@
-//! Has the registry require signatures, once every gateway can sign.
+//! Makes the registry require signatures, once every gateway can sign.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,13 @@ use crate::Handle;
 use crate::raft::protocol::{SIGNATURES, is_spoken};
 use crate::status::Role;
 
-/// How long every gateway has to speak the protocol: earlier versions cannot read the registry after that, and an operator may want to go back
-/// to them after an upgrade.
+/// How long all gateways must have supported the protocol first. Earlier versions cannot read the registry afterwards,
+/// and an operator may want to roll an upgrade back.
 const SETTLED: Duration = Duration::from_secs(24 * 3600);
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Looks at the protocols that gateway `own` has heard, until they have settled. Then the registry's leader requires signatures.
+/// Waits until all peers of gateway `own` have supported signatures for a day. The registry's leader then requires
+/// them.
 pub async fn require(handle: Handle, own: NodeId, peers: watch::Receiver<Arc<PeerTable>>, shutdown: CancellationToken) {
     let mut since = None;
     while shutdown.run_until_cancelled(sleep(LOOK_INTERVAL)).await.is_some() {

@@ -1,8 +1,8 @@
-//! What a deterministic simulation needs of a replica: its chance from a seed, and a disk that can crash.
+//! Support for deterministic simulation of a replica: seeded randomness, and a disk that can crash.
 //!
-//! All else is as in a gateway: the same tasks, messages, TLS and files. Time is tokio's paused clock; the network is
-//! what [`Connect`](crate::dial::Connect) makes of it. A simulation runs on one thread, whose chance is seeded before
-//! its first replica starts.
+//! Everything else is as in a gateway: the same tasks, messages, TLS and files. Time is tokio's paused clock, and
+//! [`Connect`](crate::dial::Connect) supplies the network. A simulation runs on one thread, whose random number
+//! generator is seeded before the first replica starts.
 
 mod disk;
 mod runtime;

@@ -1,4 +1,4 @@
-//! What goes over the wire and lies on disk, held against bytes that were kept.
+//! Compares the wire and disk formats with stored fixtures.
 
 mod every;
 mod formats;

@@ -1,4 +1,4 @@
-//! Clients of the registry, who all want something else of the same few keys, and write down what they were told.
+//! Registry clients that make conflicting writes to a few keys, and record the results in a history.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,20 +20,20 @@ use crate::models::{Key, Op, Told, What};
 use crate::setting::{Setting, Story};
 use crate::world::World;
 
-/// Services of each cluster that are fought over.
+/// The number of contended services in each cluster.
 const SERVICES: u16 = 2;
-/// Values that a key may have: few, so that an answer tells something.
+/// Values that a key may have: few, so that writes repeat values and results are informative.
 const VALUES: u16 = 3;
-/// At each gateway.
+/// Concurrent clients at each gateway.
 const CLIENTS_PER_HOST: usize = 2;
-/// A client rests so long between two operations, at most.
+/// The longest pause between two operations of a client.
 const REST: Duration = Duration::from_millis(1_500);
-/// What a newcomer does without an answer: it comes again with the same keys, or gives up.
+/// A newcomer's timeouts. Without an answer it retries with the same keys, or gives up.
 const NEWCOMER_PATIENCE: Patience = Patience { attempt: Duration::from_secs(5), deadline: Duration::from_secs(5) };
 /// Machines of newcomers are numbered from here.
 const NEWCOMERS_FROM: usize = 1_000;
 
-/// What all clients saw. Clones share it.
+/// The history of all clients. Clones share it.
 pub(crate) type Seen = Arc<Mutex<History<Op, Told>>>;
 
 /// The clients of a world.
@@ -41,7 +41,7 @@ pub(crate) struct Clients {
     pub(crate) seen: Seen,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// The tokens that newcomers fight for.
+    /// The tokens that newcomers compete for.
     tokens: Vec<BearerToken>,
 }
 
@@ -70,7 +70,7 @@ fn command(op: Op, last: usize) -> Command {
     }
 }
 
-/// What a registry holds under a key.
+/// Reads the value of `key` from a registry.
 fn look(registry: &Registry, key: Key, last: usize, tokens: &[BearerToken]) -> Option<u16> {
     match key {
         Key::Export { cluster: number, service: name } => {
@@ -99,10 +99,10 @@ struct Client {
 }
 
 impl Client {
-    fn wish(&mut self) -> Op {
+    fn next_op(&mut self) -> Op {
         let value = self.chance.gen_range(0..=VALUES);
         let flag = What::Set((value > 1).then_some(1));
-        // The first two clusters administer the federation: their wishes clash with those of all others.
+        // The first two clusters administer the federation, so their writes conflict with those of all others.
         let rules = self.host < 2;
         match self.chance.gen_range(0..10) {
             0..2 if rules => Op { key: Key::Administrator, what: flag },
@@ -121,11 +121,11 @@ impl Client {
         loop {
             tokio::time::sleep(REST.mul_f64(self.chance.r#gen())).await;
             let Some((handle, life)) = self.door.open() else { continue };
-            let op = self.wish();
+            let op = self.next_op();
             let invocation = self.seen.lock().expect("no panic").invoke(self.number, op);
             let command = command(op, self.last);
             let settled = life.run_until_cancelled(handle.try_to_propose(&command)).await.flatten();
-            let told = match settled {
+            let result = match settled {
                 Some(Ok(Outcome::Changed)) => Told::Changed,
                 Some(Ok(Outcome::Unchanged)) => Told::Unchanged,
                 Some(other) => panic!("{op:?} came to {other:?}"),
@@ -134,20 +134,20 @@ impl Client {
                     continue;
                 }
             };
-            self.story.tell(format!("client {}: {op:?}: {told:?}", self.number));
-            self.seen.lock().expect("no panic").returned(invocation, told);
+            self.story.tell(format!("client {}: {op:?}: {result:?}", self.number));
+            self.seen.lock().expect("no panic").returned(invocation, result);
         }
     }
 }
 
-/// A gateway that wants in with a token that another one has too.
-async fn come(token: BearerToken, number: usize, newcomer: u16, setting: Setting, seen: Seen) {
+/// Runs a gateway that tries to join with a token that another gateway also has.
+async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Setting, seen: Seen) {
     let machine = NEWCOMERS_FROM + 10 * number + usize::from(newcomer);
     let host = Host::new(machine, &format!("n{number}"), &format!("gw-{newcomer}"), "r9/z9", &setting);
     let op = Op { key: Key::Token { number }, what: What::Redeem(newcomer) };
     for _attempt in 0..3 {
         let invocation = seen.lock().expect("no panic").invoke(machine, op);
-        let told = match host.join(&token, NEWCOMER_PATIENCE).await {
+        let result = match host.join(&token, NEWCOMER_PATIENCE).await {
             Ok(_) => Told::Admitted,
             Err(EnrollError::Refused(Refusal::TokenUsed)) => Told::TokenUsed,
             Err(other) => {
@@ -155,14 +155,14 @@ async fn come(token: BearerToken, number: usize, newcomer: u16, setting: Setting
                 continue;
             }
         };
-        setting.story.tell(format!("newcomer {newcomer} to n{number}: {told:?}"));
-        seen.lock().expect("no panic").returned(invocation, told);
+        setting.story.tell(format!("newcomer {newcomer} to n{number}: {result:?}"));
+        seen.lock().expect("no panic").returned(invocation, result);
         return;
     }
 }
 
 impl Clients {
-    /// Starts clients at all gateways of `world`, and prepares `tokens` to be fought for.
+    /// Starts clients at all gateways of `world`, and mints `tokens` tokens for newcomers to compete for.
     pub(crate) async fn start(world: &mut World, tokens: usize) -> Self {
         let last = world.hosts.len() - 1;
         let rules = Command::SetAdministrator { cluster: cluster(1), administrator: true };
@@ -188,16 +188,16 @@ impl Clients {
         clients
     }
 
-    /// Sends two newcomers who have the same token.
+    /// Starts two newcomers with the same token.
     pub(crate) fn send_newcomers(&self, world: &World, number: usize) {
         let Some(token) = self.tokens.get(number) else { return };
         for newcomer in [1, 2] {
             let (setting, seen) = (world.setting.clone(), self.seen.clone());
-            self.tasks.spawn(come(token.clone(), number, newcomer, setting, seen));
+            self.tasks.spawn(try_join(token.clone(), number, newcomer, setting, seen));
         }
     }
 
-    /// Ends all clients, waits for what newcomers are at, and looks at all keys, where `host` has all that is agreed.
+    /// Stops all clients, waits for pending joins, and reads all keys at `host` once it has every committed entry.
     pub(crate) async fn stop(self, world: &World, host: usize) -> History<Op, Told> {
         self.stop.cancel();
         self.tasks.close();

@@ -1,4 +1,4 @@
-//! What goes wrong, one thing after the other, as the seed has it.
+//! Faults, drawn from the seed and injected one after the other.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -10,30 +10,30 @@ use rand::Rng;
 
 use crate::world::World;
 
-/// Something that goes wrong.
+/// A fault to inject.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Fault {
-    /// A machine loses its power; some of what was not synced is on its disk.
+    /// A machine loses power; the first `kept` unsynced changes reach its disk.
     Crash { host: MachineId, kept: usize },
-    /// A gateway is stopped as an operator does it, and started again.
+    /// A gateway is stopped gracefully, and started again.
     Restart { host: MachineId },
     /// All machines lose their power.
     Blackout,
-    /// One machine hears and is heard by nobody, which nobody is told.
+    /// One machine is silently partitioned from all others.
     Isolated { host: MachineId, lane: Lane },
-    /// Two halves that do not hear each other.
+    /// The machines are partitioned into two halves.
     Halves { side: Vec<MachineId>, lane: Lane },
-    /// One machine is heard by nobody, and hears all.
+    /// One machine can receive but not send.
     OneWay { from: MachineId, lane: Lane },
-    /// One machine hears nobody, and is heard by all.
+    /// One machine can send but not receive.
     Deaf { host: MachineId, lane: Lane },
-    /// A machine comes and goes.
+    /// A machine is repeatedly partitioned and reconnected.
     Flapping { host: MachineId },
-    /// All that a machine sends takes 300 ms, and gets stuck now and then.
+    /// A machine's round trips take 300 ms, and its links stall now and then.
     Slow { host: MachineId },
-    /// Nobody hears anybody.
+    /// All machines are partitioned from each other.
     Dark { lane: Lane },
-    /// A clock is wrong by so many seconds.
+    /// A machine's clock is off by `seconds`.
     Clock { host: MachineId, seconds: i64 },
 }
 
@@ -52,12 +52,12 @@ impl World {
         leader.unwrap_or_else(|| self.chance.gen_range(0..self.hosts.len()))
     }
 
-    /// The leader as often as not: it is where it hurts.
+    /// Picks the leader half of the time, because its faults matter most, and a random machine otherwise.
     fn victim(&mut self) -> MachineId {
         if self.chance.r#gen() { self.leader() } else { self.chance.gen_range(0..self.hosts.len()) }
     }
 
-    /// Draws what goes wrong next.
+    /// Draws the next fault.
     pub(crate) fn draw_fault(&mut self) -> Fault {
         let lane = if self.chance.r#gen() { Lane::Stall } else { Lane::Blackhole };
         let host = self.victim();
@@ -86,7 +86,7 @@ impl World {
         machines
     }
 
-    /// Sets a fault on all ways from one of `from` to one that is not, and back if it is not one-way.
+    /// Sets a fault on all links from the machines in `from` to the others, and on the reverse links if `both_ways`.
     fn block(&self, from: &[MachineId], lane: Lane, both_ways: bool) {
         let outside = (0..self.hosts.len()).filter(|machine| !from.contains(machine));
         for other in outside {
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Lets a fault happen, last, and end.
+    /// Injects a fault, waits for a random time, and heals it.
     pub(crate) async fn suffer(&mut self, fault: &Fault) {
         let lasts = Duration::from_millis(self.chance.gen_range(500..12_000));
         self.setting.story.tell(format!("for {} ms: {fault}", lasts.as_millis()));
@@ -110,7 +110,7 @@ impl World {
                 self.hosts[*host].start().await;
             }
             Fault::Restart { host } => {
-                // Who does not lead has nothing to hand over.
+                // The transfer fails harmlessly if this gateway is not the leader.
                 let handed_over = self.handle(*host).hand_over().await;
                 self.setting.story.tell(format!("handed over: {handed_over:?}"));
                 self.hosts[*host].crash(usize::MAX).await;
@@ -172,7 +172,7 @@ impl World {
         };
         others.iter().for_each(|other| shape(other, far));
         for _ in 0..10 {
-            // As long as TCP takes to send a lost segment again.
+            // Stall for as long as TCP takes to retransmit a lost segment.
             let stuck = others[self.chance.gen_range(0..others.len())];
             self.setting.wan.fault(host, stuck, Lane::Stall);
             tokio::time::sleep(Duration::from_millis(300)).await;

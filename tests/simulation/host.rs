@@ -30,10 +30,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::setting::{Setting, Story};
 
-/// As gateways are configured by default.
+/// The default join timeouts of a gateway.
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
 const PORT: u16 = 15_443;
-/// A voter that is gone is soon replaced, so that runs see it.
+/// A lost voter is replaced soon, so that runs exercise the replacement.
 const VOTING: Voting = Voting { seats: 5, replace_after: Duration::from_secs(30) };
 
 /// The federation's name.
@@ -47,30 +47,30 @@ pub(crate) struct Host {
     pub(crate) name: GatewayName,
     dir: TempDir,
     setting: Setting,
-    /// How far its clock is from the others', in seconds.
+    /// The offset of its clock, in seconds.
     pub(crate) skew: Arc<AtomicI64>,
-    /// Whether its disks say that they synced, and did not.
+    /// Whether its disk acknowledges syncs without performing them.
     pub(crate) lies: bool,
-    /// After how many syncs it loses its power in its next life, if by itself.
+    /// If set, it loses power after this many syncs following its next start.
     pub(crate) dies_after: Option<usize>,
-    /// Where clients come in.
+    /// The entry point for clients.
     pub(crate) door: GatedListener,
-    /// The revisions of the registry that were seen here, in order, over all its lives.
+    /// The registry revisions seen here, in order, across restarts.
     pub(crate) seen: Arc<Mutex<Vec<u64>>>,
-    /// What its cluster has, where a run is about that: kept agreed, and published as a view.
+    /// Its cluster's catalog, in runs that test exports. It is synced to the registry and published as a view.
     pub(crate) catalog: Option<watch::Sender<Arc<LocalCatalog>>>,
-    /// What is told without a quorum, of which a run here is not: nothing.
+    /// Peer health, which is exchanged without a quorum. It stays empty, because these runs do not test it.
     peers: watch::Sender<Arc<PeerTable>>,
     failed: watch::Sender<Arc<FailedEndpoints>>,
     life: Option<Life>,
 }
 
-/// Where clients come in, while the host runs. Clones share it.
+/// The entry point for clients, open while the host runs. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct GatedListener(Arc<Mutex<Option<(Handle, CancellationToken)>>>);
 
 impl GatedListener {
-    /// The way in, and what ends with it.
+    /// Returns the registry handle, and a token that is cancelled when the host crashes.
     pub(crate) fn open(&self) -> Option<(Handle, CancellationToken)> {
         self.0.lock().expect("no panic").clone()
     }
@@ -80,7 +80,7 @@ impl GatedListener {
     }
 }
 
-/// From a start to a crash.
+/// The state of a host from a start to the next crash.
 struct Life {
     replica: Replica,
     view: Option<watch::Receiver<Arc<View>>>,
@@ -89,7 +89,7 @@ struct Life {
     stop: CancellationToken,
 }
 
-/// Where a machine's gateway is reached.
+/// The address of a machine's gateway.
 pub(crate) fn address(machine: MachineId) -> SocketAddr {
     let [_, _, high, low] = u32::try_from(machine).expect("few machines").to_be_bytes();
     SocketAddr::from(([10, 7, high, low], PORT))
@@ -142,13 +142,13 @@ impl Host {
         self.run(member).await;
     }
 
-    /// Joins with a token. It does not run yet.
+    /// Joins with a token, without starting the replica.
     pub(crate) async fn join(&self, token: &BearerToken, patience: Patience) -> Result<Member, EnrollError> {
         self.setting.wan.up(self.machine);
         member::join(&self.name, &self.data(), token, patience, &connect(&self.setting.wan, self.machine)).await
     }
 
-    /// Starts what is on its disk.
+    /// Starts the gateway from the state on its disk.
     pub(crate) async fn start(&mut self) {
         let member = member::resume(&self.name, &self.data()).expect("reads").expect("a member");
         self.run(member).await;
@@ -164,7 +164,7 @@ impl Host {
         })
     }
 
-    /// What its clock shows.
+    /// The time on this machine's clock.
     pub(crate) fn time(&self) -> UnixMillis {
         self.clocks().own()
     }
@@ -205,7 +205,7 @@ impl Host {
         let handle = replica.handle();
         let catalog = self.catalog.as_ref().map(watch::Sender::subscribe);
         let view = catalog.map(|catalog| self.publish(handle, member.node, catalog, &tasks, &stop));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(tell_status(
+        tasks.spawn(stop.clone().run_until_cancelled_owned(log_status(
             self.machine,
             handle.clone(),
             self.setting.story.clone(),
@@ -215,7 +215,7 @@ impl Host {
         self.life = Some(Life { replica, view, disk, tasks, stop });
     }
 
-    /// Keeps what its cluster offers agreed, and its view of everything published.
+    /// Starts the tasks that sync its cluster's exports and publish its view.
     fn publish(
         &self,
         handle: &Handle,
@@ -245,25 +245,25 @@ impl Host {
         )
     }
 
-    /// What its data planes see, where it publishes that.
+    /// The view for its data planes, if it publishes one.
     pub(crate) fn view(&self) -> Option<watch::Receiver<Arc<View>>> {
         self.life.as_ref().and_then(|life| life.view.clone())
     }
 
-    /// Reads and writes through it, while it runs.
+    /// The registry handle, while the host runs.
     pub(crate) fn handle(&self) -> Option<Handle> {
         self.life.as_ref().map(|life| life.replica.handle().clone())
     }
 
-    /// Whether it has its power.
+    /// Whether the machine has power.
     pub(crate) fn is_on(&self) -> bool {
         self.life.as_ref().is_some_and(|life| !life.disk.is_dead())
     }
 
-    /// Pulls its plug: `kept` of what was not synced is on its disk.
+    /// Cuts the power. The first `kept` unsynced changes reach the disk.
     pub(crate) async fn crash(&mut self, kept: usize) {
         let Some(life) = self.life.take() else { return };
-        // First what others could notice: from here on it does nothing any more, whatever its tasks still try.
+        // Cut the network and disk first, so that its remaining tasks have no visible effect.
         self.setting.wan.down(self.machine);
         self.door.set(None);
         life.disk.crash(kept);
@@ -274,15 +274,15 @@ impl Host {
     }
 }
 
-/// Tells of a replica's part in the registry as it changes.
-async fn tell_status(machine: MachineId, handle: Handle, story: Story) {
+/// Logs every change of a replica's role, term or leader.
+async fn log_status(machine: MachineId, handle: Handle, story: Story) {
     let mut status = handle.status();
-    let mut told = None;
+    let mut logged = None;
     loop {
         let RegistryStatus { role, term, leader, .. } = status.borrow_and_update().clone();
-        if told != Some((role, term, leader)) {
+        if logged != Some((role, term, leader)) {
             story.tell(format!("c{machine} is {role:?} in term {term}, led by {leader:?}"));
-            told = Some((role, term, leader));
+            logged = Some((role, term, leader));
         }
         if status.changed().await.is_err() {
             return;
@@ -301,7 +301,7 @@ async fn note_revisions(handle: Handle, seen: Arc<Mutex<Vec<u64>>>) {
     }
 }
 
-/// Where connections go by their SNI.
+/// The gRPC servers to which connections are routed by SNI.
 struct Listeners {
     gateways: mpsc::Sender<PeerStream<tokio::io::DuplexStream>>,
     joins: mpsc::Sender<PeerStream<tokio::io::DuplexStream>>,
@@ -324,7 +324,7 @@ async fn accept(mut incoming: mpsc::Receiver<Accepted>, identity: LiveIdentity, 
             let Ok(stream) = acceptor.accept(stream).await else { return };
             let joining = stream.get_ref().1.server_name() == Some(join_sni.as_str());
             let server = if joining { joins } else { gateways };
-            // A server that has stopped takes none: the peer sees its connection close.
+            // A stopped server accepts no connection: the peer sees it close.
             let _ = server.send(PeerStream::new(stream, &identity, None)).await;
         });
     }

@@ -1,4 +1,4 @@
-//! Many clusters that each keep what they offer agreed, while some of it changes and things go wrong.
+//! Many clusters that keep their exports synced during catalog changes and faults.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,26 +13,26 @@ use tokio::time::Instant;
 
 use crate::world::World;
 
-/// Between two changes of a catalog.
+/// The interval between two catalog changes.
 const CHANGE_EVERY: Duration = Duration::from_secs(10);
 /// Changes between two faults.
 const CHANGES_PER_FAULT: usize = 6;
 /// Services of a cluster that others have too.
 const SHARED: usize = 5;
-/// All of what was changed while things went wrong is seen everywhere so soon after.
+/// The deadline after a fault for all changes to be visible everywhere.
 const AGREED_MAX: Duration = Duration::from_secs(120);
 
-/// How much of it.
+/// The size and duration of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Federation {
     pub(crate) clusters: usize,
-    /// Of each.
+    /// Exports of each cluster.
     pub(crate) exports: usize,
-    /// In virtual time.
+    /// The duration, in virtual time.
     pub(crate) lasts: Duration,
 }
 
-/// What was seen.
+/// The measurements of a run.
 pub(crate) struct Account {
     federation: Federation,
     joined_in: Duration,
@@ -77,7 +77,7 @@ fn catalog(cluster: usize, exports: usize) -> LocalCatalog {
 }
 
 impl World {
-    /// Waits until every gateway's view has what all clusters offer, and returns how long that took.
+    /// Waits until every gateway's view has the exports of all clusters, and returns how long that took.
     async fn all_seen(&self) -> Duration {
         let began = Instant::now();
         let catalogs: Vec<Arc<LocalCatalog>> = self
@@ -113,7 +113,7 @@ fn offers(view: &View, cluster: usize, name: &isthmus_model::name::ServiceName, 
     service.remotes.iter().any(|remote| remote.cluster.name.as_str() == cluster && remote.ports == [port])
 }
 
-/// Lets a federation of that size live.
+/// Runs a federation of the given size.
 pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
     let began = std::time::Instant::now();
     let Federation { clusters, exports, lasts } = federation;
@@ -122,7 +122,7 @@ pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
     world.found(clusters).await;
     let joined_in = founded.elapsed();
     for host in &mut world.hosts {
-        // With its next life it publishes.
+        // The host publishes a view after its next start.
         host.catalog = Some(watch::Sender::new(Arc::new(catalog(host.machine, exports))));
         host.crash(usize::MAX).await;
         host.start().await;

@@ -1,7 +1,7 @@
 //! Gateways in one process, in virtual time, under faults that follow from a seed.
 //!
-//! Everything is as in a gateway, from the Raft library to TLS; only the network, the disks, the clock and chance are the
-//! simulation's. What a seed shows it shows again: `just sim SEED`.
+//! Everything is as in a gateway, from the Raft library to TLS; only the network, the disks, the clock and randomness
+//! are simulated. A seed reproduces its run: `just sim SEED`.
 
 #![allow(clippy::panic)]
 

@@ -1,16 +1,16 @@
-//! What the registry should be to its clients, key by key: written down anew, so that a mistake in the registry is not
-//! in the measure too.
+//! The sequential specification of the registry, key by key. It is written independently, so that it does not share the
+//! registry's bugs.
 
 use std::fmt;
 
 use isthmus_tests::history::Model;
 
-/// What operations are about. Keys are independent of each other.
+/// The target of an operation. Keys are independent of each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
-    /// A service that a cluster offers, under one port or not at all.
+    /// A service that a cluster exports with one port, or not at all.
     Export { cluster: usize, service: u16 },
-    /// Whether a cluster's traffic is moved away.
+    /// Whether a cluster is draining.
     Draining { cluster: usize },
     /// Whether the last cluster administers the federation.
     Administrator,
@@ -18,7 +18,7 @@ pub(crate) enum Key {
     Token { number: usize },
 }
 
-/// What a client asks for.
+/// A client's operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Op {
     pub(crate) key: Key,
@@ -31,18 +31,18 @@ impl fmt::Debug for Op {
     }
 }
 
-/// What is to become of a key.
+/// The action on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum What {
-    /// This value, or none.
+    /// Sets or clears the value.
     Set(Option<u16>),
-    /// The place that the token gives, for this newcomer.
+    /// Redeems the token for this newcomer.
     Redeem(u16),
-    /// Nothing: it is looked at, when all is over.
+    /// Reads the value, at the end of the run.
     Look,
 }
 
-/// What a client is told.
+/// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Told {
     Changed,

@@ -1,4 +1,4 @@
-//! An ordeal: a federation under faults, with clients at it, judged afterwards.
+//! One run: a federation with clients under faults, whose history is checked afterwards.
 
 use std::time::Duration;
 
@@ -13,29 +13,29 @@ use crate::world::World;
 
 /// Clusters: five vote, and one does not.
 const CLUSTERS: usize = 6;
-/// Things that go wrong, one after the other.
+/// The number of consecutive faults.
 const FAULTS: usize = 8;
 
-/// What an ordeal is made of.
+/// The kind of faults in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trial {
-    /// All that can go wrong with a registry that is right.
+    /// All faults that a correct registry must survive.
     Right,
-    /// Blackouts, with disks that lose what they said was synced: as if writes were acknowledged before that.
+    /// Power failures with disks that lose synced data, as if writes were acknowledged before their sync.
     LyingDisks,
 }
 
-/// What came of it.
+/// The result of a run.
 pub(crate) struct Judgement {
     pub(crate) verdict: Verdict<Op, Told>,
     /// How long the gateways took to write again after each fault.
     pub(crate) recoveries: Vec<(Fault, Duration)>,
-    /// A gateway at which the registry went back, if there is one.
+    /// A gateway at which the registry's revision decreased, if there is one.
     pub(crate) went_back: Option<String>,
     pub(crate) operations: usize,
 }
 
-/// Lets a federation live through what the world's seed has for it.
+/// Runs a federation through the faults that the world's seed determines.
 pub(crate) async fn ordeal(world: &mut World, trial: Trial) -> Judgement {
     world.found(CLUSTERS).await;
     if world.chance.gen_bool(0.5) {

@@ -1,4 +1,4 @@
-//! The tests: what has to hold for every seed, and what has to be found.
+//! The tests: invariants that hold for every seed, and injected bugs that the simulation must find.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::ordeal::Trial;
 use crate::seeds;
 use crate::world::{World, simulate};
 
-/// How soon every gateway writes again after a fault is over.
+/// The deadline for every gateway to write again after a fault ends.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 /// Seeds within which a known bug has to be found.
 const SEEDS_FOR_A_BUG: u64 = 4;
@@ -25,7 +25,7 @@ fn no_seed_finds_a_lost_or_contradictory_write() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// In one order: within a millisecond it may differ, for what is encrypted does not always have the same length.
+/// Sorts the log's lines. Their order within a millisecond may differ, because encrypted messages vary in length.
 fn in_order(story: &str) -> Vec<&str> {
     let mut lines: Vec<&str> = story.lines().collect();
     lines.sort_unstable();
@@ -87,7 +87,7 @@ fn a_leader_that_is_heard_and_not_reached_is_replaced() {
         for other in 1..5 {
             world.setting.wan.fault(other, 0, Lane::Blackhole);
         }
-        // An entry that nobody confirms, which it would send again and again.
+        // An entry that no voter acknowledges, which the leader would resend indefinitely.
         let pending = world.handle(0);
         let command = Command::Drain { cluster: "c0".parse().expect("valid"), draining: true };
         tokio::spawn(async move { pending.propose(command).await });
@@ -132,7 +132,7 @@ fn a_leader_that_was_cut_off_amid_writes_takes_writes_when_it_leads_again() {
             world.setting.wan.fault(0, other, Lane::Blackhole);
             world.setting.wan.fault(other, 0, Lane::Blackhole);
         }
-        // Nobody agrees to them. They are given up when another gateway leads.
+        // No quorum commits these writes. They are abandoned when another gateway leads.
         for number in 0..4 {
             let pending = world.handle(0);
             let command = Command::Drain { cluster: "c0".parse().expect("valid"), draining: number % 2 == 0 };
@@ -147,14 +147,14 @@ fn a_leader_that_was_cut_off_amid_writes_takes_writes_when_it_leads_again() {
         }
         world.setting.wan.heal();
         world.write_everywhere("healed").await;
-        // Nearer to the others than they are to each other, it is the one to whom another leader hands over.
+        // Gateway 0 is nearer to the others than they are to each other, so another leader hands over to it.
         for other in 1..3 {
             world.setting.wan.shape(0, other, Shape::default());
             world.setting.wan.shape(other, 0, Shape::default());
         }
         tokio::time::sleep(Duration::from_secs(120)).await;
         for other in 1..3 {
-            // Who does not lead has nothing to hand over.
+            // The transfer fails harmlessly if this gateway is not the leader.
             let _ = world.handle(other).hand_over().await;
         }
         let leads = status.wait_for(|status| status.role == Role::Leader);
@@ -166,7 +166,7 @@ fn a_leader_that_was_cut_off_amid_writes_takes_writes_when_it_leads_again() {
     });
 }
 
-/// What finds a bug in a registry, told.
+/// Runs one seed, and describes the bug that it finds, if any.
 fn finding(seed: u64, trial: Trial) -> Option<String> {
     match seeds::run(seed, trial).0 {
         Ok(judgement) => seeds::complaint(&judgement, Duration::MAX),

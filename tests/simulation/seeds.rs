@@ -1,4 +1,4 @@
-//! Runs one seed after the other on all processors, and keeps the story of one that fails.
+//! Runs seeds in parallel on all processors, and saves the event log of each failing seed.
 
 use std::any::Any;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use crate::world::simulate;
 /// Seeds that every change has to pass.
 const SEEDS: u64 = 20;
 
-/// Which seeds are asked for: `SIM_SEED` is one, `SIM_SEEDS` so many from 0 on.
+/// The seeds to run: `SIM_SEED` selects one, and `SIM_SEEDS` that many, starting at 0.
 pub(crate) fn asked_for() -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|value| value.parse().expect("a seed is a number"));
     match (number("SIM_SEED"), number("SIM_SEEDS")) {
@@ -23,7 +23,7 @@ pub(crate) fn asked_for() -> Range<u64> {
     }
 }
 
-/// What one seed came to, and the story of it.
+/// Runs one seed, and returns its result and event log.
 pub(crate) fn run(seed: u64, trial: Trial) -> (Result<Judgement, String>, String) {
     simulate(seed, async |world| {
         let story = world.setting.story.clone();
@@ -47,7 +47,7 @@ fn message(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
 }
 
-/// What is wrong with a judgement.
+/// Describes the first violation in a run's result, if any.
 pub(crate) fn complaint(judgement: &Judgement, recovery_max: Duration) -> Option<String> {
     if !judgement.verdict.is_linearizable() {
         return Some(judgement.verdict.to_string());
@@ -59,7 +59,7 @@ pub(crate) fn complaint(judgement: &Judgement, recovery_max: Duration) -> Option
     late.map(|(fault, recovery)| format!("after {fault} it took {} ms until all could write", recovery.as_millis()))
 }
 
-/// Runs `seeds`, and returns what is wrong with those that failed.
+/// Runs `seeds`, and returns a message for each one that failed.
 pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> {
     let (next, failures) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
@@ -72,14 +72,14 @@ pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> 
                     let (judged, story) = run(seed, Trial::Right);
                     let complaint = match &judged {
                         Ok(judgement) => {
-                            tell(seed, judgement);
+                            print_summary(seed, judgement);
                             complaint(judgement, recovery_max)
                         }
                         Err(panic) => Some(panic.clone()),
                     };
                     if let Some(complaint) = complaint {
-                        let told = keep(seed, &story, &complaint);
-                        failures.lock().expect("no panic").push(told);
+                        let failure = save_log(seed, &story, &complaint);
+                        failures.lock().expect("no panic").push(failure);
                     }
                 }
             });
@@ -88,14 +88,14 @@ pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> 
     failures.into_inner().expect("no panic")
 }
 
-fn tell(seed: u64, judgement: &Judgement) {
+fn print_summary(seed: u64, judgement: &Judgement) {
     let faults = judgement.recoveries.iter().map(|(fault, recovery)| format!("{fault} ({} ms)", recovery.as_millis()));
     let faults: Vec<String> = faults.collect();
     println!("seed {seed}: {} operations; {}", judgement.operations, faults.join(", "));
 }
 
-/// Writes down what happened in a run that failed.
-fn keep(seed: u64, story: &str, complaint: &str) -> String {
+/// Saves the event log of a failed run, and returns the failure message.
+fn save_log(seed: u64, story: &str, complaint: &str) -> String {
     let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("simulation-{seed}.txt"));
     let kept = std::fs::write(&path, format!("{story}\n{complaint}\n"));
     let place = kept.map_or_else(|error| error.to_string(), |()| path.display().to_string());

@@ -1,4 +1,4 @@
-//! What all machines of a world share: the network, the time, and the story.
+//! The state that all machines of a world share: the network, the time, and the event log.
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use isthmus_tests::wan::VirtualWan;
 use tokio::time::Instant;
 
-/// The one clock that all machines' clocks run by.
+/// The reference clock from which all machines' clocks derive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Noon {
     at: Instant,
@@ -15,23 +15,23 @@ pub(crate) struct Noon {
 }
 
 impl Noon {
-    /// It is now. Certificates are judged by the real date, so the simulated one begins there.
+    /// Starts at the real time, because certificates are validated against the real date.
     pub(crate) fn now() -> Self {
         Self { at: Instant::now(), is: SystemTime::now() }
     }
 
-    /// What a right clock shows.
+    /// The time on a correct clock.
     pub(crate) fn time(&self) -> SystemTime {
         self.is + self.at.elapsed()
     }
 
-    /// Milliseconds of virtual time since.
+    /// Milliseconds of virtual time since the start.
     pub(crate) fn elapsed_ms(&self) -> u128 {
         self.at.elapsed().as_millis()
     }
 }
 
-/// What happened, line by line. The same seed gives the same lines. Clones share them.
+/// The event log. The same seed gives the same lines. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Story {
     noon: Noon,
@@ -53,13 +53,13 @@ impl Story {
         self.lines.lock().expect("no panic").push(line);
     }
 
-    /// All of it.
+    /// Returns the whole log.
     pub(crate) fn told(&self) -> String {
         self.lines.lock().expect("no panic").join("\n")
     }
 }
 
-/// What all machines share. Clones share it too.
+/// The environment of all machines. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Setting {
     pub(crate) wan: VirtualWan,
@@ -73,7 +73,7 @@ pub(crate) struct Setting {
 const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(50).expect("not zero");
 
 impl Setting {
-    /// It begins now.
+    /// Creates an environment whose clock starts at the current time.
     pub(crate) fn new(wan: VirtualWan) -> Self {
         let noon = Noon::now();
         Self { wan, noon, story: Story::begin(noon), entries_per_snapshot: ENTRIES_PER_SNAPSHOT }

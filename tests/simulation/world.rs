@@ -1,4 +1,4 @@
-//! Some gateways, the network between them, and what happened, told in virtual time.
+//! The simulated gateways, the network between them, and the event log, in virtual time.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::host::{Host, PATIENCE, address};
 use crate::setting::Setting;
 
-/// What is waited for takes seconds of virtual time, or never happens.
+/// The timeout for a condition, which either holds within seconds of virtual time or never.
 const SOON: Duration = Duration::from_secs(120);
 const TOKEN_LIFE: Duration = Duration::from_secs(20 * 3600);
 
@@ -28,7 +28,7 @@ pub(crate) struct World {
     pub(crate) chance: StdRng,
 }
 
-/// Runs `life` in a world of its own, in which all chance follows from `seed`.
+/// Runs `life` in a new world, in which all randomness derives from `seed`.
 pub(crate) fn simulate<T>(seed: u64, life: impl AsyncFnOnce(&mut World) -> T) -> T {
     seed_this_thread(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -69,7 +69,7 @@ impl World {
         self.setting.story.tell(format!("{count} clusters are joined"));
     }
 
-    /// Distances as between regions: those of one region are near.
+    /// Sets link delays: 1 ms within a region, and 10 to 70 ms between regions.
     fn shape(&mut self, machine: usize) {
         for other in 0..machine {
             let near = machine % 3 == other % 3;
@@ -80,12 +80,12 @@ impl World {
         }
     }
 
-    /// The registry as a host has it.
+    /// The registry handle of a host.
     pub(crate) fn handle(&self, host: usize) -> Handle {
         self.hosts[host].handle().expect("it runs")
     }
 
-    /// Waits until a host's registry is as `condition` says.
+    /// Waits until a host's registry satisfies `condition`.
     pub(crate) async fn see(&self, host: usize, what: &str, mut condition: impl FnMut(&Registry) -> bool) {
         let mut registry = self.handle(host).registry();
         let seen = tokio::time::timeout(SOON, registry.wait_for(|registry| condition(registry))).await;
@@ -112,7 +112,7 @@ impl World {
         began.elapsed()
     }
 
-    /// Waits until every gateway has all that is agreed, and whether it is the same.
+    /// Waits until every gateway has all committed entries, and checks that their registries are equal.
     pub(crate) async fn settle(&self, host: usize) {
         self.write_everywhere("end").await;
         let marker = "ops/end".parse().expect("valid");

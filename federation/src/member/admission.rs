@@ -1,9 +1,9 @@
-//! The other side of a join: redeem the token in the registry, and hand over what the root signed.
+//! The server side of a join: redeems the token in the registry, and returns the certificates that the root signed.
 //!
-//! Any gateway takes a join. The token is checked against the local registry before anything is proposed, so that a
-//! guess costs no write; the redemption itself is decided inside `Registry::apply`, so that of any number of
-//! concurrent ones no more win than the token admits. Signing is not done here: whoever keeps the root answers the
-//! pending request in the registry ([`crate::member::custody`]), and this side only waits for it a while.
+//! Any gateway accepts joins. The token is checked against the local registry before anything is proposed, so that a
+//! guess costs no write. `Registry::apply` decides the redemption itself, so that concurrent redemptions cannot exceed
+//! the token's uses. This module does not sign: a keeper of the root key answers the pending request in the registry
+//! ([`crate::member::custody`]), and this side waits briefly for the result.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,12 +28,12 @@ use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, Spoken};
 use crate::rpc::caller;
 
-/// Joins worked on at once. Each costs at most one write; the rest are told to come back.
+/// Concurrent joins. Each costs at most one write; further ones are asked to retry.
 const JOINS_AT_ONCE: usize = 8;
 /// How long a token that another gateway just minted may take to arrive here.
 const TOKEN_ARRIVAL: Duration = Duration::from_secs(1);
-/// How long the answer is held back for the root's signature: a voter needs a write for it. Well below what a newcomer
-/// waits for one answer.
+/// How long the reply waits for the root's signature, which takes a voter one write. Well below the newcomer's timeout
+/// for one attempt.
 const SIGNED_WITHIN: Duration = Duration::from_secs(2);
 /// A CSR for a P-256 key is under 300 bytes.
 const CSR_LEN_MAX: usize = 4 << 10;
@@ -56,24 +56,25 @@ impl JoinService {
         Self { federation, proposer, registry, at_once: Semaphore::new(JOINS_AT_ONCE), attempts: Mutex::default() }
     }
 
-    /// Redeems.
+    /// Validates the request and redeems its token.
     async fn admit(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::told(request.spoken.clone());
         let Newcomer { id, secret_hash, introduction } = Newcomer::read(request)?;
         let (cluster, gateway) = (introduction.cluster.clone(), introduction.gateway.clone());
-        // Before its token is used up: it would be admitted and could not take part.
+        // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
+        // part.
         let (own, newcomer) = (format!("the gateway in {}", self.proposer.cluster), format!("{cluster}/{gateway}"));
         protocol::agree(&Spoken::own(), &own, &spoken, &newcomer)?;
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
         let requests = introduction.requests.clone();
         match self.check(&id, &secret_hash, &introduction, from).await {
-            // It asks again for what it waits for, as often as the root's answer takes: that costs no write.
+            // An admitted gateway polls until the root has signed, which costs no write.
             Ok(Some(node)) => return Ok(Admittance::Admitted { node, requests }),
             Ok(None) => {}
             Err(refusal) => {
-                // Whoever has a secret is no guesser, whatever else is wrong.
+                // A caller with a valid secret is not guessing, so other refusals do not count for the rate limit.
                 if matches!(refusal, Refusal::TokenUnknown | Refusal::TokenSecretMismatch) {
                     self.attempts().failed(from, Instant::now());
                 }
@@ -100,8 +101,8 @@ impl JoinService {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the local registry says of the token, once it had time to hear of it: the place that the newcomer has by
-    /// it already, if it has one.
+    /// Checks the token against the local registry, after waiting briefly for it to replicate. Returns the newcomer's
+    /// node id if this token has already admitted it.
     async fn check(
         &self,
         id: &TokenId,
@@ -111,7 +112,7 @@ impl JoinService {
     ) -> Result<Option<NodeId>, Refusal> {
         let mut registry = self.registry.clone();
         let known = registry.wait_for(|registry| registry.token(id).is_ok());
-        // Waiting in vain is an answer too: the look-up below gives it.
+        // A timeout needs no handling: the lookup below reports an unknown token.
         let _ = tokio::time::timeout(TOKEN_ARRIVAL, known).await;
         let registry = self.registry.borrow().clone();
         match registry.token(id)?.admits(secret_hash, newcomer, from, self.proposer.local.clocks.own())? {
@@ -120,7 +121,7 @@ impl JoinService {
         }
     }
 
-    /// The gateway's certificates, if they come in time.
+    /// Replies with the gateway's certificates if they are issued in time, and with `Waiting` otherwise.
     async fn certified(&self, id: NodeId, requests: &Requests) -> JoinReply {
         let mut registry = self.registry.clone();
         let answered = registry.wait_for(|registry| issued(registry, id, requests).is_some() || is_offline(registry));
@@ -140,13 +141,13 @@ impl JoinService {
     }
 }
 
-/// What came of a redemption.
+/// The result of a redemption.
 enum Admittance {
     Refused(JoinReply),
     Admitted { node: NodeId, requests: Requests },
 }
 
-/// Whether an operator signs, in his own time.
+/// Whether the root key is offline, so that an operator signs and the delay is unbounded.
 fn is_offline(registry: &Registry) -> bool {
     registry.trust().is_some_and(|trust| trust.issuer().custody == Custody::Offline)
 }
@@ -160,7 +161,7 @@ fn refused(refusal: &Refusal) -> Result<JoinReply, Status> {
     Ok(JoinReply { result: Some(ReplyResult::Refusal(refusal)) })
 }
 
-/// A join request whose every field is what it should be.
+/// A validated join request.
 struct Newcomer {
     id: TokenId,
     secret_hash: Digest,
@@ -209,7 +210,7 @@ impl join_server::Join for JoinService {
             let _permit = self.at_once.try_acquire().map_err(busy)?;
             self.admit(request.into_inner(), from).await?
         };
-        // Waiting for the signature takes nobody's place.
+        // The permit is released, so waiting for the signature blocks no other join.
         Ok(Response::new(match admitted {
             Admittance::Refused(reply) => reply,
             Admittance::Admitted { node, requests } => {

@@ -1,9 +1,9 @@
 //! Backups: an image of the registry, sealed to a recipient whose key the operator keeps elsewhere.
 //!
-//! An image is one agreed state, so it is consistent by itself; it needs no quorum. Where the root's key is sealed to the
-//! gateways that vote, one of them makes the backup and seals the key to the recipient on its own, under the recipient's
-//! place among the keepers: the rest of the image is no secret to a gateway, the root's key is. The whole is then
-//! sealed once more, because it names every service and address of the federation.
+//! An image is one committed state, so it is consistent and needs no quorum. If the root key is sealed to the voters,
+//! one of them makes the backup and seals that key to the recipient separately, under a keeper id reserved for the
+//! recipient: the root key is secret from other gateways, while the rest of the image is not. The whole image is then
+//! sealed again, because it names every service and address of the federation.
 //!
 //! [`crate::member::restore::restore`] starts a gateway from an image.
 
@@ -22,46 +22,46 @@ use crate::raft::codec::{self, NotUnderstood};
 
 /// The image's layout. Raised when an older version would misread it.
 const FORMAT: u32 = 1;
-/// The recipient's number among those that a root's key is sealed to. Gateways are numbered from 1.
+/// The recipient's id among the keepers of a root key. Gateways are numbered from 1.
 const RECIPIENT: NodeId = 0;
-/// The largest backup, in bytes: a thousand services of each of two hundred clusters, several times over. A gateway has
-/// it in memory while it is sent.
+/// The largest backup, in bytes: several times the size of 200 clusters with 1,000 services each. A gateway holds it in
+/// memory while sending it.
 pub const BACKUP_LEN_MAX: usize = 256 << 20;
 
 /// The registry at one moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Image {
     format: u32,
-    /// When it was made, by the clock of the gateway that made it.
+    /// The time of the backup, by the clock of the gateway that made it.
     pub taken_at: UnixMillis,
     /// The cluster of that gateway.
     pub cluster: ClusterName,
-    /// That gateway.
+    /// The name of that gateway.
     pub gateway: Label,
-    /// Since when no quorum stood behind the state; none while one did.
+    /// The time since which the gateway had no quorum; `None` if it had one.
     pub stale_since: Option<UnixMillis>,
-    /// What was agreed.
+    /// The committed state.
     pub registry: Registry,
     /// The key of each root that is kept in the registry, sealed to the recipient.
     root_keys: Vec<(Digest, Envelope)>,
 }
 
-/// Why there is no backup.
+/// An error in creating a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// Nothing to save.
+    /// The registry is still empty.
     #[error("this gateway has not heard of its federation yet: see `isthmus status` for the registry")]
     NotFounded,
-    /// The root's key cannot be opened here, and a federation that was restored without it could admit nobody.
+    /// This gateway cannot unseal the root key, and a federation restored without it could admit no gateway.
     #[error("this gateway does not keep the root's key, which a backup needs: ask one that does: {}", keepers.join(", "))]
     NotKeeper {
-        /// Those that do, as `cluster/gateway`.
+        /// The gateways that keep the key, as `cluster/gateway`.
         keepers: Vec<String>,
     },
     /// The root's key could not be sealed.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Larger than a backup may be.
+    /// The backup exceeds [`BACKUP_LEN_MAX`].
     #[error("the registry is too large for a backup: {BACKUP_LEN_MAX} bytes at most")]
     TooLarge,
     /// The image could not be written.
@@ -75,15 +75,15 @@ pub struct Author<'a> {
     pub cluster: &'a ClusterName,
     /// Its name.
     pub gateway: &'a Label,
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
-    /// Opens what is sealed to it.
+    /// Its key for unsealing.
     pub opening_key: &'a OpeningKey,
-    /// Since when it has no quorum.
+    /// The time since which it has had no quorum.
     pub stale_since: Option<UnixMillis>,
 }
 
-/// Makes a backup of `registry` for `recipient`: what goes into the file.
+/// Makes a backup of `registry` for `recipient`, and returns the file's content.
 ///
 /// # Errors
 /// [`BackupError`].
@@ -127,7 +127,7 @@ fn seal_root(
     Ok((root.key, authority.seal(RECIPIENT, &recipient.0)?))
 }
 
-/// Memory up to [`BACKUP_LEN_MAX`].
+/// A buffer of at most [`BACKUP_LEN_MAX`] bytes.
 struct Bounded(Vec<u8>);
 
 impl Write for Bounded {
@@ -150,25 +150,25 @@ fn write_error(error: io::Error) -> BackupError {
     }
 }
 
-/// Why a backup cannot be read.
+/// An error in reading a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file cannot be read, was altered, or is sealed to another key.
     #[error("the backup cannot be opened: {0}")]
     Archive(io::Error),
-    /// It opens, and holds something else, or what only a later version knows: restored, that would be lost.
+    /// The file decrypts, but is not a backup, or has fields of a later version that a restore would lose.
     #[error("the backup is not one, or not one for this version: {0}")]
     Content(NotUnderstood),
     /// Written by a later version.
     #[error("the backup has format {0}, this version reads format {FORMAT}: use the version that wrote it")]
     Format(u32),
-    /// There is no federation in it.
+    /// The backup contains no federation.
     #[error("the backup holds no federation: use another one")]
     NotFounded,
 }
 
 impl Image {
-    /// Reads a backup to its end: what is returned is whole and as it was written.
+    /// Reads a backup to its end, so the returned image is complete and unaltered.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -192,7 +192,7 @@ impl Image {
         self.registry.federation().map(|federation| &federation.domain)
     }
 
-    /// Whether the federation's present root can sign again from this image alone.
+    /// Whether the image contains the key of the federation's current root.
     #[must_use]
     pub fn has_root_key(&self) -> bool {
         let issuer = self.registry.trust().map(|trust| trust.issuer().key);
@@ -267,7 +267,7 @@ pub(crate) mod tests {
         assert!(image.open_roots(&other).is_err());
         let refused = Image::read(sealed.as_slice(), &other);
         assert!(matches!(refused, Err(ReadError::Archive(_))), "{refused:?}");
-        // Cut after whole JSON would do, if the end were not looked for.
+        // A truncated file still has complete JSON, so only the check for the archive's end detects it.
         let refused = Image::read(&sealed[..sealed.len() - 1], &key);
         assert!(matches!(refused, Err(ReadError::Archive(_))), "{refused:?}");
     }

@@ -1,11 +1,11 @@
-//! Keeping the root's key: sealing it to those that shall keep it, and signing with it what gateways ask for.
+//! Custody of the root key: seals it to its keepers, and signs gateways' certificate requests with it.
 //!
-//! The key exists in the clear only while something is signed or sealed, on a gateway that votes. The leader acts at
-//! once; another voter only when the leader does not, perhaps because it cannot open the key yet. Every step follows
-//! from the agreed state alone, so whoever takes over goes on where the last one stopped.
+//! The key exists in the clear only during signing or sealing, on a gateway that keeps it. The leader acts at once;
+//! another keeper acts only if the leader does not, for example because it cannot unseal the key yet. Every step
+//! follows from the committed state alone, so a successor continues where its predecessor stopped.
 //!
-//! Requests and certificates are agreed in the registry. A certificate therefore survives the gateway that signed it, and every
-//! certified key is on record and can be denied.
+//! Requests and certificates are committed to the registry. A certificate therefore survives the gateway that signed
+//! it, and every certified key is on record and can be denied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,34 +25,34 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::propose::Proposer;
 
-/// How often the state is looked at when nothing is heard: leadership has no event of its own.
+/// Polling interval while the registry does not change: a change of leadership has no event of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a keeper that does not lead leaves a task to the one that does.
+/// How long a keeper that is not the leader leaves a task to the leader.
 const STANDBY: Duration = Duration::from_secs(3);
 
 /// Pause before a task that failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// What a keeper of the root needs.
+/// A gateway's state as a keeper of the root key.
 pub(crate) struct Keeper {
     pub(crate) node: NodeId,
     pub(crate) federation: FederationDomain,
     pub(crate) opening_key: OpeningKey,
-    /// How long what it signs is good for.
+    /// The lifetime of the certificates that it signs.
     pub(crate) lifetime: Duration,
     pub(crate) proposer: Proposer,
 }
 
-/// Something to do with the root's key.
+/// A task that needs the root key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Task {
-    /// A root's key is sealed to others than those that shall keep it.
+    /// A root key is not sealed to exactly its intended keepers.
     Reseal { root: Digest, keepers: BTreeSet<NodeId> },
     /// A gateway waits for certificates for this authority key.
     Sign { node: NodeId, authority_key: Digest },
 }
 
-/// A task that was seen before, so that one which fails holds up no other.
+/// A pending task with its own timers, so that a failing task delays no other.
 #[derive(Clone, Debug)]
 struct Seen {
     task: Task,
@@ -66,7 +66,7 @@ impl Seen {
     }
 }
 
-/// What there is to do for a keeper, given who votes.
+/// Returns the tasks of `keeper`, given the current voters.
 fn tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
     let Some(trust) = registry.trust() else { return Vec::new() };
     let keepers = registry.keepers(voters);
@@ -89,9 +89,9 @@ fn tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<
     tasks
 }
 
-/// Why a task could not be done.
+/// The reason that a task failed.
 #[derive(Debug, thiserror::Error)]
-enum Undone {
+enum TaskError {
     #[error("{0}")]
     Identity(#[from] IdentityError),
     #[error("{0}")]
@@ -105,8 +105,8 @@ impl Keeper {
         RootAuthority::unseal(&self.federation, root, self.node, &self.opening_key)
     }
 
-    /// Does a task, as it is in `registry`.
-    async fn carry_out(&self, registry: &Registry, task: &Task) -> Result<(), Undone> {
+    /// Performs a task, based on the state in `registry`.
+    async fn carry_out(&self, registry: &Registry, task: &Task) -> Result<(), TaskError> {
         let command = match task {
             Task::Reseal { root, keepers } => self.reseal(registry, root, keepers)?,
             Task::Sign { node, authority_key } => self.sign(registry, *node, authority_key)?,
@@ -115,23 +115,23 @@ impl Keeper {
         Ok(())
     }
 
-    fn reseal(&self, registry: &Registry, key: &Digest, keepers: &BTreeSet<NodeId>) -> Result<Command, Undone> {
-        let trust = registry.trust().ok_or(Undone::Outdated)?;
-        let root = trust.roots().iter().find(|root| root.key == *key).ok_or(Undone::Outdated)?;
+    fn reseal(&self, registry: &Registry, key: &Digest, keepers: &BTreeSet<NodeId>) -> Result<Command, TaskError> {
+        let trust = registry.trust().ok_or(TaskError::Outdated)?;
+        let root = trust.roots().iter().find(|root| root.key == *key).ok_or(TaskError::Outdated)?;
         let authority = self.open(root)?;
         let seal = |id: &NodeId| {
-            let node = registry.nodes().get(id).ok_or(Undone::Outdated)?;
+            let node = registry.nodes().get(id).ok_or(TaskError::Outdated)?;
             Ok((*id, authority.seal(*id, &node.sealing_key)?))
         };
-        let envelopes = keepers.iter().map(seal).collect::<Result<BTreeMap<_, _>, Undone>>()?;
+        let envelopes = keepers.iter().map(seal).collect::<Result<BTreeMap<_, _>, TaskError>>()?;
         tracing::info!(root = %key, ?keepers, "sealing the root's key to those that shall keep it");
         Ok(Command::Reseal { root: *key, envelopes: Envelopes(envelopes) })
     }
 
-    fn sign(&self, registry: &Registry, id: NodeId, authority_key: &Digest) -> Result<Command, Undone> {
-        let node = registry.nodes().get(&id).ok_or(Undone::Outdated)?;
-        let pending = node.pending.as_ref().ok_or(Undone::Outdated)?;
-        let root = registry.trust().ok_or(Undone::Outdated)?.issuer();
+    fn sign(&self, registry: &Registry, id: NodeId, authority_key: &Digest) -> Result<Command, TaskError> {
+        let node = registry.nodes().get(&id).ok_or(TaskError::Outdated)?;
+        let pending = node.pending.as_ref().ok_or(TaskError::Outdated)?;
+        let root = registry.trust().ok_or(TaskError::Outdated)?.issuer();
         let identity = SpiffeId::gateway(self.federation.trust_domain(&node.cluster), node.gateway.clone());
         let now = SystemTime::now();
         let certificates = self.open(root)?.certify(&pending.requests, &identity, self.lifetime, now)?;
@@ -139,7 +139,7 @@ impl Keeper {
         Ok(Command::Issue { node: id, authority_key: *authority_key, certificates })
     }
 
-    /// Does whatever there is to do, until told to stop. `leadership` tells who leads and who votes.
+    /// Performs tasks until shutdown. `leadership` returns whether this replica leads, and the voters.
     pub(crate) async fn keep(
         self,
         leadership: impl Fn() -> (bool, BTreeSet<NodeId>) + Send,
@@ -157,7 +157,7 @@ impl Keeper {
             seen = tasks(&current, self.node, &voters).into_iter().map(known).collect();
             for seen in seen.iter_mut().filter(|seen| seen.is_due(leads)) {
                 let Err(error) = self.carry_out(&current, &seen.task).await else {
-                    // The state that the next one is judged by has changed.
+                    // The registry has changed, so the remaining tasks must be recomputed.
                     break;
                 };
                 tracing::warn!(task = ?seen.task, %error, "what the root's key is needed for is not done yet");

@@ -1,7 +1,7 @@
-//! What a gateway keeps on disk, and how it is told apart from an empty start.
+//! A gateway's files on disk, and how a restart is distinguished from a first start.
 //!
-//! `node.json` is written last when a gateway founds or joins: with it the directory is a member's, without
-//! it the founding or the join goes on where it stopped, under the same key.
+//! `node.json` is written last when a gateway founds or joins. With it, the directory belongs to a member; without it,
+//! the founding or join resumes where it stopped, with the same key.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ pub struct DataDir {
     path: PathBuf,
 }
 
-/// Who the owner of a data directory is: `node.json`.
+/// The owner of a data directory: `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFile {
     /// The layout of the directory.
@@ -37,14 +37,14 @@ pub struct NodeFile {
     pub node: NodeId,
     /// The federated roots that it last knew, DER in base64.
     roots: Vec<String>,
-    /// Which registry's file belongs to it, once there is one.
+    /// The id of the registry file that belongs to this gateway, once there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Digest>,
     /// The lineage of its registry, in hexadecimal; empty while that was never restored.
     #[serde(default)]
     pub lineage: Blob,
-    /// The lineages of registries that an operator had it discard. It takes none of them again: what it had acknowledged
-    /// there, and forgot, could be lost.
+    /// The lineages of registries that an operator made it discard. It never rejoins them: entries that it had
+    /// acknowledged there and then forgot could be lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discarded: Vec<Blob>,
     /// Whether the directory was rolled back, and lacks registry entries that the gateway had acknowledged. It has to join again.
@@ -55,18 +55,18 @@ pub struct NodeFile {
 /// The layout that this version writes.
 const FORMAT: u32 = 2;
 
-/// Why the directory cannot be used.
+/// An error in using the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}; check that the data directory exists and is writable")]
     Io {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// What it said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// It belongs to another user, as the root of a Kubernetes volume does.
+    /// The directory belongs to another user, as the root of a Kubernetes volume does.
     #[error(
         "{0} belongs to another user, so that its keys cannot be protected there; use a directory within it as data_dir, \
          for example {0}/gateway"
@@ -75,25 +75,25 @@ pub enum DataDirError {
     /// `node.json` is damaged.
     #[error("{path} is damaged: {reason}; restore it, or empty the directory and join again with a new token")]
     Damaged {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// What is wrong.
+        /// A description of the damage.
         reason: String,
     },
     /// The directory belongs to another gateway.
     #[error("{path} belongs to gateway {found}, the configuration is for {expected}: use the matching data directory")]
     Foreign {
-        /// Which file.
+        /// The directory's path.
         path: String,
-        /// Whose directory it is.
+        /// The gateway that owns the directory.
         found: String,
-        /// Whose it should be.
+        /// The gateway that the configuration names.
         expected: String,
     },
 }
 
 impl DataDir {
-    /// Uses `path`, made if need be, readable by its owner alone.
+    /// Opens `path`, creating it if necessary, and restricts it to its owner.
     ///
     /// # Errors
     /// [`DataDirError::Io`] or [`DataDirError::NotOwned`].
@@ -131,32 +131,32 @@ impl DataDir {
         self.path.join("identity")
     }
 
-    /// Keys that are to become [`identity`](Self::identity) once they are certified. Kept so that a repeated join,
-    /// founding or renewal is the same one.
+    /// Keys that become [`identity`](Self::identity) once they are certified. They are stored so that a retried join,
+    /// founding or renewal uses the same keys.
     #[must_use]
     pub fn next_identity(&self) -> PathBuf {
         self.path.join("identity.next")
     }
 
-    /// The gateway's own key and certificate under the root before the present one.
+    /// The gateway's key and certificate under the previous root.
     #[must_use]
     pub fn former_identity(&self) -> PathBuf {
         self.path.join("former.pem")
     }
 
-    /// The key that opens what is sealed to this gateway.
+    /// The private key that unseals secrets sent to this gateway.
     #[must_use]
     pub fn sealing_key(&self) -> PathBuf {
         self.path.join("sealing.key")
     }
 
-    /// The command that founds the federation, until it is on record.
+    /// The command that founds the federation, stored until it is committed.
     #[must_use]
     pub fn founding(&self) -> PathBuf {
         self.path.join("founding.json")
     }
 
-    /// Removes [`founding`](Self::founding): what it founded is on record, or another registry takes its place.
+    /// Removes [`founding`](Self::founding), once the founding is committed or another registry replaces it.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -170,7 +170,7 @@ impl DataDir {
         }
     }
 
-    /// The root that the founding of this gateway's federation waits for, while its key is offline.
+    /// The certificate of the offline root whose signature the founding waits for.
     #[must_use]
     pub fn founding_request(&self) -> PathBuf {
         self.path.join("founding.request.json")
@@ -180,10 +180,10 @@ impl DataDir {
         self.path.join("node.json")
     }
 
-    /// Whose directory it is; `None` while it is nobody's.
+    /// Reads `node.json`; `None` if the directory has no owner yet.
     ///
     /// # Errors
-    /// [`DataDirError`] when that cannot be told.
+    /// [`DataDirError`] if the file is unreadable or damaged.
     pub fn read_node(&self) -> Result<Option<NodeFile>, DataDirError> {
         let path = self.node_file();
         let shown = path.display().to_string();
@@ -196,7 +196,7 @@ impl DataDir {
         Ok(Some(node))
     }
 
-    /// Makes the directory `node`'s.
+    /// Writes `node.json`, which makes `node` the directory's owner.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -205,7 +205,7 @@ impl DataDir {
         self.write_json(&path, node)
     }
 
-    /// Changes what is said of whose the directory is, if it is anybody's. Of a gateway's tasks one at a time does.
+    /// Updates `node.json`, if it exists. Updates by a gateway's tasks are serialized.
     ///
     /// # Errors
     /// [`DataDirError`]; nothing is changed then.
@@ -217,7 +217,7 @@ impl DataDir {
         if changed == file { Ok(()) } else { self.write_node(&changed) }
     }
 
-    /// Writes a document so that a crash leaves the old one or the new one, readable by the owner alone.
+    /// Writes a JSON document atomically, readable by the owner alone.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -227,7 +227,7 @@ impl DataDir {
         self.write_private(path, &text)
     }
 
-    /// Writes bytes so that a crash leaves the old ones or the new ones, readable by the owner alone.
+    /// Writes a file atomically, readable by the owner alone. A crash leaves either the old or the new content.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -242,7 +242,7 @@ impl DataDir {
         std::fs::File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io)
     }
 
-    /// Reads a document; `None` where there is none.
+    /// Reads a JSON document; `None` if the file does not exist.
     ///
     /// # Errors
     /// [`DataDirError`] when it cannot be read.
@@ -288,7 +288,7 @@ impl DataDir {
         }
     }
 
-    /// Checks that the directory is the one that the configuration means.
+    /// Checks that the directory belongs to the configured gateway.
     ///
     /// # Errors
     /// [`DataDirError::Foreign`].
@@ -336,38 +336,39 @@ impl NodeFile {
         }
     }
 
-    /// The same gateway, which knows these roots by now.
+    /// Replaces the known roots.
     #[must_use]
     pub fn with_roots(self, roots: &[Vec<u8>]) -> Self {
         Self { roots: roots.iter().map(|root| BASE64.encode(root)).collect(), ..self }
     }
 
-    /// The same gateway, to which that registry belongs by now.
+    /// Records the id of the gateway's registry file.
     #[must_use]
     pub fn with_registry(self, registry: Digest) -> Self {
         Self { registry: Some(registry), ..self }
     }
 
-    /// The same gateway, whose registry is of that lineage. One that is empty yet, or lags behind its last snapshot, has
-    /// none to tell: what is known stays.
+    /// Records the registry's lineage. An empty lineage is ignored: a registry that is still empty, or lags behind its
+    /// last snapshot, reports none.
     #[must_use]
     pub fn with_lineage(self, lineage: Blob) -> Self {
         if lineage.0.is_empty() { self } else { Self { lineage, ..self } }
     }
 
-    /// The same gateway with a restored registry, in which it has acknowledged nothing.
+    /// Records a restored registry and clears the rollback mark, because the gateway has acknowledged nothing in that
+    /// registry.
     #[must_use]
     pub fn restored(self, registry: Digest, lineage: Blob) -> Self {
         Self { registry: Some(registry), lineage, rolled_back: false, ..self }
     }
 
-    /// The same gateway, marked as rolled back.
+    /// Marks the directory as rolled back.
     #[must_use]
     pub fn with_rollback(self) -> Self {
         Self { rolled_back: true, ..self }
     }
 
-    /// The same gateway without the registry that it has or had, of whose lineage it takes none again.
+    /// Forgets the registry file, and records its lineage as discarded so that the gateway never rejoins it.
     #[must_use]
     pub fn without_registry(mut self) -> Self {
         if self.registry.take().is_some() && !self.discarded.contains(&self.lineage) {
@@ -379,7 +380,7 @@ impl NodeFile {
     /// The roots, DER.
     ///
     /// # Errors
-    /// What is wrong with their encoding.
+    /// A description of the base64 error.
     pub fn roots(&self) -> Result<Vec<Vec<u8>>, String> {
         let decode = |root: &String| BASE64.decode(root.as_bytes()).map_err(|error| format!("a root: {error}"));
         self.roots.iter().map(decode).collect()

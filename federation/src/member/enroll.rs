@@ -1,7 +1,7 @@
-//! A gateway's membership, and how it is taken up again after a restart.
+//! A gateway's membership, and its resumption after a restart.
 //!
-//! A crash at any point is harmless: keys are on disk before anyone hears of them, and the registry admits the same key to
-//! the same place however often it asks.
+//! A crash at any point is harmless: keys are on disk before they are sent anywhere, and the registry admits the same
+//! key under the same node id however often it asks.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use isthmus_model::registry::node::{Certificates, NodeId};
 
 use super::data_dir::{DataDir, DataDirError, NodeFile};
 
-/// How long a join waits.
+/// The timeouts of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
-    /// One contact's time to answer, which includes the registry's time to agree.
+    /// The timeout for one contact, which includes the registry's time to commit.
     pub attempt: Duration,
-    /// How long contacts that do not answer are tried again.
+    /// How long unresponsive contacts are retried.
     pub deadline: Duration,
 }
 
-/// Who a gateway is, from its configuration.
+/// A gateway's names and addresses, from its configuration.
 #[derive(Clone, Debug)]
 pub struct GatewayName {
     /// The federation.
@@ -33,33 +33,33 @@ pub struct GatewayName {
     pub cluster: ClusterName,
     /// Its name within the cluster.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
-    /// Where other gateways reach its east-west port.
+    /// The east-west address, for other gateways.
     pub east_west: SocketAddr,
-    /// Where its cluster's sidecars reach its control port, if that is known.
+    /// The control address for the cluster's sidecars, if it is known.
     pub control: Option<SocketAddr>,
 }
 
 /// A gateway with its membership.
 pub struct Member {
-    /// Who it is.
+    /// Its names and addresses.
     pub name: GatewayName,
     /// Its id among the replicas.
     pub node: NodeId,
     /// Its certificates and keys.
     pub credentials: GatewayCredentials,
-    /// Opens what is sealed to it.
+    /// Its key for unsealing.
     pub opening_key: OpeningKey,
     /// The federated roots as of the founding or join, DER.
     pub roots: Vec<Vec<u8>>,
-    /// The command that founds the federation, on the gateway that starts it, until it is on record.
+    /// The command that founds the federation. Only the founder has it, and only until it is committed.
     pub founding: Option<Command>,
     /// Its directory.
     pub data: DataDir,
 }
 
-/// A new gateway's keys, and how it introduces itself with them.
+/// A new gateway's keys, and the introduction that presents them.
 pub(super) struct Newborn {
     keys: GatewayKeys,
     pub(super) opening_key: OpeningKey,
@@ -67,9 +67,9 @@ pub(super) struct Newborn {
 }
 
 impl Newborn {
-    /// Takes up the keys that an earlier attempt left, or makes new ones.
+    /// Loads the keys of an earlier attempt, or generates new ones.
     pub(super) fn prepare(name: &GatewayName, data: &DataDir) -> Result<Self, EnrollError> {
-        // Killed between the last two steps: these keys are the ones that were admitted.
+        // After a crash between the last two steps, the installed keys are the ones that were admitted.
         keyring::set_back(&data.identity(), &data.next_identity())?;
         let keys = GatewayKeys::load_or_generate(&data.next_identity())?;
         let opening_key = if data.sealing_key().exists() {
@@ -90,7 +90,7 @@ impl Newborn {
         Ok(Self { keys, opening_key, introduction })
     }
 
-    /// Becomes a member with what was certified. `node.json` is written last.
+    /// Installs the certificates and becomes a member. `node.json` is written last.
     pub(super) fn settle(
         self,
         name: &GatewayName,
@@ -108,31 +108,31 @@ impl Newborn {
     }
 }
 
-/// Why a gateway has no membership.
+/// An error in founding, joining or resuming a membership.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// Keys or certificates cannot be made, read or kept.
+    /// Keys or certificates cannot be generated, read or stored.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The token is for another federation.
     #[error("the token is for federation {token}, the configuration says {configured}: check `federation`")]
     WrongFederation {
-        /// The token's.
+        /// The federation in the token.
         token: FederationDomain,
-        /// The configuration's.
+        /// The configured federation.
         configured: FederationDomain,
     },
-    /// The token is for another cluster; found out before anything was sent.
+    /// The token is for another cluster. Nothing was sent.
     #[error(
         "the token is for cluster {token}, the configuration says {configured}: check `cluster`, and that it is no workload token: joining takes one of `token create --cluster {configured}`"
     )]
     WrongCluster {
-        /// The token's.
+        /// The cluster in the token.
         token: ClusterName,
-        /// The configuration's.
+        /// The configured cluster.
         configured: ClusterName,
     },
     /// The contact's root is not the one that the token names. The secret was not sent.
@@ -140,43 +140,43 @@ pub enum EnrollError {
         "{contact} shows a root that is not the token's: it is not the federation that minted the token, or the token was altered; the secret was not sent"
     )]
     WrongRoot {
-        /// Who was asked.
+        /// The contact's address.
         contact: SocketAddr,
     },
-    /// The contact is a gateway of the federation, but not where gateways join.
+    /// The contact is a gateway of the federation, but this address does not serve joins.
     #[error("{contact} takes no joins: is this a workload token? Joining takes one of `token create --cluster`")]
     NoJoins {
-        /// Who was asked.
+        /// The contact's address.
         contact: SocketAddr,
     },
     /// The contact and this gateway are too many versions apart.
     #[error("{contact} does not admit this version: {reason}")]
     Version {
-        /// Who was asked.
+        /// The contact's address.
         contact: SocketAddr,
-        /// What it said: which side to upgrade.
+        /// The contact's message, which says which side to upgrade.
         reason: String,
     },
-    /// The federation said no.
+    /// The registry refused the join.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Nobody answered.
+    /// No contact answered.
     #[error(
         "no contact of the token answered in time ({last}): check that they are up, reachable from here, and gateways of the token's federation"
     )]
     Unreachable {
-        /// What the last try met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The founding on disk is something else.
+    /// `founding.json` contains another kind of command.
     #[error("founding.json in the data directory does not found a federation: restore it, or empty the directory")]
     NotAFounding,
-    /// A root's key that is offline has not answered yet.
+    /// The offline root has not signed yet.
     #[error(
         "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`, or remove {path} to found otherwise"
     )]
     WaitsForRoot {
-        /// What records that it waits.
+        /// The file that records the pending request.
         path: String,
     },
     /// Another founding was begun in the directory.
@@ -184,25 +184,25 @@ pub enum EnrollError {
         "a founding with a sealed root was begun in the data directory: start the gateway to finish it, or empty the directory"
     )]
     Begun,
-    /// An answer without a question.
+    /// Signed certificates were supplied, but none were requested.
     #[error("nothing was asked of an offline root here: begin with `isthmus init --root offline --root-cert FILE`")]
     NothingAsked,
-    /// The answer is not for this gateway's keys.
+    /// The signed certificates are not for this gateway's keys.
     #[error(
         "nothing in it is for this gateway's keys: is it the answer to the latest requests, and is the data directory the one that they were made in?"
     )]
     NotForThisGateway,
-    /// The answer makes no sense.
+    /// The contact's reply is invalid.
     #[error("{contact} admitted this gateway with an unusable answer: {reason}")]
     BadAdmission {
-        /// Who answered.
+        /// The contact's address.
         contact: SocketAddr,
-        /// What is wrong.
+        /// The defect of the reply.
         reason: String,
     },
 }
 
-/// Takes up the membership that the data directory records, if it records one.
+/// Resumes the membership that the data directory records, if any.
 ///
 /// # Errors
 /// [`EnrollError`] when the directory is damaged or another gateway's.

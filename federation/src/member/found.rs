@@ -1,7 +1,8 @@
-//! Starting a federation: its root, and the first gateway under it.
+//! Founding a federation: its root, and the first gateway under it.
 //!
-//! The root's key is sealed to the first gateway at once and never written down, or it is offline. Then the gateway
-//! asks with a file, and the founding goes on when the answer is brought back.
+//! The root key is either sealed to the first gateway at once and never stored in the clear, or it is offline. For an
+//! offline root the gateway writes a request file, and the founding continues when the signed certificates are
+//! imported.
 
 use std::time::SystemTime;
 
@@ -20,17 +21,18 @@ use super::enroll::{EnrollError, GatewayName, Member, Newborn};
 /// The node id that the first gateway gets.
 pub const FOUNDER: NodeId = 1;
 
-/// What the first gateway asks an offline root for: `founding.request.json`. The keys are in the directory already.
+/// The first gateway's pending request to an offline root: `founding.request.json`. The keys are already in the
+/// directory.
 #[derive(Serialize, Deserialize)]
-struct Asked {
-    /// The root's certificate, DER. What is brought back has to be signed by it.
+struct RootRequest {
+    /// The root's certificate, DER. Imported certificates must be signed by it.
     root: Blob,
 }
 
-/// The gateway's key with which [`found`] founds in this directory. It is made here if there is none yet.
+/// Returns the digest of the gateway key that [`found`] uses in this directory. Generates the key if there is none yet.
 ///
 /// # Errors
-/// [`EnrollError`] when it cannot be made or kept.
+/// [`EnrollError`] if the key cannot be generated or stored.
 pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollError> {
     Ok(Newborn::prepare(name, data)?.introduction.requests.gateway_key)
 }
@@ -38,16 +40,16 @@ pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollE
 /// Founds a federation under a new root, whose key is sealed to this gateway.
 ///
 /// # Errors
-/// [`EnrollError`] when it cannot be made or kept.
+/// [`EnrollError`] if keys or certificates cannot be generated or stored.
 pub fn found(name: &GatewayName, data: &DataDir) -> Result<Member, EnrollError> {
     found_under(name, data, || RootAuthority::create(&name.federation, SystemTime::now()))
 }
 
-/// Founds a federation under `root`, whose key is sealed to this gateway. A founding that was begun is finished
-/// instead, under its own root.
+/// Founds a federation under `root`, whose key is sealed to this gateway. An interrupted founding is finished instead,
+/// under its own root.
 ///
 /// # Errors
-/// [`EnrollError`] when it cannot be made or kept, or waits for an offline root.
+/// [`EnrollError`] if keys or certificates cannot be generated or stored, or the founding waits for an offline root.
 pub fn found_under(
     name: &GatewayName,
     data: &DataDir,
@@ -58,36 +60,37 @@ pub fn found_under(
     }
     let newborn = Newborn::prepare(name, data)?;
     let command = match data.read_json(&data.founding())? {
-        // An earlier attempt got this far: it is the same founding.
+        // Reuse the command of an interrupted attempt.
         Some(command) => command,
         None => sealed(name, &newborn, &root()?)?,
     };
     settle(newborn, name, data, command)
 }
 
-/// Prepares a founding under an offline root: makes the gateway's keys, and returns what the root is to certify.
+/// Prepares a founding under an offline root: generates the gateway's keys, and returns the requests for the root to
+/// sign.
 ///
 /// # Errors
-/// [`EnrollError`] when they cannot be made or kept, or another founding was begun.
+/// [`EnrollError`] if the keys cannot be generated or stored, or another founding was begun.
 pub fn ask_root(name: &GatewayName, data: &DataDir, root: &RootCertificate) -> Result<Requests, EnrollError> {
     if data.founding().exists() {
         return Err(EnrollError::Begun);
     }
     let newborn = Newborn::prepare(name, data)?;
-    data.write_json(&data.founding_request(), &Asked { root: root.der().to_vec().into() })?;
+    data.write_json(&data.founding_request(), &RootRequest { root: root.der().to_vec().into() })?;
     Ok(newborn.introduction.requests)
 }
 
-/// Founds the federation with what the offline root signed: `answer` finds it by what was asked for.
+/// Founds the federation with the certificates that the offline root signed. `answer` looks them up by their requests.
 ///
 /// # Errors
-/// [`EnrollError`] when nothing was asked, or the answer is not the root's for this gateway.
+/// [`EnrollError`] if no request is pending, or the root did not issue the certificates for this gateway.
 pub fn found_signed(
     name: &GatewayName,
     data: &DataDir,
     answer: impl FnOnce(&Requests) -> Option<Certificates>,
 ) -> Result<Member, EnrollError> {
-    let asked: Asked = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
+    let asked: RootRequest = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
     let now = SystemTime::now();
     let root = RootCertificate::new(asked.root.0, &name.federation, now)?;
     let newborn = Newborn::prepare(name, data)?;
@@ -105,7 +108,7 @@ fn identity(name: &GatewayName) -> SpiffeId {
     SpiffeId::gateway(name.federation.trust_domain(&name.cluster), name.gateway.clone())
 }
 
-/// Whether other gateways will accept what the root signed: shown before anything depends on it.
+/// Verifies that other gateways will accept the certificates, before anything depends on them.
 fn check(
     name: &GatewayName,
     newborn: &Newborn,
@@ -130,7 +133,7 @@ fn sealed(name: &GatewayName, newborn: &Newborn, authority: &RootAuthority) -> R
     Ok(Command::Found { federation: name.federation.clone(), root, founder, certificates })
 }
 
-/// Writes the founding down, and becomes the first member with it.
+/// Stores the founding command, and becomes the first member.
 fn settle(newborn: Newborn, name: &GatewayName, data: &DataDir, command: Command) -> Result<Member, EnrollError> {
     data.write_json(&data.founding(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };

@@ -1,4 +1,4 @@
-//! Joining with a token: the newcomer's side. The other one is [`crate::member::admission`].
+//! Joining with a token: the newcomer's side. The server side is [`crate::member::admission`].
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ use crate::rpc::dial::{self, ALPN_H2, Connect};
 
 /// Pause before the contacts are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Pause before an admitted gateway asks again whether its certificates are signed. The operator has to walk to the
-/// root's key and back.
+/// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
+/// them by hand.
 const SIGNED_PAUSE: Duration = Duration::from_secs(2);
-/// After this long without an answer, a line tells what is being waited for.
+/// After this long without an answer, a progress message is logged.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 
 /// Joins with a token.
@@ -60,7 +60,7 @@ pub async fn join(
     };
     let (contact, admission) = ask_contacts(token, &request, patience, connect).await?;
     let bad = |reason: String| EnrollError::BadAdmission { contact, reason };
-    // Only the token's root is believed of a contact. Others, if there are any, come with the registry.
+    // Trust only the root that the token pins. Any other roots arrive with the registry.
     let known = |root: &Vec<u8>| certificate_key_digest(root).is_ok_and(|digest| digest == token.root);
     let mut roots = admission.roots;
     roots.retain(known);
@@ -104,7 +104,7 @@ async fn ask_contacts(
 ) -> Result<(SocketAddr, Admission), EnrollError> {
     let started = Instant::now();
     let mut last = "the token names no contact".to_owned();
-    let (mut told, mut waits) = (false, false);
+    let (mut logged, mut waits) = (false, false);
     loop {
         for contact in &token.contacts {
             match ask(*contact, token, request, patience.attempt, connect).await {
@@ -120,19 +120,19 @@ async fn ask_contacts(
                 Err(error) => return Err(error),
             }
         }
-        // Who is admitted and waits for an operator waits as long as that takes.
+        // The deadline does not apply to an admitted gateway, which may be waiting for an operator.
         if !waits && started.elapsed() > patience.deadline {
             return Err(EnrollError::Unreachable { last });
         }
-        if !told && !waits && started.elapsed() > PROGRESS_AFTER {
+        if !logged && !waits && started.elapsed() > PROGRESS_AFTER {
             tracing::info!(federation = %token.federation, %last, "still waiting for a contact to answer the join");
-            told = true;
+            logged = true;
         }
         tokio::time::sleep(if waits { SIGNED_PAUSE } else { RETRY_PAUSE }).await;
     }
 }
 
-/// Tells, once, what a join waits for that is already admitted.
+/// Logs that the gateway is admitted and waits for its certificates. Called once.
 fn wait_for_signature(token: &BearerToken, offline: bool) {
     let cluster = token.cluster.as_ref().map(ToString::to_string);
     if offline {
@@ -147,7 +147,7 @@ fn wait_for_signature(token: &BearerToken, offline: bool) {
     }
 }
 
-/// What a contact says.
+/// A contact's reply.
 enum Answer {
     Admitted(Admission),
     Waiting { offline: bool },
@@ -192,7 +192,7 @@ async fn ask(
     }
 }
 
-/// Whether the contact accepted the connection, and closed it before it said anything.
+/// Whether the contact accepted the connection and closed it without a reply.
 fn was_closed(status: &tonic::Status) -> bool {
     let status: &(dyn std::error::Error + 'static) = status;
     let errors = std::iter::successors(Some(status), |error| error.source());
@@ -200,7 +200,7 @@ fn was_closed(status: &tonic::Status) -> bool {
     kinds.any(|kind| matches!(kind, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset))
 }
 
-/// A status with the cause that tonic keeps below it.
+/// Formats a status with its chain of causes.
 fn describe(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);

@@ -1,6 +1,6 @@
-//! How often a source may be wrong: a bucket of failures for each, which empties with time.
+//! A rate limit on failed joins: one leaky bucket for each source address.
 //!
-//! Guessing a secret of 256 bits is hopeless at any speed; this keeps guesses from costing others anything.
+//! Guessing a 256-bit secret is hopeless at any rate; the limit keeps guesses from slowing down other callers.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Guesses that a source may make in one go: an operator who tries a few wrong tokens.
+/// Failures allowed in a burst: enough for an operator who tries a few wrong tokens.
 const BURST: u32 = 10;
 /// After this long, one failure is forgiven.
 const FORGIVEN_EVERY: Duration = Duration::from_secs(6);
 /// Sources remembered. When there are more, those that failed longest ago are forgotten.
 const SOURCES_MAX: usize = 4_096;
 
-/// The sources that failed lately.
+/// The sources with recent failures.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     failures: HashMap<IpAddr, Failures>,
@@ -24,12 +24,12 @@ pub(crate) struct Attempts {
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     count: u32,
-    /// Up to when failures have been forgiven.
+    /// The time up to which failures have been forgiven.
     since: Instant,
 }
 
 impl Failures {
-    /// What is left at `now`.
+    /// Returns the failures that still count at `now`.
     fn at(self, now: Instant) -> Self {
         let forgiven = now.saturating_duration_since(self.since).as_secs() / FORGIVEN_EVERY.as_secs();
         match u32::try_from(forgiven) {
@@ -50,13 +50,13 @@ fn source(from: IpAddr) -> IpAddr {
 }
 
 impl Attempts {
-    /// Whether `from` may try once more. A source that is not known is not held back.
+    /// Whether `from` may try again. An unknown source is not limited.
     pub(crate) fn may_try(&self, from: Option<IpAddr>, now: Instant) -> bool {
         let known = from.and_then(|from| self.failures.get(&source(from)));
         known.is_none_or(|failures| failures.at(now).count < BURST)
     }
 
-    /// Notes that `from` was wrong.
+    /// Records a failure of `from`.
     pub(crate) fn failed(&mut self, from: Option<IpAddr>, now: Instant) {
         let Some(from) = from.map(source) else { return };
         if self.failures.len() >= SOURCES_MAX && !self.failures.contains_key(&from) {

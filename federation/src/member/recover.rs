@@ -1,9 +1,9 @@
-//! Starting a federation again on one gateway that is left, when most of those that voted are lost for good.
+//! Restarts a federation on one surviving gateway, after a majority of the voters is permanently lost.
 //!
-//! Its registry is saved to itself as a backup is, put aside, and restored: the same steps, with the same marks by which
-//! replicas of the lost registry and of the new one refuse each other. What the gateway has of the log is taken whole:
-//! of what was agreed, nothing that it had is lost, and some may be in it that never was. A recovery that is interrupted
-//! goes on where it stopped.
+//! The gateway backs up its registry to its own key, moves the file aside, and restores the backup. The steps are those
+//! of a restore, including the new lineage by which replicas of the lost and the new registry refuse each other. The
+//! whole local log is applied: no committed entry that the gateway had is lost, and uncommitted entries may be
+//! included. An interrupted recovery resumes where it stopped.
 
 use std::fs;
 use std::io;
@@ -19,10 +19,10 @@ use super::enroll::{EnrollError, GatewayName, Member, resume};
 use super::restore::{RestoreError, Restored, restore};
 use crate::raft::store::{self, Survey};
 
-/// Why nothing was recovered.
+/// An error in a recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// There is no member here.
+    /// The data directory belongs to no member.
     #[error("{path} is no member's: recover on a gateway that has its data, or restore a backup")]
     NoMember {
         /// The data directory.
@@ -46,28 +46,28 @@ pub enum RecoverError {
     /// The root's key cannot be opened here.
     #[error("{0}")]
     Save(#[from] BackupError),
-    /// What was saved cannot be read.
+    /// The recovery's backup cannot be read.
     #[error("{path}: {reason}: remove the file if the recovery was not begun here")]
     Saved {
         /// The file.
         path: String,
-        /// Why not.
+        /// The read error.
         reason: ReadError,
     },
     /// A file could not be written or moved.
     #[error("cannot {action} {path}: {source}")]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file's path.
         path: String,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// The data directory is unusable.
     #[error(transparent)]
     Enroll(#[from] EnrollError),
-    /// The last step failed; the registry is put aside, and what was saved is still there.
+    /// The last step failed. The registry was moved aside, and the recovery's backup still exists.
     #[error("{0}; run this again")]
     Restore(#[from] RestoreError),
 }
@@ -84,16 +84,16 @@ impl From<DataDirError> for RecoverError {
     }
 }
 
-/// What a recovery would start from.
+/// The state from which a recovery would start.
 #[derive(Clone, Debug)]
 pub struct Remains {
-    /// What this gateway has.
+    /// The contents of this gateway's store.
     pub survey: Survey,
-    /// Its own number.
+    /// Its node id.
     pub node: u64,
 }
 
-/// What is left of the federation on this gateway, which does not run.
+/// Reads the state that this gateway has of the federation. The gateway must be stopped.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -113,10 +113,10 @@ fn member(name: &GatewayName, data: &DataDir) -> Result<Member, RecoverError> {
     resume(name, data)?.ok_or(RecoverError::NoMember { path })
 }
 
-/// Makes this gateway the only voter of the federation that it remembers. The old registry's file is put aside.
+/// Makes this gateway the only voter of the federation in its store. The old registry file is moved aside.
 ///
 /// # Errors
-/// [`RecoverError`]. Whatever was done by then, it may be run again.
+/// [`RecoverError`]. The recovery can be run again after a failure at any step.
 pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverError> {
     let (member, now) = (member(name, data)?, SystemTime::now().into());
     let (registry, saved) = (data.registry(), data.recovery());
@@ -134,7 +134,7 @@ pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverEr
     Ok(restored)
 }
 
-/// What a gateway discarded.
+/// The state that a gateway discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Discarded {
     /// Its registry. It receives the restored one when it starts.
@@ -143,9 +143,9 @@ pub enum Discarded {
     Membership,
 }
 
-/// Puts the registry's file of a gateway aside whose federation was restored or recovered elsewhere: it gets the new one
-/// when it starts. Until then it takes part in none, and never again in the one that it had. Of a gateway whose data
-/// directory was rolled back, the whole membership is put aside.
+/// Moves the registry file aside, on a gateway whose federation was restored or recovered elsewhere. The gateway
+/// receives the new registry when it starts, and never rejoins the old one. If the data directory was rolled back, the
+/// whole membership is moved aside.
 ///
 /// # Errors
 /// [`RecoverError`].
@@ -154,7 +154,7 @@ pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverE
     let file = data.read_node()?.ok_or(RecoverError::NoMember { path })?;
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
     let registry = data.registry();
-    // Whoever runs has it open; what else is wrong with it does not matter any more.
+    // A running gateway has the file open. Other errors do not matter, because the file is discarded.
     if registry.exists()
         && let Err(error @ store::OpenError::InUse { .. }) = store::survey(&registry)
     {
@@ -177,7 +177,7 @@ fn put_aside(registry: &Path, now: UnixMillis) -> Result<(), RecoverError> {
     fs::rename(registry, &aside).map_err(|source| failed("move away", registry, source))
 }
 
-/// Saves the registry to the gateway itself.
+/// Writes a backup of the registry, sealed to the gateway's own key.
 fn save(member: &Member, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
     let Survey { registry, .. } = store::survey(&data.registry())?;
     let (cluster, gateway, opening_key) = (&member.name.cluster, &member.name.gateway, &member.opening_key);
@@ -242,7 +242,7 @@ mod tests {
         let recovered = recover(&name(), &member.data).expect("goes on");
         assert!(recovered.registry.lineage().is_some());
 
-        // One that did not vote has no envelope.
+        // A gateway that was not a voter cannot unseal the root key.
         let mut without = registry;
         let at = UnixMillis(2);
         let other = OpeningKey::generate().expect("made").public();

@@ -1,11 +1,12 @@
-//! Starting a federation again from a backup, on one gateway.
+//! Restarts a federation from a backup, on one gateway.
 //!
-//! The gateway is one of those that the backup knows. With the keys that the backup has on record it keeps its place;
-//! without them it gets new ones, which the root signs here, and takes the place of the gateway of its name. Its registry
-//! is written as a snapshot with this gateway as the only voter; the others come back as learners. The registry's file
-//! is put in place last: until then the same command goes on where it stopped.
+//! The gateway must be a member in the backup. If it still has the keys on record, it keeps its node id. Otherwise it
+//! generates new keys, which the root signs here, and replaces the member of the same name. The registry is written as
+//! a snapshot with this gateway as the only voter; the others return as learners. The registry file is installed last;
+//! until then the same command resumes where it stopped.
 //!
-//! The restored registry is a snapshot and not a log entry, because an entry has to fit into one message, and a snapshot is sent in pieces.
+//! The restored registry is a snapshot and not a log entry, because an entry has to fit into one message, and a
+//! snapshot is sent in chunks.
 
 use std::time::SystemTime;
 
@@ -23,15 +24,15 @@ use super::enroll::{EnrollError, GatewayName, Member, Newborn, resume};
 use crate::raft::{lineage, store};
 use crate::rpc::peer::{Peer, PeerAddress};
 
-/// Why nothing was restored.
+/// An error in a restore.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// Another federation's backup.
     #[error("the backup is of federation {found}, the configuration says {configured}: check `federation`")]
     WrongFederation {
-        /// The backup's.
+        /// The federation in the backup.
         found: FederationDomain,
-        /// The configuration's.
+        /// The configured federation.
         configured: FederationDomain,
     },
     /// The backup does not know this gateway.
@@ -44,7 +45,7 @@ pub enum RestoreError {
         cluster: ClusterName,
         /// The configuration's gateway.
         gateway: Label,
-        /// Those that it has, as `cluster/gateway`.
+        /// The members in the backup, as `cluster/gateway`.
         members: Vec<String>,
     },
     /// There is a registry already.
@@ -55,7 +56,7 @@ pub enum RestoreError {
         /// Its file.
         path: String,
     },
-    /// Nothing here can sign new keys.
+    /// The backup has no root key with which to sign new keys.
     #[error(
         "the root's key is with the operator, not in the backup: restore on a gateway whose data directory still has its identity"
     )]
@@ -63,7 +64,7 @@ pub enum RestoreError {
     /// The data directory or the keys in it are unusable.
     #[error(transparent)]
     Enroll(#[from] EnrollError),
-    /// The registry does not take it.
+    /// The registry refused the restoration.
     #[error("the backup cannot be restored: {0}")]
     Refused(#[from] Refusal),
     /// The registry's file was not written.
@@ -83,12 +84,12 @@ impl From<DataDirError> for RestoreError {
     }
 }
 
-/// What was prepared.
+/// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// The gateway's number from now on.
+    /// The gateway's node id in the restored registry.
     pub node: NodeId,
-    /// Whether it goes on with the keys that it had.
+    /// Whether it keeps its existing keys.
     pub kept_identity: bool,
     /// The registry that it starts from.
     pub registry: Registry,
@@ -130,7 +131,8 @@ pub fn restore(
         }
     };
     data.forget_founding()?;
-    // Before the file is there: a gateway that is started in between misses it, and does not begin an empty one.
+    // Record the id before the file exists, so that a gateway started in between reports it missing and does not create
+    // an empty one.
     let id = random_digest()?;
     data.update_node(|file| file.restored(id, lineage::mark(&registry)))?;
     let (cluster, gateway) = (name.cluster.clone(), name.gateway.clone());
@@ -159,7 +161,7 @@ fn is_on_record(member: &Member, (id, node): (NodeId, &Node)) -> bool {
     member.node == id && certified && node.sealing_key == member.opening_key.public()
 }
 
-/// The registry with every root that is kept in it sealed to the survivor.
+/// Returns the restored registry, with every root key that it stores sealed to the survivor.
 fn reopen(
     registry: Registry,
     restoration: &Restoration,
@@ -213,7 +215,7 @@ mod tests {
         let latest = |restored: &Restored| restored.registry.nodes()[&restored.node].latest().map(|it| it.gateway_key);
         assert_eq!((again.node, latest(&again)), (once.node, latest(&once)));
         assert_ne!(again.registry.lineage(), once.registry.lineage(), "another restored registry");
-        // What starts from it is a member whose key opens the root's.
+        // The resumed member can unseal the root key.
         let resumed = resume(&name(), &data).expect("reads").expect("a member");
         let trust = again.registry.trust().expect("founded");
         assert!(RootAuthority::unseal(&name().federation, trust.issuer(), resumed.node, &resumed.opening_key).is_ok());

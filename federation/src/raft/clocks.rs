@@ -1,11 +1,13 @@
-//! What time it is for the others.
+//! Compares this replica's clock with those of the others.
 //!
-//! A leader stamps every entry with its clock, and tokens, denials and records live by these stamps. A leader whose
-//! clock ran ahead would expire what is good and forget what is denied, for good: the registry's time does not go back.
-//! So every Raft message tells its sender's clock, either way, and a leader whose clock is not the voters' stamps
-//! nothing, and steps back for one whose is. Only voters count, of whom a cluster has one: a cluster with many gateways
-//! has no more to say about the time than another. The system's clock may jump at any moment: readings are carried
-//! forward by the monotonic clock, so that a jump is noticed by the next entry.
+//! A leader stamps every entry with its clock, and tokens, denials and records expire by these stamps. A leader whose
+//! clock ran ahead would expire valid tokens and drop denials permanently, because the registry's time never goes back.
+//! Every Raft request and response therefore carries its sender's clock. A leader whose clock disagrees with the
+//! voters' refuses writes, and yields to a voter whose clock agrees.
+//!
+//! Only voters count, and a cluster has at most one, so a cluster with many gateways has no extra weight. The system
+//! clock may jump at any moment: readings are extrapolated with the monotonic clock, so that a jump is detected at the
+//! next entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::types::Raft;
 
-/// How long a reading counts: replicas that are up talk several times a second.
+/// How long a reading is valid. Running replicas exchange messages several times a second.
 const FRESH: Duration = Duration::from_secs(60);
-/// How often a replica looks whether it may lead. Its entries are looked at one by one.
+/// How often a replica checks whether its clock allows it to lead. Each entry is also checked when it is stamped.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The clocks of the replicas that this one talks with. Clones share them.
@@ -32,28 +34,28 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Clocks {
     own: Arc<dyn Fn() -> SystemTime + Send + Sync>,
     others: Arc<Mutex<BTreeMap<NodeId, Reading>>>,
-    /// The last verdict on the own clock.
+    /// The last verdict on the local clock.
     fit: Arc<AtomicBool>,
 }
 
-/// What another replica's clock said when this one's stopwatch did.
+/// Another replica's clock at an instant of the local monotonic clock.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     clock: UnixMillis,
     at: Instant,
-    /// Of the last question that it answered.
+    /// The round-trip time of the last request that the replica answered.
     round_trip: Option<Duration>,
 }
 
 impl Reading {
-    /// What it says now, if it is not too old to tell.
+    /// Extrapolates the reading to `now`, unless it is too old.
     fn carried_to(&self, now: Instant) -> Option<UnixMillis> {
         let age = now.saturating_duration_since(self.at);
         (age <= FRESH).then(|| self.clock.saturating_add(age))
     }
 }
 
-/// This replica's clock is not the voters'.
+/// This replica's clock disagrees with the voters'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outvoted {
     own: UnixMillis,
@@ -68,12 +70,12 @@ impl fmt::Display for Outvoted {
     }
 }
 
-/// What the voters' clocks say of one's own.
+/// The result of comparing the local clock with the voters'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Fit,
     Outvoted(Outvoted),
-    /// Too few were heard: what was known before stands.
+    /// Too few voters were heard, so the previous verdict holds.
     Open,
 }
 
@@ -85,7 +87,7 @@ fn agree(one: UnixMillis, other: UnixMillis) -> bool {
 fn judge(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
     let mut clocks: Vec<UnixMillis> = others.iter().copied().chain([own]).collect();
     if voters <= 1 {
-        // Nobody else could write.
+        // No other replica could lead.
         return Verdict::Fit;
     }
     if clocks.len() * 2 <= voters {
@@ -96,32 +98,32 @@ fn judge(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
     match (agree(own, lower), agree(own, upper)) {
         (true, true) => Verdict::Fit,
         (false, false) => Verdict::Outvoted(Outvoted { own, voters: lower }),
-        // They are divided. A clock that is behind does no harm, for the registry's time does not go back.
+        // The voters are split. A slow clock is harmless, because the registry's time never goes back.
         (true, false) => Verdict::Fit,
         (false, true) => Verdict::Outvoted(Outvoted { own, voters: lower }),
     }
 }
 
 impl Clocks {
-    /// No reading yet; this replica's own clock is `own`.
+    /// Starts without readings. `own` is this replica's clock.
     #[must_use]
     pub fn new(own: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         Self { own: Arc::new(own), others: Arc::default(), fit: Arc::new(AtomicBool::new(true)) }
     }
 
-    /// This replica's time, as it tells others.
+    /// This replica's time, as it is sent to others.
     #[must_use]
     pub fn own(&self) -> UnixMillis {
         (self.own)().into()
     }
 
-    /// Notes what a replica of the membership said just now, to a question that was asked a `round_trip` ago, or by
-    /// itself. One of another version says nothing.
+    /// Records a member's clock from a response (with its `round_trip`) or from a request. Messages of other versions
+    /// may carry no clock.
     pub(crate) fn note(&self, replica: NodeId, clock: Option<u64>, round_trip: Option<Duration>) {
         let (Some(clock), now) = (clock, Instant::now()) else { return };
         let clock = UnixMillis(clock).saturating_add(round_trip.unwrap_or_default() / 2);
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        // Members come and go; this is only looked at when there were more than there can be.
+        // Members join and leave. Stale readings are pruned only when the map is full.
         if others.len() >= NODES_MAX && !others.contains_key(&replica) {
             others.retain(|_, reading| reading.carried_to(now).is_some());
             if others.len() >= NODES_MAX {
@@ -137,20 +139,21 @@ impl Clocks {
         self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|reading| reading.at.elapsed())
     }
 
-    /// How long its last answer took, if it ever gave one.
+    /// The last round-trip time to a replica, if it ever answered.
     pub(crate) fn round_trip(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica)?.round_trip
     }
 
-    /// What those of `replicas` that were heard lately have for the time.
+    /// Returns the current time according to each of `replicas` that was heard recently.
     fn of(&self, replicas: impl IntoIterator<Item = NodeId>) -> Vec<UnixMillis> {
         let now = Instant::now();
         let others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
         replicas.into_iter().filter_map(|replica| others.get(&replica)?.carried_to(now)).collect()
     }
 
-    /// Judges a leader's clock by the voters', a follower's by that of the leader, whom the voters let lead. A follower
-    /// may also come to be fit by the voters that it hears: there may be no leader, for want of it.
+    /// Compares a leader's clock with the voters', and a follower's with that of the leader, which the voters accept. A
+    /// follower is also fit if it agrees with the voters that it hears: there may be no leader until it becomes a
+    /// candidate.
     fn verdict(&self, raft: &Raft) -> Verdict {
         let metrics = raft.metrics().borrow().clone();
         let (own, leads) = (self.own(), metrics.state.is_leader());
@@ -165,7 +168,7 @@ impl Clocks {
         if fit { Verdict::Fit } else { Verdict::Open }
     }
 
-    /// Whether this replica's clock is fit to lead by, as it was last judged.
+    /// Whether this replica's clock allowed it to lead at the last check.
     pub(crate) fn is_fit(&self) -> bool {
         self.fit.load(Ordering::Relaxed)
     }
@@ -173,7 +176,7 @@ impl Clocks {
     /// The time for a leader to stamp an entry with.
     ///
     /// # Errors
-    /// Why it may stamp none.
+    /// The reason that its clock is not trusted.
     pub(crate) fn stamp(&self, raft: &Raft) -> Result<UnixMillis, String> {
         match self.verdict(raft) {
             Verdict::Outvoted(outvoted) => Err(outvoted.to_string()),
@@ -185,8 +188,9 @@ impl Clocks {
     }
 }
 
-/// Judges the clock. By that this replica leads only while its clock is the voters': one that leads falls silent otherwise,
-/// so that they elect another, and does not stand again before its clock is the leader's ([`crate::raft::election`]).
+/// Checks the local clock periodically, so that this replica leads only while it agrees with the voters'. Otherwise a
+/// leader stops its heartbeats so that the voters elect another, and is not a candidate again until its clock agrees
+/// with the leader's ([`crate::raft::election`]).
 pub(crate) async fn keep(raft: Raft, clocks: Clocks, shutdown: CancellationToken) {
     loop {
         let fit = match clocks.verdict(&raft) {
@@ -245,8 +249,8 @@ mod tests {
             };
             assert_eq!(found, expected, "{others:?} of {voters}");
         }
-        let told = Outvoted { own: UnixMillis(NOW), voters: UnixMillis(behind) }.to_string();
-        assert!(told.starts_with("its clock is 3600 s ahead of that of the gateways that vote"), "{told}");
+        let text = Outvoted { own: UnixMillis(NOW), voters: UnixMillis(behind) }.to_string();
+        assert!(text.starts_with("its clock is 3600 s ahead of that of the gateways that vote"), "{text}");
     }
 
     #[test]

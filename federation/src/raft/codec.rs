@@ -1,10 +1,10 @@
-//! JSON that this version understands whole.
+//! JSON decoding that rejects records which this version does not fully understand.
 //!
 //! Log entries and Raft messages are JSON, because people and later versions can read it. They are few and small.
 //!
-//! What replicas agree on has to mean the same to all of them. A field that a newer version wrote, and that this one would
-//! skip, makes two registries of one; so a record counts as read only if nothing of it is lost when it is written again.
-//! The reverse is no loss: a field that an older version did not know is filled in.
+//! Replicated data must mean the same to all replicas. Skipping a field that a newer version wrote would make the
+//! registries diverge, so a record is accepted only if encoding it again loses nothing. The reverse is harmless: a
+//! field that an older version did not know gets its default.
 
 use std::io::{self, Write};
 
@@ -12,13 +12,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Why a record does not count as read.
+/// The reason that a record is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum NotUnderstood {
-    /// It does not fit at all: damaged, or of a kind that a newer version knows.
+    /// The record does not parse: it is damaged, or of a kind that only a newer version knows.
     #[error("isthmus {VERSION} does not understand it ({0}): a newer version wrote it, upgrade this gateway")]
     Unreadable(#[from] serde_json::Error),
-    /// A part of it would be lost.
+    /// A part of the record would be lost.
     #[error("isthmus {VERSION} does not know `{0}` in it: a newer version wrote it, upgrade this gateway")]
     Unknown(String),
 }
@@ -31,7 +31,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// [`NotUnderstood`].
 pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, NotUnderstood> {
     let record: T = serde_json::from_slice(bytes)?;
-    // Of the same version it is the same to the byte.
+    // Fast path: a record written by the same version encodes to the same bytes.
     if !same(&record, bytes) {
         let (ours, theirs) = (serde_json::to_value(&record)?, serde_json::from_slice(bytes)?);
         if let Some(path) = lost(&ours, &theirs) {
@@ -46,7 +46,7 @@ fn same<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
     serde_json::to_writer(&mut left, record).is_ok() && left.0.is_empty()
 }
 
-/// Takes only the bytes that it expects.
+/// A writer that accepts only the expected bytes.
 struct Rest<'a>(&'a [u8]);
 
 impl Write for Rest<'_> {
@@ -60,7 +60,8 @@ impl Write for Rest<'_> {
     }
 }
 
-/// The first part of `theirs` that `ours` does not have. What is empty says nothing, and may be left out.
+/// Returns the path of the first part of `theirs` that `ours` lacks. Empty values carry no information and may be
+/// omitted.
 fn lost(ours: &Value, theirs: &Value) -> Option<String> {
     match (ours, theirs) {
         (Value::Object(ours), Value::Object(theirs)) => theirs.iter().find_map(|(name, theirs)| {

@@ -1,4 +1,4 @@
-//! How a replica is run: what an operator sets, and the Raft library's configuration that follows.
+//! A replica's options: the operator's settings, and the Raft library's configuration derived from them.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -17,31 +17,32 @@ use crate::rpc::dial::{Connect, Siblings};
 /// Entries after which the log is compacted into a snapshot.
 const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero");
 
-/// Who votes, as the operator wants it.
+/// The operator's settings for voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voting {
-    /// Voters at most: 1, 3, 5 or 7.
+    /// The maximum number of voters: 1, 3, 5 or 7.
     pub seats: usize,
-    /// How long a voter may be silent before another one takes its seat. With the new voter, the registry survives the next loss too.
+    /// How long a voter may be unresponsive before it is replaced. With the new voter, the registry survives the next
+    /// loss too.
     pub replace_after: Duration,
 }
 
 impl Default for Voting {
-    /// A gateway that is upgraded or moved is back by then.
+    /// Ten minutes suffice for a gateway to return from an upgrade or a move.
     fn default() -> Self {
         Self { seats: voters::VOTERS_DEFAULT, replace_after: Duration::from_secs(600) }
     }
 }
 
-/// How patient the replicas are with each other.
+/// Raft's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How long a leader waits for an answer: longer than the longest round trip, or nothing can be agreed. Half as much
-    /// again is between two signs that it is there.
+    /// How long a leader waits for a response. It must exceed the longest round trip, or nothing can be committed.
+    /// Heartbeats are sent every 1.5 times this duration.
     pub heartbeat: Duration,
-    /// The shortest silence after which a voter stands for election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest.
+    /// The maximum election timeout.
     pub election_max: Duration,
 }
 
@@ -56,33 +57,34 @@ impl Default for Timing {
     }
 }
 
-/// How a replica is run.
+/// The options of a replica.
 #[derive(Clone)]
 pub struct Options {
-    /// How patient it is.
+    /// Raft's timeouts.
     pub timing: Timing,
-    /// Who votes, when it leads.
+    /// The voter settings that apply while this replica leads.
     pub voting: Voting,
-    /// What time it is.
+    /// The local clock, and readings of other replicas' clocks.
     pub clocks: Clocks,
-    /// How it reaches others.
+    /// The connector to other gateways.
     pub connect: Connect,
-    /// Addresses of the own cluster's other gateways, if they differ from those in the registry.
+    /// Addresses of the local cluster's other gateways, if they differ from those in the registry.
     pub siblings: Option<Siblings>,
     /// The gateway's public address, if it is discovered at run time. While it is unknown, the registry keeps the last one. `None`: the address
     /// in the member's name.
     pub outside: Option<watch::Receiver<Option<SocketAddr>>>,
-    /// Where its file is.
+    /// The disk that holds the registry file.
     pub disk: Disk,
-    /// Bytes a second of the snapshots that it sends, all together.
+    /// The rate limit for all outgoing snapshots together, in bytes per second.
     pub snapshot_rate: NonZeroU64,
-    /// Entries after which the log is compacted into a snapshot. As many are kept behind it, so that a replica that was away
-    /// briefly needs no snapshot, and one that gets it can go on from it although others are built meanwhile.
+    /// Entries after which the log is compacted into a snapshot. As many are retained behind the snapshot, so that a
+    /// briefly absent replica needs no snapshot, and a replica that receives one can continue from it although newer
+    /// ones are built meanwhile.
     pub entries_per_snapshot: NonZeroU64,
 }
 
 impl Default for Options {
-    /// On a machine of its own.
+    /// Uses the real clock, network and disk.
     fn default() -> Self {
         Self {
             timing: Timing::default(),
@@ -98,9 +100,9 @@ impl Default for Options {
     }
 }
 
-/// For how long a replica votes for nobody else after it heard a leader: longer than the pause between two heartbeats,
-/// which the library sends every one and a half of `heartbeat`. That voters keep to a leader for longer is seen to in
-/// [`crate::raft::election`].
+/// The leader lease: how long a replica refuses other candidates after hearing from a leader. It exceeds the heartbeat
+/// interval, which the library sets to 1.5 times `heartbeat`. [`crate::raft::election`] makes voters stay with a leader
+/// for longer.
 pub(crate) fn lease(timing: Timing) -> Duration {
     timing.heartbeat * 2
 }
@@ -108,7 +110,7 @@ pub(crate) fn lease(timing: Timing) -> Duration {
 /// The Raft library's configuration. It leaves elections to [`crate::raft::election`].
 ///
 /// # Errors
-/// When `timing` does not fit together.
+/// If `timing` is inconsistent.
 pub(crate) fn raft_config(
     federation: &FederationDomain,
     timing: Timing,
@@ -119,7 +121,7 @@ pub(crate) fn raft_config(
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
-        // The state machine knows when one is due.
+        // The state machine decides when a snapshot is due.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: entries_per_snapshot.get(),
         ..Config::default()

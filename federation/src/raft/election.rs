@@ -1,17 +1,18 @@
-//! Who leads the registry. The Raft library counts the votes; when a voter stands, and when a leader goes, is decided here.
+//! Leader election. The Raft library counts the votes; this module decides when a voter becomes a candidate and when a
+//! leader yields.
 //!
-//! The library alone would have a voter stand whenever it heard no leader for a while, with a patience that is drawn
-//! once for good. A voter that is cut off would then come back with a later term and unseat a leader that served all others;
-//! two voters of the same patience would split the votes again and again; and a leader that is heard by all but reached by
-//! none would stay. So:
+//! The library alone would start an election after any timeout without a leader, and draws that timeout only once. A
+//! partitioned voter would then return with a higher term and depose a healthy leader; two voters with the same timeout
+//! would split the vote repeatedly; and a leader that can send but not receive would stay. Therefore:
 //!
-//! - a voter first asks the others whether they would vote for it (pre-vote, §9.6 of Ongaro's thesis), and stands only if most
-//!   would: nobody has heard a leader for a while, and it has all that they have;
-//! - its patience is drawn anew each time, and that of the foremost candidate is the shortest;
-//! - a leader that no quorum answers falls silent, so that the others elect one that they reach;
-//! - a leader hands over before it stops, and to a voter that is much nearer to the others than it is (§3.10).
+//! - a voter first asks the others whether they would vote for it (pre-vote, §9.6 of Ongaro's thesis), and becomes a
+//!   candidate only if a majority would: they have not heard a leader for a while, and its log is at least as up to
+//!   date as theirs;
+//! - the election timeout is redrawn each time, and is shortest for the best-placed candidate of the last election;
+//! - a leader that no quorum answers stops its heartbeats, so that the others elect one that they can reach;
+//! - a leader transfers leadership before it stops, and to a voter with much shorter round trips to the others (§3.10).
 //!
-//! Safety is the library's: whatever is wrong here costs time, not entries.
+//! The library guarantees safety: a mistake here costs time, not entries.
 
 mod pre_vote;
 mod state;
@@ -35,29 +36,31 @@ pub(crate) use pre_vote::ElectionService;
 pub(crate) use state::Election;
 pub use transfer::NotHandedOver;
 
-/// How often voters ask each other how far apart they are, and a leader whether another is better placed.
-const SOUNDING_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a leader leads at least before it hands over to one that is better placed: distances have settled by then.
+/// How often voters measure their round trips, and a leader checks whether another voter is better placed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a replica leads before it may transfer leadership to a better placed voter. Round-trip times have settled
+/// by then.
 const PLACEMENT_AFTER: Duration = Duration::from_secs(60);
 
-/// What a leader has to remember.
+/// A leader's election state.
 struct Leading {
-    /// Since when it is heard: since it leads, or since it last spoke again.
+    /// The time at which it became leader, or last resumed its heartbeats.
     since: Instant,
-    /// Since when it is silent, because no quorum answered it, or when it last asked whether one would have it back.
+    /// Set while heartbeats are suspended for lack of a quorum: the time of the suspension, or of the last pre-vote
+    /// since.
     silent_since: Option<Instant>,
-    sounded: Instant,
-    /// When it last tried to hand over because it does not vote.
+    probed: Instant,
+    /// The last attempt to transfer leadership because it is not a voter.
     handed_over: Option<Instant>,
 }
 
 impl Election {
-    /// Decides until told to stop.
+    /// Runs the election loop until shutdown.
     pub(crate) async fn keep(self, shutdown: CancellationToken) {
         let metrics = self.raft.metrics();
-        let mut patience = Patience::new(self.timing);
+        let mut timer = ElectionTimer::new(self.timing);
         let mut leading: Option<Leading> = None;
-        let mut sounded = Instant::now();
+        let mut probed = Instant::now();
         let every_round = async {
             loop {
                 let (own, voters, leads) = {
@@ -65,14 +68,14 @@ impl Election {
                     (metrics.id, voters(&metrics), metrics.state.is_leader())
                 };
                 if !self.lineage.may_participate() {
-                    // Others are to elect one that has what was agreed.
+                    // Let the others elect a leader that has the committed entries.
                     self.speak(false);
                 } else if leads {
                     let now = Instant::now();
                     let leading = leading.get_or_insert(Leading {
                         since: now,
                         silent_since: None,
-                        sounded: now,
+                        probed: now,
                         handed_over: None,
                     });
                     self.lead(leading, own, &voters).await;
@@ -80,14 +83,14 @@ impl Election {
                     leading = None;
                     self.speak(true);
                     if voters.contains(&own) {
-                        self.follow(&mut patience, &mut sounded, own, &voters).await;
+                        self.follow(&mut timer, &mut probed, own, &voters).await;
                     }
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         };
         shutdown.run_until_cancelled(every_round).await;
-        // Nobody is to wait for what stops.
+        // Stop heartbeats, so that no follower waits for a leader that is shutting down.
         self.speak(false);
     }
 
@@ -95,7 +98,7 @@ impl Election {
         if self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
-        let is_due = leading.handed_over.is_none_or(|tried| tried.elapsed() >= SOUNDING_INTERVAL);
+        let is_due = leading.handed_over.is_none_or(|tried| tried.elapsed() >= PROBE_INTERVAL);
         if !voters.contains(&own) && is_due {
             leading.handed_over = Some(Instant::now());
             if let Err(error) = self.hand_over().await {
@@ -106,7 +109,8 @@ impl Election {
         match leading.silent_since {
             None => self.check_answers(leading, voters),
             Some(since) if since.elapsed() >= self.timing.heartbeat => {
-                // Who is silent is as good as gone, and votes for another; but it may be the only one that has all entries.
+                // A silent leader counts as gone and votes for others, but it may be the only voter that has all
+                // entries.
                 let wanted = self.would_be_elected(own, voters).await;
                 leading.silent_since = (!wanted).then(Instant::now);
                 leading.since = Instant::now();
@@ -118,8 +122,8 @@ impl Election {
             self.heard();
         }
         self.speak(aloud);
-        if leading.sounded.elapsed() >= SOUNDING_INTERVAL {
-            leading.sounded = Instant::now();
+        if leading.probed.elapsed() >= PROBE_INTERVAL {
+            leading.probed = Instant::now();
             self.sound(own, voters).await;
             if leading.since.elapsed() >= PLACEMENT_AFTER && self.make_way(own, voters).await {
                 leading.since = Instant::now();
@@ -127,7 +131,7 @@ impl Election {
         }
     }
 
-    /// Falls silent when no quorum answers any more.
+    /// Suspends heartbeats when no quorum answers.
     fn check_answers(&self, leading: &mut Leading, voters: &BTreeSet<NodeId>) {
         let unanswered = self.quorum.silence().min(leading.since.elapsed());
         if voters.len() > 1 && unanswered > self.timing.election_max {
@@ -138,38 +142,39 @@ impl Election {
         }
     }
 
-    async fn follow(&self, patience: &mut Patience, sounded: &mut Instant, own: NodeId, voters: &BTreeSet<NodeId>) {
+    async fn follow(&self, timer: &mut ElectionTimer, probed: &mut Instant, own: NodeId, voters: &BTreeSet<NodeId>) {
         if voters.len() == 1 {
-            if patience.has_rested(Instant::now()) {
+            if timer.may_retry(Instant::now()) {
                 self.stand().await;
-                patience.stood(Instant::now());
+                timer.campaigned(Instant::now());
             }
             return;
         }
         let foremost = self.raft.metrics().borrow().vote.leader_id.node_id == own;
-        if self.clocks.is_fit() && patience.is_over(self.last_heard(), foremost, Instant::now()) {
+        if self.clocks.is_fit() && timer.is_over(self.last_heard(), foremost, Instant::now()) {
             if self.would_be_elected(own, voters).await {
                 tracing::info!("no leader of the registry is heard: this gateway stands for election");
                 self.heard();
                 self.stand().await;
-                patience.stood(Instant::now());
+                timer.campaigned(Instant::now());
             } else {
-                patience.turned_down(Instant::now());
+                timer.pre_vote_failed(Instant::now());
             }
-        } else if sounded.elapsed() >= SOUNDING_INTERVAL {
-            *sounded = Instant::now();
+        } else if probed.elapsed() >= PROBE_INTERVAL {
+            *probed = Instant::now();
             self.sound(own, voters).await;
         }
     }
 }
 
-/// One voter's patience. Drawn anew after each try, so that voters which once collided do not again.
+/// One voter's election timer. It is redrawn after each election, so that voters which collided once do not collide
+/// again.
 #[derive(Clone, Debug)]
-struct Patience {
+struct ElectionTimer {
     timing: Timing,
-    /// How much silence it bears.
+    /// The election timeout.
     silence: Duration,
-    /// Not before, after a try.
+    /// The earliest time of the next attempt.
     not_before: Option<Instant>,
 }
 
@@ -177,31 +182,31 @@ fn draw(from: Duration, to: Duration) -> Duration {
     from + to.saturating_sub(from).mul_f64(<Runtime as AsyncRuntime>::thread_rng().r#gen())
 }
 
-impl Patience {
+impl ElectionTimer {
     fn new(timing: Timing) -> Self {
         Self { timing, silence: draw(timing.election_min, timing.election_max), not_before: None }
     }
 
-    /// Whether it is over at `now`, where a leader was last heard at `heard`, or this voter last stood or voted. It is
-    /// shortest for the `foremost`: the voter whose candidacy came to nothing, but beats all others that it knows of. Those
-    /// whom it beats have learnt so, and wait longer.
+    /// Whether the timer has expired at `now`. `heard` is when a leader was last heard, or this voter last campaigned
+    /// or voted. The timeout is shortest for the `foremost` voter, whose candidacy failed but outranks all others that
+    /// it knows of. The outranked candidates have learnt of it, and wait longer.
     fn is_over(&self, heard: Instant, foremost: bool, now: Instant) -> bool {
         let silence = if foremost { self.timing.election_min } else { self.silence };
-        now >= heard + silence && self.has_rested(now)
+        now >= heard + silence && self.may_retry(now)
     }
 
     /// Whether it may try again at `now`.
-    fn has_rested(&self, now: Instant) -> bool {
+    fn may_retry(&self, now: Instant) -> bool {
         self.not_before.is_none_or(|at| now >= at)
     }
 
-    /// Too few would have voted for it. To have asked cost nothing, so it asks again soon.
-    fn turned_down(&mut self, now: Instant) {
+    /// Backs off after a failed pre-vote. A pre-vote disturbs nothing, so the backoff is short.
+    fn pre_vote_failed(&mut self, now: Instant) {
         self.not_before = Some(now + draw(self.timing.election_min / 8, self.timing.election_min / 4));
     }
 
-    /// It stood. If that came to nothing, another had some of the votes: they should not meet again.
-    fn stood(&mut self, now: Instant) {
+    /// Backs off after starting an election. If the vote was split, the same candidates should not collide again.
+    fn campaigned(&mut self, now: Instant) {
         *self = Self::new(self.timing);
         self.not_before = Some(now + draw(self.timing.election_min / 2, self.timing.election_min));
     }
@@ -216,19 +221,19 @@ mod tests {
         let timing = Timing::default();
         let heard = Instant::now();
         for _ in 0..100 {
-            let mut patience = Patience::new(timing);
+            let mut timer = ElectionTimer::new(timing);
             for foremost in [false, true] {
-                assert!(!patience.is_over(heard, foremost, heard + timing.election_min - Duration::from_millis(1)));
+                assert!(!timer.is_over(heard, foremost, heard + timing.election_min - Duration::from_millis(1)));
             }
-            assert!(patience.is_over(heard, false, heard + timing.election_max));
+            assert!(timer.is_over(heard, false, heard + timing.election_max));
             let now = heard + timing.election_max;
-            patience.turned_down(now);
-            assert!(!patience.is_over(heard, false, now));
-            assert!(patience.is_over(heard, false, now + timing.election_min / 4));
-            patience.stood(now);
-            assert!(!patience.is_over(heard, true, now + timing.election_min / 2 - Duration::from_millis(1)));
-            assert!(patience.is_over(now, true, now + timing.election_min), "who is foremost is so at once");
-            assert!(patience.is_over(now, false, now + timing.election_max));
+            timer.pre_vote_failed(now);
+            assert!(!timer.is_over(heard, false, now));
+            assert!(timer.is_over(heard, false, now + timing.election_min / 4));
+            timer.campaigned(now);
+            assert!(!timer.is_over(heard, true, now + timing.election_min / 2 - Duration::from_millis(1)));
+            assert!(timer.is_over(now, true, now + timing.election_min), "who is foremost is so at once");
+            assert!(timer.is_over(now, false, now + timing.election_max));
         }
     }
 }

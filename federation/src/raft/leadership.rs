@@ -1,12 +1,13 @@
-//! Who may lead the registry, or stand for it: gateways that vote.
+//! Checks that only voters lead the registry or become candidates.
 //!
-//! The Raft library follows the leader with the latest term, and does not check that it votes. So a replica accepts a new leader or candidate
-//! only if its own membership lists it as a voter. A replica that was away while the voters changed does not know the new ones, and asks the
-//! members that it knows: the voters, and if none of them answers, the others. If nobody answers at all, it accepts the claimant, which may be
-//! the only one left.
+//! The Raft library follows the leader with the latest term, and does not check that it votes. So a replica accepts a
+//! new leader or candidate only if its own membership lists it as a voter. A replica that was away while the voters
+//! changed does not know the new ones, and asks the members that it knows: the voters, and if none of them answers, the
+//! others. If no member answers, it accepts the claimant, which may be the only one left.
 //!
-//! There may be nobody to ask. Then a gateway that the own registry knows is no voter. One that it does not know, although it has a certificate,
-//! shows that the registry is outdated: its data directory was rolled back, which the next messages will tell.
+//! If there is no member to ask, a claimant that the local registry knows is not a voter. A claimant that it does not
+//! know, but that has a certificate, shows that the local registry is outdated: its data directory was rolled back,
+//! which the next messages will reveal.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,16 +29,17 @@ use crate::rpc::caller::GatewayCaller;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{Peer, PeerAddress, peer_name};
 
-/// How long a leader may finish a change after which it does not vote. It hands over at once.
+/// How long a leader may take to finish a membership change that removes its own vote. It transfers leadership right
+/// after.
 const FINISH_WITHIN: Duration = Duration::from_secs(60);
-/// How long a confirmation counts. With the first entries, the replica learns the new voters itself.
+/// How long a confirmation is valid. The replica learns the new voters itself from the first entries.
 const CONFIRMED_FOR: Duration = Duration::from_secs(60);
-/// Before members are asked again about a gateway that they did not confirm.
+/// Pause before members are asked again about a gateway that they did not confirm.
 const ASK_PAUSE: Duration = Duration::from_secs(1);
 /// How long members may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Decides whether a gateway may lead. Clones share what was found out.
+/// Decides whether a gateway may lead. Clones share the cached results.
 #[derive(Clone)]
 pub(crate) struct Leadership {
     dialer: Dialer,
@@ -48,9 +50,9 @@ pub(crate) struct Leadership {
 
 #[derive(Default)]
 struct Known {
-    /// The last leader or candidate that voted as far as the own membership said, and when it last did.
+    /// The last leader or candidate that the local membership listed as a voter, and when it was last checked.
     voter: Option<(LeaderId<NodeId>, Instant)>,
-    /// What members say of others, by name.
+    /// The members' verdicts on other claimants, by name.
     claims: BTreeMap<String, Judgement>,
 }
 
@@ -78,10 +80,11 @@ impl Leadership {
         Self { dialer, lineage, registry, known: Arc::default() }
     }
 
-    /// Checks that `caller` votes, which leads or stands as `claimed`. A replica whose registry is empty hears anybody.
+    /// Checks that `caller`, which claims to be the leader or candidate `claimed`, is a voter. A replica with an empty
+    /// registry accepts any caller.
     ///
     /// # Errors
-    /// `PERMISSION_DENIED` as long as members do not confirm it. The caller tries again by itself.
+    /// `PERMISSION_DENIED` until members confirm the claim. The caller retries by itself.
     pub(crate) fn check(
         &self,
         caller: &GatewayCaller,
@@ -102,7 +105,8 @@ impl Leadership {
         Err(Status::permission_denied(format!("{name} does not vote in the registry, and so cannot lead it")))
     }
 
-    /// Whether `caller`, which is that node, votes as far as is known. If that is not clear, members are asked, and later calls know.
+    /// Whether `caller`, as `node`, is known to be a voter. If that is unclear, members are asked in the background,
+    /// and later calls use their answer.
     pub(crate) fn votes(&self, caller: &GatewayCaller, node: NodeId, metrics: &RaftMetrics<NodeId, Peer>) -> bool {
         let members = metrics.membership_config.membership();
         if members.voter_ids().next().is_none() || members.voter_ids().any(|voter| voter == node) {
@@ -126,7 +130,7 @@ impl Leadership {
         false
     }
 
-    /// Asks the witnesses and notes what most of them say.
+    /// Asks the witnesses and caches the majority's answer.
     async fn judge(self, name: String, node: NodeId, witnesses: Witnesses) {
         let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.own() };
         let votes = match self.poll(&witnesses.voters, &claim).await {
@@ -153,7 +157,7 @@ impl Leadership {
                 Some(false) => denied += 1,
                 None => {}
             }
-            // Who does not answer would hold up the rest.
+            // Stop once the result is certain, so that unresponsive witnesses do not delay it.
             if confirmed >= denied + answers.len() || denied > confirmed + answers.len() {
                 break;
             }
@@ -161,7 +165,7 @@ impl Leadership {
         (confirmed + denied > 0).then_some(confirmed >= denied)
     }
 
-    /// What one witness says. `None` if it does not answer, or speaks protocol 3, which has no such question.
+    /// Asks one witness. `None` if it does not answer, or speaks protocol 3, which lacks this RPC.
     async fn ask(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
         let answer = timeout(ANSWER_WITHIN, client.confirm(Request::new(claim))).await.ok()?;

@@ -1,9 +1,8 @@
-//! Keeps replicas of a lost registry away from the one that was restored in its place.
+//! Keeps replicas of a lost registry apart from the registry that was restored in its place.
 //!
-//! A registry that was restored from a backup is another one than it was made from: the log of a replica that still has
-//! the lost one says other things at the same places. Raft cannot tell, so every message has the sender's lineage, and a
-//! replica takes none of another lineage than its own. One whose registry is empty takes any: that is how it comes to
-//! a lineage.
+//! A restored registry differs from the one that was backed up: a replica that still has the lost one has other entries
+//! at the same log positions. Raft cannot detect this, so every message carries the sender's lineage, and a replica
+//! refuses messages of another lineage. A replica with an empty registry accepts any lineage, and thereby adopts it.
 
 use std::sync::Arc;
 
@@ -44,7 +43,7 @@ impl LineageCheck {
         Self { own_name: own_name.into(), registry, discarded: discarded.into(), rolled_back, problems }
     }
 
-    /// The lineage that own messages carry.
+    /// The lineage that outgoing messages carry.
     pub(crate) fn own(&self) -> Vec<u8> {
         let registry = self.registry.borrow().clone();
         mark(&registry).0
@@ -90,7 +89,7 @@ impl LineageCheck {
         rolled_back.into_iter().chain(self.problems.current()).collect()
     }
 
-    /// Tells an operator what a rollback means and how to recover from it.
+    /// The message that explains a rollback and its remedy to an operator.
     pub(crate) fn rollback_message(&self) -> String {
         format!(
             "the data directory of {} was rolled back to an earlier state and lacks registry entries that this gateway had \
@@ -102,7 +101,8 @@ impl LineageCheck {
     }
 }
 
-/// Tells an operator which of two gateways has the outdated registry. Each comes with its name and its registry's mark.
+/// Returns a message that says which of two gateways has the outdated registry. Each argument is a gateway's name and
+/// its lineage mark.
 fn two_registries((one, ours): (&str, &[u8]), (other, theirs): (&str, &[u8])) -> String {
     let (outdated, restored) = match (ours, theirs) {
         ([], _) => (one, other),
@@ -143,9 +143,9 @@ mod tests {
     #[test]
     fn the_gateway_that_has_to_give_up_its_registry_is_named() {
         let (old, new) = (("us-east/gw-1", &[][..]), ("us-west/gw-1", &[7; 32][..]));
-        let told = two_registries(old, new);
-        assert!(told.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{told}");
-        assert_eq!(two_registries(new, old), told, "both sides say the same");
+        let text = two_registries(old, new);
+        assert!(text.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{text}");
+        assert_eq!(two_registries(new, old), text, "both sides say the same");
         let later = two_registries(("us-east/gw-1", &[8; 32]), new);
         assert!(later.contains("whose registry was restored first"), "{later}");
     }

@@ -1,8 +1,8 @@
-//! The leader's care for who replicates and who votes.
+//! The leader's management of learners and voters.
 //!
-//! The registry says who is a member; the pure plan in [`isthmus_model::voters`] says who votes. This task
-//! moves the Raft membership there, one step at a time, and only while this node leads. Every step follows
-//! from the current state alone, so a new leader goes on where the last one stopped.
+//! The registry defines the members; the pure plan in [`isthmus_model::voters`] chooses the voters. This task moves the
+//! Raft membership toward that plan, one step at a time, and only while this node leads. Every step follows from the
+//! current state alone, so a new leader continues where the last one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,13 +26,13 @@ use crate::rpc::peer::Peer;
 /// How far behind the log's end a learner may be to become a voter. A voter further behind would hold up
 /// commits until it caught up.
 const PROMOTION_LAG_MAX: u64 = 64;
-/// The smallest council that survives the loss of a voter.
-const COUNCIL_MIN: usize = 3;
-/// A step that is not agreed in this time is given up and planned anew.
+/// The smallest voter set that survives the loss of a voter.
+const VOTERS_MIN: usize = 3;
+/// A step that is not committed in this time is abandoned and planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How far away a member is that never answered: further than any that did.
+/// The distance of a member that never answered: greater than that of any other.
 const FAR: Duration = Duration::MAX;
-/// How often the state is looked at when nothing is heard: replication progress has no event of its own.
+/// Polling interval while the registry does not change: replication progress has no event of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A change of the Raft membership.
@@ -44,7 +44,7 @@ enum Step {
     Readdress(NodeId, Peer),
     /// Other nodes should vote.
     SetVoters(BTreeSet<NodeId>),
-    /// Stop replicating to one that is no member.
+    /// Stop replicating to a former member.
     Remove(NodeId),
 }
 
@@ -56,27 +56,28 @@ struct View {
     voters: BTreeSet<NodeId>,
     /// Nodes whose log is near the end.
     in_step: BTreeSet<NodeId>,
-    /// Nodes that do not answer: voters for as long as the operator gives them, others lately.
+    /// Unresponsive nodes: voters after `replace_after`, learners after `lately`.
     silent: BTreeSet<NodeId>,
-    /// Nodes that answered lately, the leader itself included.
+    /// Nodes that answered recently, including the leader itself.
     answering: BTreeSet<NodeId>,
-    /// How far away they are.
+    /// The round-trip time to each node.
     distance: BTreeMap<NodeId, Duration>,
-    /// Whether a change of voters is half done: until it is finished, both councils have to agree to everything.
+    /// Whether joint consensus is in effect, in which every commit needs a majority of both voter sets.
     joint: bool,
 }
 
-/// How long a member may be silent.
+/// How long a member may be unresponsive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
-    /// One that votes, to keep its seat.
+    /// The limit for a voter to remain one.
     pub(crate) replace_after: Duration,
-    /// One that does not, to get one: several heartbeats.
+    /// The limit for a learner to be promoted: several heartbeats.
     pub(crate) lately: Duration,
 }
 
 impl View {
-    /// As the leader sees it, which has led for `led_for`: before that it heard of nobody.
+    /// Builds the view of a replica that has led for `led_for`. Silence before that does not count, because it did not
+    /// hear from the other nodes.
     fn of(metrics: &RaftMetrics<NodeId, Peer>, clocks: &Clocks, patience: &Patience, led_for: Duration) -> Self {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
@@ -103,8 +104,8 @@ impl View {
     }
 }
 
-/// The next step from `view` to what `members` want, with so many voters at most, if any. `trusted`: the clusters that administrators named to
-/// keep the root's key.
+/// Returns the next step, if any, from `view` toward `members` with at most `seats` voters. `trusted`: the clusters
+/// that administrators named to keep the root key.
 fn next_step(
     members: &BTreeMap<NodeId, Node>,
     trusted: Option<&BTreeSet<ClusterName>>,
@@ -129,7 +130,7 @@ fn next_step(
         (*id, Candidate { fit: follows && !view.silent.contains(id), distance, ..Candidate::of(member, sitting) })
     };
     let candidates: BTreeMap<NodeId, Candidate> = members.iter().map(candidate).collect();
-    let named = trusted.and_then(|trusted| trusted_council(&candidates, trusted, view, seats));
+    let named = trusted.and_then(|trusted| trusted_voters(&candidates, trusted, view, seats));
     let wanted = named.unwrap_or_else(|| voters::plan(&candidates, seats));
     if !wanted.is_empty() && (wanted != view.voters || view.joint) {
         return Some(Step::SetVoters(wanted));
@@ -138,9 +139,10 @@ fn next_step(
     gone.map(|id| Step::Remove(*id))
 }
 
-/// The voters, if only clusters that administrators named are to vote, because a voter can write anything into the registry. `None` if these
-/// are too few, or if the first such council would lack members that answer: it could not even be changed back.
-fn trusted_council(
+/// Chooses voters only from the clusters that administrators named, because a voter can write anything into the
+/// registry. `None` if these are too few, or if the first such voter set would include unresponsive members: the change
+/// could then not even be undone.
+fn trusted_voters(
     candidates: &BTreeMap<NodeId, Candidate>,
     trusted: &BTreeSet<ClusterName>,
     view: &View,
@@ -149,7 +151,7 @@ fn trusted_council(
     let named = candidates.iter().filter(|(_, one)| trusted.contains(&one.cluster));
     let named: BTreeMap<NodeId, Candidate> = named.map(|(id, one)| (*id, one.clone())).collect();
     let able = named.values().filter(|one| one.fit || one.sitting).map(|one| &one.cluster);
-    if able.collect::<BTreeSet<_>>().len() < COUNCIL_MIN {
+    if able.collect::<BTreeSet<_>>().len() < VOTERS_MIN {
         return None;
     }
     let wanted = voters::plan(&named, seats);
@@ -166,11 +168,11 @@ async fn take(raft: &Raft, step: Step) -> Result<(), String> {
         Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
         Step::Remove(id) => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
     };
-    // Former voters stay as learners: they are members still.
+    // Former voters are still members, so they stay as learners.
     raft.change_membership(change, true).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// Keeps the membership right until told to stop.
+/// Reconciles the Raft membership until shutdown.
 pub(crate) async fn keep(
     raft: Raft,
     clocks: Clocks,

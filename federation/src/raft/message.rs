@@ -1,7 +1,7 @@
-//! What replicas check of a message before the Raft library sees it, and the messages of a snapshot's transfer.
+//! Checks on a message before the Raft library sees it, and the messages of a snapshot transfer.
 //!
-//! The Raft library believes its peers. These bounds keep a broken or foreign replica from crashing the process, or from
-//! using up the terms.
+//! The Raft library trusts its peers. These bounds keep a broken or foreign replica from crashing the process, or from
+//! exhausting the terms.
 
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::token::Digest;
@@ -13,14 +13,14 @@ use tonic::{Code, Status};
 use super::types::{LogId, RegistryRaft};
 use crate::rpc::peer::Peer;
 
-/// How far a message's term may be ahead. A voter that is cut off stands for election every second or two: this is
-/// half a year of it. The last term is then further away than anyone can go.
+/// How far a message's term may be ahead: half a year of elections by a partitioned voter, at one every second or two.
+/// With this bound, the maximum term is out of reach.
 pub(crate) const TERMS_AHEAD_MAX: u64 = 10_000_000;
 
 /// The status for a leader whose log ends before a committed entry. The details are that entry's index, in eight bytes.
 pub(crate) const LACKS_COMMITTED: Code = Code::OutOfRange;
 
-/// Whether a message of `term` can be true where the present term is `own`.
+/// Checks that `term` is plausible, given the current term `own`.
 pub(crate) fn check_term(term: u64, own: u64) -> Result<(), Status> {
     if term.saturating_sub(own) <= TERMS_AHEAD_MAX {
         return Ok(());
@@ -35,32 +35,32 @@ pub(crate) fn position(last: Option<LogId>) -> Position {
     last.map_or((0, 0, 0), |last| (last.leader_id.term, last.leader_id.node_id, last.index))
 }
 
-/// What every piece tells of the snapshot that it is of.
+/// The snapshot metadata that every chunk carries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
-    /// The leader's.
+    /// The leader's vote.
     pub(crate) vote: Vote<NodeId>,
-    /// What the snapshot is of.
+    /// The snapshot's last log id and membership.
     pub(crate) meta: SnapshotMeta<NodeId, Peer>,
-    /// Bytes of the whole.
+    /// The size of the whole snapshot, in bytes.
     pub(crate) len: u64,
-    /// SHA-256 of the whole.
+    /// SHA-256 of the whole snapshot.
     pub(crate) sha256: Digest,
 }
 
-/// What comes of a piece.
+/// The response to a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Answer {
-    /// The receiver wants to go on from there.
+    /// The offset at which the sender should continue.
     Next(u64),
-    /// It has the whole, or has voted for another leader: that is its vote.
+    /// The receiver's vote. It has the whole snapshot, or has voted for another leader.
     Settled(Vote<NodeId>),
 }
 
-/// A message with the term that it is of, and whose.
+/// A message that carries a vote: a term and its leader or candidate.
 pub(crate) trait Voted {
-    /// `None` in an answer that tells of no other term than the question.
+    /// `None` for a response that reports no term other than the request's.
     fn vote(&self) -> Option<&Vote<NodeId>>;
 }
 

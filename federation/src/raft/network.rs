@@ -1,4 +1,4 @@
-//! The Raft library's messages to other replicas, over gRPC. What comes in is taken by [`crate::raft::service`].
+//! Sends the Raft library's messages to other replicas over gRPC. [`crate::raft::service`] handles incoming ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,18 +31,19 @@ use super::writer::Rest;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{Peer, peer_name};
 
-/// The largest Raft message either way: a batch of entries, of which the store gives no more at once than fit, or a piece
-/// of a snapshot.
+/// The largest Raft message in either direction: a batch of entries, which the store limits to fit, or a snapshot
+/// chunk.
 pub const MESSAGE_LEN_MAX: usize = 8 << 20;
-/// How long an unreachable replica is left alone. Short, so that one that is back is soon in step.
+/// Backoff for an unreachable replica. Short, so that a returning replica catches up soon.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
 /// The longest pause between messages to a replica that refuses them.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a piece of a snapshot may take: on a link of 1 Mbit/s it takes 2 s.
-const PIECE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long the last one may, after which the receiver checks and installs the whole. It is asked again then.
-const INSTALL_PATIENCE: Duration = Duration::from_secs(60);
-/// Before a transfer that broke goes on: an outage of five seconds is outlasted.
+/// The timeout for a snapshot chunk, which takes 2 s on a link of 1 Mbit/s.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the last chunk, after which the receiver verifies and installs the snapshot. On expiry, the request
+/// is retried.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause before an interrupted transfer resumes. The retries together outlast an outage of five seconds.
 const BROKEN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Makes clients to other replicas.
@@ -61,13 +62,13 @@ pub struct Network {
     pub(crate) log: LogStore,
 }
 
-/// One other replica.
+/// The client for one other replica.
 pub struct Replica {
     id: NodeId,
     peer: Peer,
     channel: Option<Channel>,
     network: Network,
-    /// Whether its last answer did not come in time, which has been told.
+    /// Whether its last request timed out, which is logged only once.
     late: AtomicBool,
     peer_state: PeerState,
 }
@@ -85,7 +86,7 @@ impl RaftNetworkFactory<RegistryRaft> for Network {
 type CallError = RPCError<NodeId, Peer, RaftError<NodeId>>;
 type TransferError = StreamingError<RegistryRaft, Fatal<NodeId>>;
 
-/// Which of the calls.
+/// The kind of RPC.
 #[derive(Clone, Copy)]
 enum Call<'a> {
     Append,
@@ -93,11 +94,11 @@ enum Call<'a> {
     Snapshot { offset: u64, data: &'a [u8] },
 }
 
-/// Why a call brought no answer.
+/// The reason that an RPC failed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("the replica has no address")]
-    Unmade,
+    NoAddress,
     #[error("{0}")]
     Refused(Status),
     #[error("invalid answer: {0}")]
@@ -126,18 +127,18 @@ impl From<Failure> for TransferError {
 }
 
 impl Replica {
-    async fn call<Q, A>(&self, call: Call<'_>, question: &Q, patience: Duration) -> Result<A, Failure>
+    async fn call<Q, A>(&self, call: Call<'_>, rpc: &Q, patience: Duration) -> Result<A, Failure>
     where
         Q: Serialize + Voted,
         A: DeserializeOwned + Voted,
     {
         let channel = self.channel.clone();
-        let channel = channel.ok_or(Failure::Unmade)?;
+        let channel = channel.ok_or(Failure::NoAddress)?;
         let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
-        let leader = question.vote().map(|vote| vote.leader_id);
+        let leader = rpc.vote().map(|vote| vote.leader_id);
         let acknowledged = leader.and_then(|leader| self.peer_state.acknowledged(&leader));
         let acknowledged = acknowledged.map(|last| Acknowledged { replica: self.id, last });
-        let message = self.message(serde_json::to_vec(question).map_err(unreadable)?, acknowledged);
+        let message = self.message(serde_json::to_vec(rpc).map_err(unreadable)?, acknowledged);
         let asked = Instant::now();
         let mut waiting = Waiting { to: self, patience, over: matches!(call, Call::Snapshot { .. }) };
         let reply = exchange(channel, call, message, patience).await;
@@ -153,8 +154,8 @@ impl Replica {
         self.network.protocols.note(self.id, Spoken::told(reply.spoken));
         let answer: Result<A, RaftError<NodeId>> = serde_json::from_slice(&reply.body).map_err(unreadable)?;
         let answer = answer.map_err(|error| Failure::Answer(error.to_string()))?;
-        // The library takes a later term from an answer as it does from a question.
-        if let (Some(theirs), Some(ours)) = (answer.vote(), question.vote()) {
+        // The library adopts a higher term from a response as it does from a request.
+        if let (Some(theirs), Some(ours)) = (answer.vote(), rpc.vote()) {
             check_term(theirs.leader_id().term, ours.leader_id().term).map_err(Failure::Refused)?;
         }
         Ok(answer)
@@ -195,7 +196,7 @@ impl Replica {
         Failure::Refused(status)
     }
 
-    /// Sends a snapshot, from where the receiver wants it, until it has it or nothing moves any more.
+    /// Sends a snapshot from the offset that the receiver asks for, until it is complete or the transfer stalls.
     async fn send(&self, vote: Vote<NodeId>, snapshot: Snapshot<RegistryRaft>) -> Result<Vote<NodeId>, TransferError> {
         let (peer, started) = (peer_name(self.id, Some(&self.peer)), Instant::now());
         let _place = self.network.sending.place().await;
@@ -208,8 +209,8 @@ impl Replica {
             let data = data.and_then(|(start, end)| bytes.get(start..end)).unwrap_or_default();
             self.network.sending.pass(data.len()).await;
             sent += data.len();
-            // Also a question can be the last: when all is there, and only the answer to that was lost.
-            let patience = if piece.end == head.len || data.is_empty() { INSTALL_PATIENCE } else { PIECE_PATIENCE };
+            // An empty probe can also be the last request, if all bytes arrived and only the response was lost.
+            let patience = if piece.end == head.len || data.is_empty() { INSTALL_TIMEOUT } else { PIECE_TIMEOUT };
             let call = Call::Snapshot { offset: piece.start, data };
             match self.call(call, &head, patience).await {
                 Ok(Answer::Settled(vote)) => {
@@ -253,10 +254,10 @@ async fn exchange(
     reply.map(tonic::Response::into_inner)
 }
 
-/// Whether the same would come of trying again at once.
+/// Whether an immediate retry would fail in the same way.
 fn is_final(failure: &Failure) -> bool {
     match failure {
-        Failure::Unmade | Failure::Answer(_) => true,
+        Failure::NoAddress | Failure::Answer(_) => true,
         Failure::Refused(status) => !matches!(
             status.code(),
             Code::Unavailable
@@ -269,7 +270,7 @@ fn is_final(failure: &Failure) -> bool {
     }
 }
 
-/// A question that is under way. The library drops it when it has waited long enough.
+/// A guard for a request in flight, which logs a timeout. The library drops the request when its own timeout expires.
 struct Waiting<'a> {
     to: &'a Replica,
     patience: Duration,

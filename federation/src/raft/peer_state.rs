@@ -1,6 +1,7 @@
-//! What this replica knows of each peer for as long as the process runs.
+//! State about each peer that lasts as long as the process.
 //!
-//! The Raft library creates new clients for all peers at every membership change, so that this cannot be kept in a client.
+//! The Raft library creates new clients for all peers at every membership change, so this state cannot live in a
+//! client.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 /// How long a problem is reported after it last occurred. A gateway that refuses messages gets one every 5 s at least.
 const REPORTED_FOR: Duration = Duration::from_secs(20);
 
-/// Which messages are refused.
+/// The direction of the refused messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Direction {
-    /// This gateway refuses those of the peer.
+    /// This gateway refuses the peer's messages.
     Incoming,
-    /// The peer refuses those of this gateway.
+    /// The peer refuses this gateway's messages.
     Outgoing,
 }
 

@@ -1,9 +1,9 @@
 //! Writing to the registry: to the local replica when it leads, through the leader otherwise.
 //!
-//! An unclear answer (a lost connection, a new leader) is followed by another try. That is safe because
-//! every [`Command`] is idempotent.
+//! An attempt with an unknown outcome (a lost connection, a new leader) is retried. That is safe because every
+//! [`Command`] is idempotent.
 //!
-//! Who was told that a write is agreed sees it in the own replica from then on, unless that is cut off from the leader.
+//! A caller reads its own confirmed writes from the local replica, unless that replica is cut off from the leader.
 
 use std::time::Duration;
 
@@ -32,15 +32,15 @@ use crate::rpc::dial::Dialer;
 
 /// How long a write may look for a leader and a quorum. Longer than two elections on a slow WAN.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between tries: a fraction of an election.
+/// Pause between attempts: a fraction of an election.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// One try through another gateway.
+/// The timeout for one attempt that is forwarded to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the own replica may take to have what was written through another gateway. The answer to a write waits for it, so that a
-/// list after a create shows what was created.
+/// How long the local replica may take to apply a forwarded write. The write's response waits for that, so that a list
+/// after a create shows the new item.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
-/// Why a write did not happen, or is not known to have happened.
+/// The reason that a write failed, or has an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     /// The registry refused it. Nothing changed.
@@ -52,12 +52,12 @@ pub enum ProposeError {
         PROPOSE_TIMEOUT.as_secs()
     )]
     NoQuorum {
-        /// What the last try met.
+        /// The error of the last attempt.
         last: String,
     },
 }
 
-/// Proposes on behalf of the own cluster.
+/// Proposes commands on behalf of the local cluster.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     pub(crate) cluster: ClusterName,
@@ -66,11 +66,11 @@ pub(crate) struct Proposer {
     pub(crate) dialer: Dialer,
 }
 
-/// What one try came to.
+/// The result of one attempt.
 enum Attempt {
-    /// By the entry at that index.
+    /// The outcome, and the index of the entry that produced it.
     Settled(Result<Outcome, Refusal>, u64),
-    /// Another node leads, or nobody known.
+    /// This replica is not the leader. Contains the leader's id, if it is known.
     Elsewhere(Option<NodeId>),
     Failed(String),
 }
@@ -80,14 +80,15 @@ impl Proposer {
         self.propose_proven(command, &[]).await
     }
 
-    /// Proposes a redemption, with the token's secret for the leader to see. It does not get into the log.
+    /// Proposes a redemption, with the token's secret for the leader to verify. The secret is not written to the log.
     pub(crate) async fn propose_proven(&self, command: Command, token_secret: &[u8]) -> Result<Outcome, ProposeError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut last = "no leader is known".to_owned();
         loop {
             let attempt = tokio::time::timeout_at(deadline, self.attempt(&command, token_secret)).await;
             match attempt {
-                // The own replica was behind, or many writes have overtaken this one. The next try has a new signature.
+                // The local replica was behind, or many writes have overtaken this one. The next attempt has a new
+                // signature.
                 Ok(Attempt::Settled(Err(refusal @ Refusal::NotSigned { .. }), _)) => last = refusal.to_string(),
                 Ok(Attempt::Settled(result, _)) => return Ok(result?),
                 Ok(Attempt::Elsewhere(_)) => {}
@@ -101,8 +102,8 @@ impl Proposer {
         }
     }
 
-    /// Tries once. `None` when it is not known whether that wrote, or will: also who was sent elsewhere may have left an
-    /// entry behind.
+    /// Makes one attempt. `None` if it is unknown whether the write was or will be committed: even a redirected attempt
+    /// may have appended an entry.
     #[cfg(feature = "simulation")]
     pub(crate) async fn try_once(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
         match self.attempt(command, &[]).await {
@@ -125,7 +126,8 @@ impl Proposer {
         }
     }
 
-    /// Waits for the own replica to have applied the entry at `index`. What is agreed is agreed, if it does not.
+    /// Waits for the local replica to apply the entry at `index`. A timeout is not an error, because the entry is
+    /// committed.
     async fn catch_up(&self, index: u64) {
         let applied =
             self.local.raft.wait(Some(CATCH_UP_MAX)).applied_index_at_least(Some(index), "the own write").await;
@@ -189,7 +191,8 @@ impl Local {
         }
         let metrics = self.raft.metrics().borrow().clone();
         if !metrics.state.is_leader() {
-            // One that was just elected may not show it yet: then nobody is known, and the next try finds it.
+            // A newly elected replica may not show as leader yet. Then no leader is returned, and the next attempt
+            // finds it.
             return Attempt::Elsewhere(metrics.current_leader.filter(|leader| *leader != metrics.id));
         }
         let replicas = metrics.membership_config.membership();
@@ -206,7 +209,7 @@ impl Local {
         };
         let is_urgent = self.quotas.is_urgent(&origin, &command);
         let registry = self.protocols.registry();
-        // Gateways of earlier versions do not understand entries with one.
+        // Gateways of earlier versions do not understand signed entries.
         let signature = signature.filter(|_| registry.requires_signatures());
         let entry = Entry { origin, at, command, signature };
         // Refused here too, so that it does not fill the log.
@@ -221,8 +224,9 @@ impl Local {
     }
 }
 
-/// Refuses addresses of gateways at which clouds keep credentials: every other gateway would connect there. The leader
-/// decides it and not [`Registry::apply`](isthmus_model::registry::Registry::apply), whose answers must be the same in all versions.
+/// Refuses gateway addresses that belong to a cloud's metadata service, because every other gateway would connect
+/// there. The leader checks this and not [`Registry::apply`](isthmus_model::registry::Registry::apply), whose results
+/// must be the same in all versions.
 fn check_addresses(command: &Command) -> Result<(), Refusal> {
     let (east_west, control) = match command {
         Command::Found { founder: newcomer, .. } | Command::RedeemToken { newcomer, .. } => (newcomer.east_west, None),
@@ -248,11 +252,11 @@ fn read_reply(result: ReplyResult, index: u64) -> Attempt {
     }
 }
 
-/// The server side: takes writes of other gateways while this one leads.
+/// The server side: accepts writes of other gateways while this one leads.
 pub(crate) struct RegistryService(pub(crate) Local);
 
-/// Refuses commands that other gateways must not propose: a founding, what the leader does by itself, and the redemption of a token
-/// without its secret. Every member knows the hashes of all tokens.
+/// Refuses commands that other gateways must not propose: a founding, the leader's own commands, and the redemption of
+/// a token without its secret. Every member knows the hashes of all tokens.
 fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> {
     match command {
         Command::Found { .. } => Err(Status::permission_denied("a federation is founded by its own first gateway")),

@@ -1,16 +1,16 @@
-//! Which versions of the protocol between gateways go together.
+//! Version negotiation for the protocol between gateways.
 //!
-//! Each gateway speaks a range of protocols, tells it with every message, and is answered in the latest that both speak;
-//! until it was heard, it is spoken to in the earliest. One step from version to version is kept compatible, so that gateways
-//! can be upgraded one after the other. What is optional within a protocol is a capability, by name.
+//! Each gateway supports a range of protocols and advertises it in every message. Replies use the latest protocol that
+//! both support; until a peer's range is known, the earliest is used. Consecutive versions stay compatible, so that
+//! gateways can be upgraded one at a time. Optional features within a protocol are named capabilities.
 //!
-//! | protocol | since | what it has |
+//! | protocol | since | features |
 //! | --- | --- | --- |
-//! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in pieces; several writes in one entry of the log |
+//! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in chunks; several writes in one entry of the log |
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //!
-//! What is agreed has to mean the same everywhere: a kind of command that came with a protocol ([`since`]) is written only
-//! when every replica speaks that, and a replica takes no entry that it does not understand whole
+//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`since`]) is written
+//! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
 //! ([`crate::raft::codec`]).
 
 use std::collections::BTreeMap;
@@ -31,25 +31,25 @@ use crate::rpc::peer::{Peer, peer_name};
 
 /// The earliest protocol that this version speaks.
 pub const EARLIEST: u32 = 3;
-/// The latest.
+/// The latest protocol that this version speaks.
 pub const LATEST: u32 = 4;
-/// With which exports got settings.
+/// The protocol that added settings to exports.
 pub const SETTINGS: u32 = 4;
-/// With which administrators can say who keeps the root's key.
+/// The protocol that lets administrators choose the keepers of the root key.
 const KEEPERS: u32 = 4;
-/// With which administrators can say who may export what.
+/// The protocol that lets administrators restrict which clusters export which services.
 const EXPORTERS: u32 = 4;
-/// With which commands are signed.
+/// The protocol that added signed commands.
 pub(crate) const SIGNATURES: u32 = 4;
-/// With which addresses of withdrawn services are given to others.
+/// The protocol that added the reuse of withdrawn services' addresses.
 const RELEASES: u32 = 4;
-/// What isthmus 0.1.0 names its messages until it has heard the receiver, or after a refusal. They are protocol 3's, and have
-/// to be taken as long as that is spoken.
+/// The protocol number that isthmus 0.1.0 puts on its messages until it has heard from the receiver, or after a
+/// refusal. These are protocol 3 messages, and must be accepted as long as protocol 3 is supported.
 pub const OPENING: u32 = 2;
 /// Characters of another gateway's version that are shown.
 const SOFTWARE_LEN_MAX: usize = 32;
 
-/// What a gateway can speak.
+/// A gateway's range of supported protocols, and its software version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spoken {
     earliest: u32,
@@ -58,13 +58,13 @@ pub struct Spoken {
 }
 
 impl Spoken {
-    /// This version.
+    /// The range of this version.
     #[must_use]
     pub fn own() -> Self {
         Self { earliest: EARLIEST, latest: LATEST, software: env!("CARGO_PKG_VERSION").to_owned() }
     }
 
-    /// As a message tells it. One that tells nothing has no protocol in common with anyone.
+    /// Converts from the wire form. A message without a range has no protocol in common with any gateway.
     pub(crate) fn told(spoken: Option<peer::Spoken>) -> Self {
         let peer::Spoken { earliest, latest, software, .. } = spoken.unwrap_or_default();
         let software = software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_LEN_MAX).collect();
@@ -73,7 +73,7 @@ impl Spoken {
 
     pub(crate) fn tell(&self) -> peer::Spoken {
         let Self { earliest, latest, software } = self.clone();
-        // Isthmus 0.1.0 sends snapshots only to whom it hears this of.
+        // Isthmus 0.1.0 sends snapshots only to peers that advertise this capability.
         let capabilities = u64::from(Capability::SnapshotStream as u32);
         peer::Spoken { earliest, latest, capabilities, software }
     }
@@ -125,8 +125,8 @@ impl From<Apart> for Status {
     }
 }
 
-/// The protocol with which a kind of command came. A new kind, or a field that changes what a known kind does, gets the
-/// next protocol.
+/// The protocol that introduced a kind of command. A new kind, or a field that changes the effect of a known kind, gets
+/// the next protocol.
 fn since(command: &Command) -> u32 {
     match command {
         Command::SetExport { export, .. } if export.settings.is_some() => SETTINGS,
@@ -156,7 +156,7 @@ fn since(command: &Command) -> u32 {
     }
 }
 
-/// The latest protocol of which the registry contains something. Every replica speaks it, or has to be upgraded.
+/// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.
 pub(crate) fn in_use(registry: &Registry) -> u32 {
     if registry.requires_signatures() {
         return SIGNATURES;
@@ -180,11 +180,11 @@ pub(crate) fn in_use(registry: &Registry) -> u32 {
 /// Whether every gateway speaks a protocol, as far as gateway `own` has heard.
 pub(crate) fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
     let mut others = registry.members().filter(|(id, _)| **id != own);
-    // First what costs less: `in_use` looks at all exports.
+    // The cheaper check comes first: `in_use` scans all exports.
     others.all(|(id, _)| known.get(id).is_some_and(|peer| peer.protocol >= protocol)) || in_use(registry) >= protocol
 }
 
-/// What other replicas speak, as they last told. Clones share it.
+/// The protocol ranges that other replicas last advertised. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Protocols {
     told: Arc<Mutex<BTreeMap<NodeId, Spoken>>>,
@@ -192,12 +192,12 @@ pub struct Protocols {
 }
 
 impl Protocols {
-    /// Nobody was heard yet. `registry` tells which protocols are in use.
+    /// Starts with no known ranges. `registry` shows which protocols are in use.
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self { told: Arc::default(), registry }
     }
 
-    /// Notes what a replica of the membership speaks.
+    /// Records a member's protocol range.
     pub(crate) fn note(&self, replica: NodeId, spoken: Spoken) {
         let mut known = self.known();
         if known.get(&replica) == Some(&spoken) {
@@ -211,26 +211,26 @@ impl Protocols {
         known.insert(replica, spoken);
     }
 
-    /// Forgets what a replica spoke, which refuses what it was told in it: it may have another version than before. It is
-    /// spoken to in the earliest protocol then, and tells anew.
+    /// Forgets the range of a replica that refused a message, because its version may have changed. The next message
+    /// uses the earliest protocol, and the response advertises the range again.
     pub(crate) fn forget(&self, replica: NodeId) {
         self.known().remove(&replica);
     }
 
-    /// In which protocol to speak to a replica.
+    /// The protocol to use with a replica.
     pub(crate) fn with(&self, replica: NodeId) -> u32 {
         self.known().get(&replica).and_then(|spoken| Spoken::own().common(spoken)).unwrap_or(EARLIEST)
     }
 
-    /// The agreed state.
+    /// The committed state.
     pub(crate) fn registry(&self) -> Arc<Registry> {
         self.registry.borrow().clone()
     }
 
-    /// Whether every replica can take `command`.
+    /// Checks that every replica supports `command`.
     ///
     /// # Errors
-    /// Which one cannot, or was not heard.
+    /// A message naming a replica that does not, or whose range is unknown.
     pub(crate) fn check_command(
         &self,
         command: &Command,

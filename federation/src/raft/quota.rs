@@ -1,6 +1,6 @@
-//! How much of the registry one cluster may take, so that no member fills it or holds up the others.
+//! Per-cluster quotas, so that no member fills the registry or delays the others.
 //!
-//! The leader decides it, and not [`Registry::apply`], whose answers must be the same in all versions.
+//! The leader enforces them, and not [`Registry::apply`], whose results must be the same in all versions.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,9 +16,9 @@ const GATEWAYS_PER_CLUSTER_MAX: usize = 100;
 const EXPORT_BYTES_PER_CLUSTER_MAX: usize = 32 << 20;
 /// Bytes of all exports. With everything else, a registry has to fit into a backup (256 MiB).
 const EXPORT_BYTES_MAX: usize = 224 << 20;
-/// Writes of one cluster that wait at the leader. Its others wait where they come from.
+/// Concurrent writes of one cluster at the leader. Further writes wait for a permit before they are queued.
 const WRITES_PER_CLUSTER_MAX: usize = 64;
-/// Clusters whose waiting writes are counted, before those without any are forgotten.
+/// The number of tracked clusters at which those without pending writes are dropped.
 const COUNTED_MAX: usize = 1_024;
 
 /// The quotas of one replica. Clones share them.
@@ -33,7 +33,7 @@ impl Quotas {
         Self { registry, writes: Arc::default() }
     }
 
-    /// Waits until `origin` has few enough writes under way. `None` never comes: nobody closes the semaphore.
+    /// Waits for a write permit for `origin`. Never returns `None`, because the semaphore is never closed.
     pub(crate) async fn turn(&self, origin: &ClusterName) -> Option<OwnedSemaphorePermit> {
         let turns = {
             let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -46,7 +46,8 @@ impl Quotas {
         turns.acquire_owned().await.ok()
     }
 
-    /// Whether an administrator asks for it, perhaps to stop a member that writes without end. What gateways write by themselves is not urgent.
+    /// Whether this is an administrator's command, which may be meant to stop a member that floods the log. Gateways'
+    /// automatic writes are not urgent.
     pub(crate) fn is_urgent(&self, origin: &ClusterName, command: &Command) -> bool {
         let is_operators = matches!(
             command,
@@ -62,7 +63,7 @@ impl Quotas {
         is_operators && self.registry.borrow().is_administrator(origin)
     }
 
-    /// Whether `origin` may still write this.
+    /// Checks `command` against the quotas of `origin`.
     ///
     /// # Errors
     /// [`Refusal::LimitReached`], or [`Refusal::NotExporter`].
@@ -90,7 +91,7 @@ fn check(registry: &Registry, origin: &ClusterName, command: &Command) -> Result
             let exports = registry.exports();
             let known = exports.of(origin).and_then(|offered| offered.get(service));
             let (before, size) = (known.map_or(0, |known| known.export.size()), export.size());
-            // What shrinks is always taken.
+            // An export that does not grow is always accepted.
             if size > before && exports.size_of(origin) - before + size > EXPORT_BYTES_PER_CLUSTER_MAX {
                 return limit("bytes of exports of one cluster", EXPORT_BYTES_PER_CLUSTER_MAX);
             }

@@ -1,5 +1,5 @@
-//! How the registry's replicas stand, taken when somebody asks: what changes with every heartbeat, and would make
-//! everyone look up if it were published.
+//! Replication progress, computed on demand. It changes with every heartbeat, so publishing it would wake all watchers
+//! constantly.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -15,17 +15,17 @@ use super::clocks::Clocks;
 use super::types::Raft;
 use crate::rpc::peer::Peer;
 
-/// Whoever was not heard for longer is not heard.
-const TOLD_WITHIN: Duration = Duration::from_secs(60);
-/// Steps of the log's growth that are remembered. With one each 100 ms, a minute and more.
+/// A replica's last contact is reported only if it is this recent.
+const HEARD_WITHIN: Duration = Duration::from_secs(60);
+/// Samples of the log's length that are kept: over a minute at one per 100 ms.
 const STEPS_MAX: usize = 1_024;
 
-/// When the log had which length. Clones share it.
+/// The history of the log's length. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Growth(Arc<Mutex<VecDeque<(u64, Instant)>>>);
 
 impl Growth {
-    /// The log ends with entry `last` now.
+    /// Records that the log ends with entry `last`.
     pub(crate) fn note(&self, last: u64) {
         let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if steps.back().is_some_and(|(known, _)| *known == last) {
@@ -48,7 +48,7 @@ impl Growth {
 /// One replica, as another one sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaView {
-    /// Which one.
+    /// The replica's node id.
     pub node: NodeId,
     /// Whether it votes.
     pub votes: bool,
@@ -56,40 +56,41 @@ pub struct ReplicaView {
     pub lag_entries: Option<u64>,
     /// For how long it has been behind, in milliseconds. Only the leader knows.
     pub lag_ms: Option<u64>,
-    /// How long ago it was heard, in milliseconds; none if not within a minute, or if it is this one.
+    /// Milliseconds since it was last heard; `None` after a minute, or for the local replica.
     pub heard_ms_ago: Option<u64>,
 }
 
 /// The registry's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replicas {
-    /// All of them.
+    /// All voters and learners.
     pub replicas: Vec<ReplicaView>,
-    /// Voters that may fail yet before nothing can be agreed; negative when that is so now. Only the leader knows.
+    /// The number of voters that may still fail without losing the quorum; negative if it is lost. Only the leader
+    /// knows.
     pub quorum_margin: Option<i64>,
     /// Index of the last entry that is in a snapshot on disk; 0 before the first.
     pub snapshot: u64,
-    /// Index of the last entry that the log does not have any more.
+    /// Index of the last entry that was purged from the log.
     pub purged: u64,
     /// Bytes of the registry's file.
     pub file_bytes: u64,
-    /// Bytes that are free where it is.
+    /// Free bytes on its file system.
     pub disk_free_bytes: u64,
 }
 
-/// Takes a look at the replicas.
+/// Reports the replicas' progress.
 #[derive(Clone)]
 pub struct Replicating {
     pub(crate) raft: Raft,
     pub(crate) clocks: Clocks,
     pub(crate) growth: Growth,
     pub(crate) file: PathBuf,
-    /// How long a voter may be silent and still be counted on.
+    /// How long a voter may be unresponsive and still count toward the quorum.
     pub(crate) lately: Duration,
 }
 
 impl Replicating {
-    /// How the replicas stand now.
+    /// Returns the current state of the replicas.
     #[must_use]
     pub fn view(&self) -> Replicas {
         let (file_bytes, disk_free_bytes) = disk(&self.file);
@@ -120,7 +121,7 @@ impl Replicating {
                 votes: membership.voter_ids().any(|voter| voter == *node),
                 lag_entries: matched.map(|matched| end.saturating_sub(matched)),
                 lag_ms: matched.map(|matched| millis(self.growth.behind(matched))),
-                heard_ms_ago: self.clocks.heard(*node).filter(|ago| *ago <= TOLD_WITHIN).map(millis),
+                heard_ms_ago: self.clocks.heard(*node).filter(|ago| *ago <= HEARD_WITHIN).map(millis),
             }
         };
         membership.nodes().map(view).collect()
@@ -131,7 +132,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How many of the voters that are there a quorum does not need.
+/// The number of responsive voters beyond a quorum.
 fn margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
     let voters = || replicas.iter().filter(|replica| replica.votes);
     let is_there =
@@ -141,7 +142,7 @@ fn margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
     count(voters().filter(is_there).count()) - count(needed)
 }
 
-/// The size of the file, and the room that is left beside it.
+/// The size of the file, and the free space on its file system, in bytes.
 fn disk(file: &Path) -> (u64, u64) {
     let size = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
     let free = rustix::fs::statvfs(file).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));

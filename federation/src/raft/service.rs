@@ -1,4 +1,4 @@
-//! What other replicas send: held against who they are, and handed to the Raft library.
+//! Incoming Raft messages: checks them against the sender's identity, and passes them to the Raft library.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use crate::rpc::peer::{check_sender, peer_name};
 /// The server side: hands messages of other gateways to the local replica.
 pub(crate) struct RaftService {
     pub(crate) raft: Raft,
-    /// Where what a leader says of its quorum is noted.
+    /// Records when the leader last had a quorum, as the leader reports it.
     pub(crate) quorum: QuorumWord,
     pub(crate) lineage: LineageCheck,
     pub(crate) clocks: Clocks,
@@ -64,7 +64,7 @@ impl RaftService {
         }
     }
 
-    /// A message of a gateway, which may send it as whom it says.
+    /// Decodes a message, and checks that `caller` may send it as the node that it names.
     fn receive<T>(&self, caller: &GatewayCaller, message: RaftMessage) -> Result<Received<T>, Status>
     where
         T: Serialize + DeserializeOwned + Voted,
@@ -86,7 +86,7 @@ impl RaftService {
         if let Some(claimed) = vote.leader_id().voted_for() {
             let member = metrics.membership_config.membership().get_node(&claimed);
             check_sender(caller.id(), claimed, member)?;
-            // Whose term is over only hears of the present one.
+            // A sender with a stale term needs no check: it only learns the current term.
             let is_over = *vote < metrics.vote;
             if !is_over {
                 self.leadership.check(caller, *vote.leader_id(), &metrics)?;
@@ -143,7 +143,7 @@ impl RaftService {
         if (protocol::OPENING..=LATEST).contains(&format) {
             return Ok(common);
         }
-        // Its sender knew a later version here. It asks anew then, in the earliest that it speaks.
+        // The sender last saw a later version here. It retries with the earliest protocol that it speaks.
         let own = Spoken::own();
         Err(Status::failed_precondition(format!("the message is in protocol {format}, and {own_name} {own}")))
     }
@@ -180,7 +180,7 @@ impl raft_server::Raft for RaftService {
         let received: Received<Head> = self.receive(&caller, message)?;
         let leader = received.message.vote;
         let answer = self.receiver.take(&caller, received.message, offset, &data).await?;
-        // Only the leader that this replica follows is heard: anybody can send the beginning of a snapshot.
+        // Only the current leader resets the election timer: any gateway can send the beginning of a snapshot.
         let follows = self.raft.metrics().borrow().vote == leader && leader.is_committed();
         if follows {
             self.election.heard();
@@ -194,7 +194,7 @@ impl raft_server::Raft for RaftService {
         let LogPosition { term, leader, index, lineage } = request.into_inner();
         self.lineage.check(&lineage, &caller)?;
         let metrics = self.raft.metrics().borrow().clone();
-        // One that left would deny for ever what came after it.
+        // A gateway that has left would deny every later snapshot forever.
         if !self.protocols.registry().nodes().contains_key(&metrics.id) {
             return Err(Status::failed_precondition("this gateway has left the federation"));
         }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// Begins every signed text. Signatures of TLS handshakes, which the same key makes, begin with 64 spaces (RFC 8446 §4.4.3).
 const CONTEXT: &[u8] = b"isthmus registry command\0";
 
-/// Signs what this gateway proposes. Clones count together.
+/// Signs this gateway's proposals. Clones share the sequence number.
 #[derive(Clone)]
 pub(crate) struct Signer {
     node: NodeId,
@@ -29,13 +29,13 @@ impl Signer {
         Self { node, identity, registry, last: Arc::default() }
     }
 
-    /// A new signature each time, because each is accepted once. `None` while the registry requires none.
+    /// Returns a new signature on each call, because each is accepted once. `None` while the registry requires none.
     pub(crate) fn sign(&self, command: &Command) -> Option<Signature> {
         let registry = self.registry.borrow().clone();
         if !registry.requires_signatures() {
             return None;
         }
-        // After a restart, only the registry knows how far the count was.
+        // After a restart, only the registry knows the last sequence number.
         self.last.fetch_max(registry.last_signature(self.node), Ordering::Relaxed);
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let key = self.identity.key()?;
@@ -49,14 +49,15 @@ impl Signer {
     }
 }
 
-/// What is signed. Every version writes a command in the same way, which the files of `tests/fixtures` guard.
+/// The bytes that are signed. Every version serializes a command in the same way, which the files of `tests/fixtures`
+/// guard.
 fn text(registry: &Registry, node: NodeId, number: u64, command: &Command) -> Vec<u8> {
     let mut text = CONTEXT.to_vec();
-    // A restored registry counts anew.
+    // Sequence numbers start again in a restored registry.
     text.extend(registry.lineage().map_or([0; 32], |lineage| lineage.0));
     text.extend(node.to_be_bytes());
     text.extend(number.to_be_bytes());
-    // What cannot be written cannot be proposed either.
+    // A command that cannot be serialized cannot be proposed either.
     let _ = serde_json::to_writer(&mut text, command);
     text
 }
@@ -67,13 +68,13 @@ pub(crate) fn apply(registry: &mut Registry, entry: &Entry) -> Result<Outcome, R
     registry.apply(entry)
 }
 
-/// Whether the gateway that the signature names has signed the entry. Whose gateway that is, and whether there is a signature, the registry
-/// checks.
+/// Checks that the gateway named in the signature signed the entry. The registry checks that gateway's cluster, and
+/// that a signature is present.
 pub(crate) fn check(registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
     let Some(Signature { node: id, number, key, bytes }) = &entry.signature else { return Ok(()) };
     let Some(node) = registry.nodes().get(id).filter(|_| registry.requires_signatures()) else { return Ok(()) };
     let digest = sha256(&key.0);
-    // It asked for the certificate of this key itself, in a signed command or when it joined.
+    // The gateway requested this key's certificate itself, in a signed command or when it joined.
     let is_own = node.issued.iter().any(|issued| issued.gateway_key == digest);
     if is_own && has_signed(&key.0, &text(registry, *id, *number, &entry.command), &bytes.0) {
         return Ok(());

@@ -1,12 +1,13 @@
-//! The registry as a whole, from one replica to another: for a learner that joins, and for a replica that was away for
-//! longer than the log is kept.
+//! Snapshot transfer between replicas: for a new learner, and for a replica that was away for longer than the log is
+//! kept.
 //!
-//! `agreed` has them built, and compares them with those of others. `send` decides which piece is next, and paces all transfers of a gateway together; `partial` has what came, and `receive`
-//! checks it whole and installs it. The receiver says with every answer where to go on, so that a transfer that broke, or
-//! that another leader started anew, goes on where it was: a snapshot is known by the digest of its bytes, not by its sender.
+//! `agreed` triggers snapshots and compares them with those of other replicas. `send` chooses the next chunk and paces
+//! all of a gateway's transfers together. `partial` holds the received bytes, and `receive` verifies and installs the
+//! complete snapshot. Every response carries the offset to continue at, so a transfer resumes after an interruption or
+//! a change of leader: a snapshot is identified by its digest, not by its sender.
 //!
-//! The Raft library's own transfer is not used: it sends each byte as up to four characters, begins again after every error,
-//! and cannot tell a damaged snapshot from a good one.
+//! The Raft library's own transfer is not used: it sends each byte as up to four characters, restarts after every
+//! error, and cannot detect a damaged snapshot.
 
 mod agreed;
 mod partial;

@@ -1,8 +1,8 @@
-//! The state of the registry as this replica sees it: its role, who leads, and when a quorum last answered.
+//! The state of the registry as this replica sees it: its role, the leader, and when a quorum last answered.
 //!
-//! A leader knows the age of its quorum's last answer, and sends it along with every message: a leader that lost its quorum
-//! goes on sending heartbeats, and a follower that hears only those has nothing fresh. Ages are kept by the monotonic clock,
-//! so that a jump of the system's clock changes none.
+//! A leader knows the age of its quorum's last acknowledgement, and sends it with every message: a leader that lost its
+//! quorum still sends heartbeats, so heartbeats alone do not prove that a follower's state is fresh. Ages use the
+//! monotonic clock, so a jump of the system clock does not affect them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,23 +24,23 @@ use super::replicas::Growth;
 use super::types::Raft;
 use crate::rpc::peer::Peer;
 
-/// How often the status is taken. Staleness grows with time, not with events.
+/// How often the status is sampled. Staleness grows with time, not with events.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// What this replica is in the registry.
+/// This replica's Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Takes writes.
+    /// Accepts writes.
     Leader,
     /// Votes.
     Follower,
-    /// Votes, and is looking for a leader.
+    /// Votes, and is campaigning for leadership.
     Candidate,
     /// Replicates without a vote.
     #[default]
     Learner,
-    /// Does nothing any more: its disk failed, or it is being shut down.
+    /// Has stopped: its disk failed, or it is shutting down.
     Stopped,
 }
 
@@ -53,24 +53,24 @@ pub struct RegistryStatus {
     pub role: Role,
     /// The current term.
     pub term: u64,
-    /// Who leads, as far as is known.
+    /// The leader, if it is known.
     pub leader: Option<NodeId>,
-    /// Who votes.
+    /// The node ids of the voters.
     pub voters: Vec<NodeId>,
-    /// Who replicates without a vote.
+    /// The node ids of the replicas without a vote.
     pub learners: Vec<NodeId>,
     /// Index of the last entry in this replica's log.
     pub last_log: u64,
     /// Index of the last entry applied here.
     pub applied: u64,
-    /// Since when no quorum stands behind what this replica knows; `None` while one does.
+    /// The time since which no quorum has confirmed this replica's state; `None` while one does.
     pub stale_since: Option<UnixMillis>,
-    /// What keeps this replica and others from replicating one registry, and what to do about it.
+    /// Problems that block replication, each with its remedy.
     pub problems: Vec<String>,
 }
 
 impl RegistryStatus {
-    /// The part that snapshots carry.
+    /// The part of the status that a `View` carries.
     #[must_use]
     pub fn agreement(&self, registry: &Registry) -> Agreement {
         let leader = self.leader.and_then(|leader| registry.nodes().get(&leader));
@@ -78,7 +78,7 @@ impl RegistryStatus {
     }
 }
 
-/// Since when, if `silence` is longer than `patience`.
+/// Returns the start of `silence`, if it is longer than `patience`.
 fn stale_since(silence: Duration, patience: Duration, now: UnixMillis) -> Option<UnixMillis> {
     let millis = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
     (silence > patience).then(|| UnixMillis(now.0.saturating_sub(millis)))
@@ -103,7 +103,7 @@ fn status(
         node: metrics.id,
         role,
         term: metrics.current_term,
-        // A leader that was not heard for that long is a memory, not a leader.
+        // A leader that has not been heard for this long is not reported.
         leader: metrics.current_leader.filter(|_| stale_since.is_none()),
         learners: membership.learner_ids().collect(),
         voters,
@@ -114,18 +114,18 @@ fn status(
     }
 }
 
-/// What the status is taken from.
+/// The sources of the status.
 pub(crate) struct Looking {
     pub(crate) raft: Raft,
     pub(crate) quorum: QuorumWord,
     pub(crate) growth: Growth,
     pub(crate) clocks: Clocks,
     pub(crate) lineage: LineageCheck,
-    /// How long silence is nothing special: an election.
+    /// The silence after which the state is stale: one election timeout.
     pub(crate) patience: Duration,
 }
 
-/// Publishes the status until told to stop.
+/// Publishes the status until shutdown.
 pub(crate) async fn keep(looking: Looking, publish: watch::Sender<RegistryStatus>, shutdown: CancellationToken) {
     let Looking { raft, quorum, growth, clocks, lineage, patience } = looking;
     let metrics = raft.metrics();
@@ -162,14 +162,14 @@ pub(crate) async fn keep(looking: Looking, publish: watch::Sender<RegistryStatus
 /// Watches the registry.
 pub type RegistryWatch = watch::Receiver<Arc<Registry>>;
 
-/// The last word of a quorum. Clones share it.
+/// The time of the last acknowledgement by a quorum. Clones share it.
 #[derive(Clone, Debug)]
 pub struct QuorumWord(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     started: Instant,
-    /// Milliseconds after `started` of the last word; 0 before the first.
+    /// The last acknowledgement, in milliseconds after `started`; 0 before the first.
     last: AtomicU64,
 }
 
@@ -180,13 +180,13 @@ impl Default for QuorumWord {
 }
 
 impl QuorumWord {
-    /// Notes a word that is `age` old. An older one than is known changes nothing.
+    /// Records an acknowledgement that is `age` old, unless a newer one is known.
     pub(crate) fn note(&self, age: Duration) {
         let at = self.0.started.elapsed().saturating_sub(age);
         self.0.last.fetch_max(u64::try_from(at.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// How long ago the last word was; `None` when there was none since this process started.
+    /// The age of the last acknowledgement; `None` if there was none since this process started.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         match self.0.last.load(Ordering::Relaxed) {
@@ -195,7 +195,8 @@ impl QuorumWord {
         }
     }
 
-    /// How long there has been no word. What is on disk at the start may be of any age: it counts from the start.
+    /// The time without an acknowledgement. Before the first one it counts from the process's start, because the age of
+    /// the state on disk is unknown.
     #[must_use]
     pub fn silence(&self) -> Duration {
         self.age().unwrap_or_else(|| self.0.started.elapsed())

@@ -1,9 +1,8 @@
-//! The replica's disk: one redb file with the log, the vote and the last snapshot.
+//! The replica's storage: one redb file with the log, the vote and the last snapshot.
 //!
-//! The registry itself lives in memory. It is rebuilt from the last snapshot and the log after it, which
-//! the Raft library replays on start; so an acknowledged write is on disk exactly once, in the log, and is
-//! synced before it is acknowledged. Records are JSON with a format number in the file, so that another
-//! version can tell what it reads.
+//! The registry itself lives in memory. It is rebuilt from the last snapshot and the log after it, which the Raft
+//! library replays on start; so an acknowledged write is on disk exactly once, in the log, and is synced before it is
+//! acknowledged. Records are JSON, and the file has a format number by which other versions recognize the layout.
 
 mod file;
 mod log;
@@ -35,17 +34,17 @@ pub use log::LogStore;
 pub use machine::StateMachine;
 pub(crate) use snapshot::Digests;
 
-/// The layout of the file, since isthmus 0.1.0. Raised when a change would make an older version read nonsense.
+/// The layout of the file, since isthmus 0.1.0. Raised when an older version would misread a change.
 const FORMAT: &str = "3";
 
-/// Memory for pages of the file, of which redb takes a gibibyte by default. Reads are rare and cheap, for the kernel has the file too: the
-/// registry itself is in memory, and the log is read at a start and by replicas that are behind.
+/// The size of redb's page cache, 1 GiB by default. Reads are rare, and cheap because the kernel caches the file too:
+/// the registry itself is in memory, and the log is read only at start and for lagging replicas.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 
-/// The file's mode: its owner's alone.
+/// The file's mode: accessible to its owner only.
 const FILE_MODE: u32 = 0o600;
 
-/// Why the store did not open.
+/// An error in opening the store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process has it open.
@@ -54,7 +53,7 @@ pub enum OpenError {
         /// The file.
         path: String,
     },
-    /// What is in it is not what was written.
+    /// The file is corrupt.
     #[error(
         "the registry at {path} is damaged: {source}. The disk lost or changed what was written. If most voters are up, move \
          the data directory away and join again with a new token; if not, recover on one that is left (isthmus registry \
@@ -63,15 +62,15 @@ pub enum OpenError {
     Damaged {
         /// The file.
         path: String,
-        /// What redb said.
+        /// The error from redb.
         source: DatabaseError,
     },
-    /// redb would not open it.
+    /// redb could not open the file.
     #[error("cannot open the registry at {path}: {source}; check the data directory and its disk")]
     Database {
         /// The file.
         path: String,
-        /// What redb said.
+        /// The error from redb.
         source: DatabaseError,
     },
     /// The file is there but cannot be read or prepared.
@@ -79,15 +78,15 @@ pub enum OpenError {
     Unreadable {
         /// The file.
         path: String,
-        /// What went wrong.
+        /// The underlying error.
         source: redb::Error,
     },
-    /// A part of it was written by a newer version.
+    /// A record was written by a newer version.
     #[error("a record of the registry at {path} cannot be used: {reason}")]
     NotUnderstood {
         /// The file.
         path: String,
-        /// What it is.
+        /// The decoding error.
         reason: NotUnderstood,
     },
     /// Written by another version.
@@ -108,7 +107,7 @@ impl OpenError {
         use redb::StorageError::{Corrupted, Io};
         match source {
             DatabaseError::DatabaseAlreadyOpen => Self::InUse { path },
-            // redb's words for a file that does not begin as one of its own, or ends in the middle.
+            // redb returns these for a file with a wrong header, or a truncated one.
             DatabaseError::Storage(Io(ref error))
                 if matches!(error.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof) =>
             {
@@ -139,7 +138,7 @@ impl OpenError {
 pub fn open(path: &Path, disk: &Disk) -> Result<(LogStore, StateMachine), OpenError> {
     let file = open_file(path, disk)?;
     let machine = StateMachine::load(file.clone()).map_err(|failure| OpenError::reading(path, failure))?;
-    // An entry that this version does not understand is an error now, and not when it is its turn.
+    // Fail at start on an entry that this version does not understand, and not when the entry is applied.
     log::read_range(&file, ..).map_err(|failure| OpenError::reading(path, failure))?;
     Ok((LogStore::new(file), machine))
 }
@@ -159,8 +158,8 @@ fn open_file(path: &Path, disk: &Disk) -> Result<File, OpenError> {
     Ok(file)
 }
 
-/// Opens the file, or makes it. A new one is made beside its place and moved there once it is whole: one that a
-/// crash left half made could not be opened, and the gateway would never start again.
+/// Opens or creates the file. A new file is created under a temporary name and renamed when complete: a crash could
+/// otherwise leave a partial file that cannot be opened, and the gateway would never start again.
 fn database(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
     if path.exists() {
         return private(path, disk);
@@ -186,22 +185,22 @@ fn sync_parent(path: &Path) -> std::io::Result<()> {
     fs::File::open(directory).and_then(|directory| directory.sync_all())
 }
 
-/// Opens or makes a file that is the gateway's user's alone: it has the hashes of tokens. One of an earlier version
-/// was not.
+/// Opens or creates a file that only the gateway's user can access, because it contains token hashes. Also restricts a
+/// file that an earlier version created with a wider mode.
 fn private(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
     let mut options = fs::OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE).open(path);
     let made = file.and_then(|file| file.set_permissions(fs::Permissions::from_mode(FILE_MODE)));
     made.map_err(redb::StorageError::from)?;
-    // A file that the disk has damaged is an error then, and not a panic or a wrong state. It is read whole at every
-    // start: some megabytes. (After an unclean stop, redb goes back to the commit before one whose pages are bad: it
-    // takes that for a commit that was not synced yet, which it can be only on a disk that lies about it.)
+    // The integrity check turns disk damage into an error instead of a panic or a wrong state. It reads the whole file,
+    // a few megabytes, at every start. (After an unclean stop, redb rolls back a commit with bad pages, assuming that
+    // it was not synced yet. For an acknowledged commit, that is true only on a disk that lies about syncs.)
     disk.open(Database::builder().set_cache_size(CACHE_BYTES_MAX).set_check_integrity_on_open(true), path)
 }
 
 impl File {
-    /// Makes the tables of a new file, which is known by `id` from then on. Returns the format of one that has another, which
-    /// is left alone.
+    /// Creates the tables of a new file and stores its `id`. If the file has another format, leaves it unchanged and
+    /// returns that format.
     fn prepare(&self, id: Digest) -> Result<Option<String>, redb::Error> {
         let transaction = self.database.begin_write()?;
         {
@@ -222,24 +221,24 @@ impl File {
     }
 }
 
-/// Why the file was not written.
+/// An error in seeding a registry file.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
-    /// It could not be made.
+    /// The file could not be created.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// It could not be filled.
+    /// The file could not be written.
     #[error("cannot write the registry at {path}: {reason}; check the disk under the data directory")]
     Write {
         /// The file.
         path: String,
-        /// What went wrong.
+        /// The underlying error.
         reason: String,
     },
 }
 
-/// Makes the file of a replica that starts with `registry` and is the only voter, known by `id`. The file appears at
-/// `path` when it is whole.
+/// Creates a file with the given `id`, for a replica that starts with `registry` as the only voter. The file appears at
+/// `path` only when it is complete.
 ///
 /// # Errors
 /// [`SeedError`].
@@ -273,18 +272,18 @@ fn fill(file: &File, id: Digest, node: NodeId, peer: Peer, registry: &Registry) 
     Ok(())
 }
 
-/// Everything that a replica has.
+/// The contents of a replica's store.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// The registry after its last entry. The last ones may never have been agreed; none that was is missing, if the
-    /// replica had it.
+    /// The registry with the whole log applied. The last entries may never have been committed; no committed entry that
+    /// the replica had is missing.
     pub registry: Registry,
-    /// Term and index of the last entry; 0 if there is none. Of several replicas, the one whose last term is highest, and
-    /// then whose last index is, has all that was agreed by any majority of which it was one.
+    /// Term and index of the last entry; 0 if there is none. Among several replicas, the one with the highest last
+    /// term, and then the highest last index, has every entry committed by a majority that included it.
     pub last: (u64, u64),
-    /// Index of the last entry that it knew to be agreed.
+    /// Index of the last entry that it knew to be committed.
     pub committed: u64,
-    /// Who voted, as the last entry about that says.
+    /// The voters, according to the last membership entry.
     pub voters: BTreeSet<NodeId>,
 }
 

@@ -17,10 +17,10 @@ use super::codec::{self, NotUnderstood};
 
 pub use crate::rpc::peer::{Peer, PeerAddress};
 
-/// What the Raft library runs on.
+/// The Raft library's async runtime.
 #[cfg(not(feature = "simulation"))]
 pub type Runtime = openraft::TokioRuntime;
-/// What the Raft library runs on.
+/// The Raft library's async runtime.
 #[cfg(feature = "simulation")]
 pub type Runtime = crate::simulation::SeedableRuntime;
 
@@ -37,35 +37,35 @@ openraft::declare_raft_types!(
 
 /// A running replica.
 pub type Raft = openraft::Raft<RegistryRaft>;
-/// A log entry with its place in the log.
+/// A log entry with its log id.
 pub type LogEntry = openraft::Entry<RegistryRaft>;
-/// A place in the log.
+/// A position in the log.
 pub type LogId = openraft::LogId<NodeId>;
-/// Why the store could not read or write.
+/// A read or write error of the store.
 pub type StorageError = openraft::StorageError<NodeId>;
-/// The replicas as the log last said.
+/// The last membership in the log.
 pub type StoredMembership = openraft::StoredMembership<NodeId, Peer>;
 
-/// What became of a committed entry.
+/// The result of applying a committed entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    /// An entry of the Raft library's own.
+    /// A blank or membership entry.
     Nothing,
-    /// What the registry did with each of its writes.
+    /// The result of each write in the entry.
     Each(Vec<Result<Outcome, Refusal>>),
 }
 
-/// A snapshot as it lies on disk and goes over the wire: JSON of [`Image`], with the digest by which it is known.
-/// Transfers share one copy.
+/// A snapshot in its disk and wire form: JSON of [`Image`], with the digest that identifies it. Transfers share one
+/// copy.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     pub(crate) bytes: Arc<Vec<u8>>,
     pub(crate) digest: Digest,
-    /// What the bytes say, when that was just read of them.
+    /// The decoded registry, if the bytes were just parsed.
     pub(crate) registry: Option<Arc<Registry>>,
 }
 
-/// What a snapshot says.
+/// The content of a snapshot.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub(crate) meta: SnapshotMeta<NodeId, Peer>,
@@ -82,13 +82,13 @@ impl Encoded {
         serde_json::to_vec(image).map(Self::new)
     }
 
-    /// What it says, if this version understands all of it.
+    /// Decodes the snapshot, if this version understands all of it.
     pub(crate) fn read(&self) -> Result<Image, NotUnderstood> {
         codec::read(&self.bytes)
     }
 }
 
-/// Writes in their order.
+/// The writes of one log entry, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch(Vec<Entry>);
 

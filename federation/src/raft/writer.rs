@@ -1,8 +1,7 @@
-//! Writes of many, agreed together while this replica leads.
+//! Group commit: batches concurrent writes while this replica leads.
 //!
-//! The Raft library syncs each entry of its log before it takes the next, so that one write an entry means one sync a
-//! write. What comes while an entry is under way goes into the next one together, as databases do it (group commit). Each
-//! write has its own answer.
+//! The Raft library syncs each log entry before it accepts the next, so one write per entry would mean one sync per
+//! write. Writes that arrive while an entry is in flight are batched into the next one. Each write gets its own result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,22 +18,23 @@ use tokio_util::sync::CancellationToken;
 use super::types::{Applied, Batch, Raft, RegistryRaft};
 use crate::rpc::peer::Peer;
 
-/// Writes that wait for their turn. More are held back where they come from.
+/// Queued writes. Further callers wait for room in the queue.
 const WAITING_MAX: usize = 1_024;
 /// Writes in one entry.
 const BATCH_MAX: usize = 64;
-/// Bytes after which an entry takes no further write: with the widest one it still passes a slow link within a heartbeat.
+/// The size in bytes at which an entry accepts no further write. Even with the largest write added, it crosses a slow
+/// link within a heartbeat.
 const BATCH_LEN_MAX: usize = 64 << 10;
-/// Entries under way: one is on its way to the others while the next is synced here, and what comes meanwhile gathers.
+/// Entries in flight: one is replicated while the next is synced locally, and new writes queue up meanwhile.
 const UNDER_WAY_MAX: usize = 2;
 
-/// What became of a write.
+/// The result of a write.
 pub(crate) enum Written {
-    /// By the entry at that index.
+    /// The outcome, and the index of the entry that produced it.
     Settled(Result<Outcome, Refusal>, u64),
-    /// Another replica leads, or none that is known.
+    /// This replica is not the leader. Contains the leader's id, if it is known.
     Elsewhere(Option<NodeId>),
-    /// It is not known whether it will be agreed.
+    /// The write may or may not be committed.
     Unclear(String),
 }
 
@@ -43,7 +43,7 @@ struct Waiting {
     answer: oneshot::Sender<Written>,
 }
 
-/// Whether this replica leads and is not to be heard: it takes no writes and sends no entries. Clones share it.
+/// A flag that suspends a leader: it accepts no writes and sends no entries. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rest(Arc<AtomicBool>);
 
@@ -57,18 +57,18 @@ impl Rest {
     }
 }
 
-/// Takes writes. Clones share it.
+/// The queue of writes. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Writer {
     queue: mpsc::Sender<Waiting>,
-    /// These go first.
+    /// Writes that are taken before those in `queue`.
     urgent: mpsc::Sender<Waiting>,
-    /// As if it did not lead.
+    /// While set, writes are answered as if this replica did not lead.
     closed: Rest,
 }
 
 impl Writer {
-    /// One for `raft`, and what does its work until told to stop.
+    /// Returns a writer for `raft`, and the future that processes its queue until shutdown.
     pub(crate) fn new(raft: Raft, shutdown: CancellationToken) -> (Self, impl Future<Output = ()> + Send) {
         let (waiting, queue) = mpsc::channel(WAITING_MAX);
         let (urgent, first) = mpsc::channel(WAITING_MAX);
@@ -80,12 +80,12 @@ impl Writer {
         (Self { queue: waiting, urgent, closed }, work)
     }
 
-    /// Takes nothing while it is closed: as if this replica did not lead.
+    /// Closes or reopens the writer. While closed, it answers as if this replica did not lead.
     pub(crate) fn close(&self, closed: bool) {
         self.closed.set(closed);
     }
 
-    /// Writes, before all that is not urgent.
+    /// Queues a write and waits for its result. Urgent writes overtake the others.
     pub(crate) async fn write(&self, entry: Entry, is_urgent: bool) -> Written {
         if self.closed.is_set() {
             return Written::Elsewhere(None);
@@ -100,7 +100,7 @@ impl Writer {
     }
 }
 
-/// What waits.
+/// The receiving ends of both queues.
 struct Queues {
     urgent: mpsc::Receiver<Waiting>,
     others: mpsc::Receiver<Waiting>,
@@ -124,12 +124,12 @@ async fn work(raft: Raft, closed: Rest, mut queue: Queues) {
     let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
     loop {
         let Some(first) = queue.next().await else { return };
-        // Nobody closes it.
+        // The semaphore is never closed.
         let Ok(place) = under_way.clone().acquire_owned().await else { return };
         let batch = gather(first, &mut queue);
         let (entries, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.entry, one.answer)).unzip();
         if closed.is_set() {
-            tell_all(answers, || Written::Elsewhere(None));
+            reply_all(answers, || Written::Elsewhere(None));
             continue;
         }
         if entries.is_empty() {
@@ -147,12 +147,12 @@ async fn work(raft: Raft, closed: Rest, mut queue: Queues) {
                     };
                     drop(place);
                     match written {
-                        Ok(written) => tell(written, answers),
-                        Err(why) => tell_all(answers, || Written::Unclear(why.to_owned())),
+                        Ok(written) => reply(written, answers),
+                        Err(why) => reply_all(answers, || Written::Unclear(why.to_owned())),
                     }
                 });
             }
-            Err(error) => tell_all(answers, || Written::Unclear(error.to_string())),
+            Err(error) => reply_all(answers, || Written::Unclear(error.to_string())),
         }
     }
 }
@@ -164,7 +164,7 @@ async fn leadership_lost(term: LeaderId<NodeId>, mut leadership: watch::Receiver
     let _ = leadership.wait_for(|now| now.vote.leader_id != term || !now.state.is_leader()).await;
 }
 
-/// What waits, up to the bounds of a batch. Who does not wait any more has come again, or given up.
+/// Takes queued writes up to the limits of a batch. Skips those whose caller has retried or given up.
 fn gather(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
     let mut batch = Vec::new();
     let (mut next, mut len) = (Some(first), 0);
@@ -180,7 +180,7 @@ fn gather(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
     batch
 }
 
-/// Bytes of an entry as it is written.
+/// The serialized size of an entry, in bytes.
 fn written_len(entry: &Entry) -> usize {
     struct Count(usize);
     impl std::io::Write for Count {
@@ -194,28 +194,28 @@ fn written_len(entry: &Entry) -> usize {
         }
     }
     let mut count = Count(0);
-    // What cannot be written is not counted; that it cannot is told where it is written.
+    // A serialization error is reported when the entry is written to the log.
     let _ = serde_json::to_writer(&mut count, entry);
     count.0
 }
 
 type Answer = Result<ClientWriteResponse<RegistryRaft>, ClientWriteError<NodeId, Peer>>;
 
-fn tell(written: Answer, answers: Vec<oneshot::Sender<Written>>) {
+fn reply(written: Answer, answers: Vec<oneshot::Sender<Written>>) {
     match written {
         Ok(ClientWriteResponse { data: Applied::Each(results), log_id, .. }) if results.len() == answers.len() => {
             for (result, answer) in results.into_iter().zip(answers) {
-                // Who does not wait any more does not need it.
+                // A caller that stopped waiting does not need the result.
                 let _ = answer.send(Written::Settled(result, log_id.index));
             }
         }
-        Ok(_) => tell_all(answers, || Written::Unclear("the entry was not applied".to_owned())),
-        Err(ClientWriteError::ForwardToLeader(forward)) => tell_all(answers, || Written::Elsewhere(forward.leader_id)),
-        Err(error) => tell_all(answers, || Written::Unclear(error.to_string())),
+        Ok(_) => reply_all(answers, || Written::Unclear("the entry was not applied".to_owned())),
+        Err(ClientWriteError::ForwardToLeader(forward)) => reply_all(answers, || Written::Elsewhere(forward.leader_id)),
+        Err(error) => reply_all(answers, || Written::Unclear(error.to_string())),
     }
 }
 
-fn tell_all(answers: Vec<oneshot::Sender<Written>>, what: impl Fn() -> Written) {
+fn reply_all(answers: Vec<oneshot::Sender<Written>>, what: impl Fn() -> Written) {
     for answer in answers {
         let _ = answer.send(what());
     }

@@ -1,4 +1,4 @@
-//! Who is calling: the authenticated peer behind a gRPC request.
+//! The authenticated peer behind a gRPC request.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use isthmus_model::spiffe::{Principal, SpiffeId};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-/// How long a peer has to make a call that is let through: it does so at once, and looking a token up takes milliseconds. Whoever
-/// connects and says nothing would hold a place for as long as it answers pings, and a certificate of this federation alone is no
-/// reason to be here: every workload has one.
+/// The deadline for a peer's first authorized call. A real peer calls at once, and a token lookup takes milliseconds.
+/// Without the deadline, an idle peer would hold a connection slot as long as it answers pings. A certificate of this
+/// federation does not suffice, because every workload has one.
 pub const PROOF_WITHIN: Duration = Duration::from_secs(10);
 
 /// The peer of a connection. `None` when it showed no certificate, as a newcomer does.
@@ -26,10 +26,11 @@ pub struct Caller {
     pub(super) proof: Proof,
 }
 
-/// How long the connection of a peer that ends its own membership stays, so that it gets the answer. It can make no further call meanwhile.
-const LAST_WORD_WITHIN: Duration = Duration::from_secs(1);
+/// How long the connection of a peer that ends its own membership stays open, so that it gets the response. It can make
+/// no further call meanwhile.
+const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
-/// That the peer of a connection has shown who it is and what it came for. Clones share it.
+/// Tracks whether a connection's peer has made an authorized call, is leaving, or has disconnected. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Proof {
     given: CancellationToken,
@@ -38,35 +39,35 @@ pub struct Proof {
 }
 
 impl Proof {
-    /// It has: its connection may stay.
+    /// Records an authorized call, so that the connection may stay open.
     pub fn give(&self) {
         self.given.cancel();
     }
 
-    /// The peer is about to end its membership, and with it its trust.
+    /// Records that the peer is about to end its membership, after which it is not trusted.
     pub fn note_departure(&self) {
         self.leaves.store(true, Ordering::Relaxed);
     }
 
-    /// The peer has closed its connection.
+    /// Records that the peer has closed its connection.
     pub(super) fn note_close(&self) {
         self.has_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the peer has closed its connection. If not, it was given up because it does not answer.
+    /// Whether the peer closed the connection itself, as opposed to being dropped for not answering.
     #[must_use]
     pub fn has_closed(&self) -> bool {
         self.has_closed.load(Ordering::Relaxed)
     }
 
-    /// Waits until a peer that is not trusted any more has the answer to its departure.
+    /// Gives a departing peer, which has just lost its trust, time to receive the response.
     pub(super) async fn last_word(&self) {
         if self.leaves.load(Ordering::Relaxed) {
-            tokio::time::sleep(LAST_WORD_WITHIN).await;
+            tokio::time::sleep(DEPARTURE_GRACE).await;
         }
     }
 
-    /// Returns when it has not in time.
+    /// Completes if the peer makes no authorized call within [`PROOF_WITHIN`], and never otherwise.
     pub(super) async fn missing(self) {
         if tokio::time::timeout(PROOF_WITHIN, self.given.cancelled()).await.is_ok() {
             std::future::pending::<()>().await;
@@ -85,13 +86,13 @@ impl GatewayCaller {
         &self.0.id().trust_domain.cluster
     }
 
-    /// Who it is.
+    /// Its SPIFFE ID.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
         self.0.id()
     }
 
-    /// It as people know it: `cluster/gateway`.
+    /// Its display name: `cluster/gateway`.
     #[must_use]
     pub fn name(&self) -> String {
         match &self.id().principal {
@@ -101,7 +102,7 @@ impl GatewayCaller {
     }
 }
 
-/// The gateway behind a request. Its connection may stay.
+/// The gateway behind a request. Counts as an authorized call, so the connection may stay open.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` without a certificate, `PERMISSION_DENIED` for a workload's certificate.
@@ -115,7 +116,7 @@ pub fn gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status> {
     }
 }
 
-/// The authenticated peer behind a request, of whatever class, as it is judged now.
+/// The authenticated peer behind a request, gateway or not, checked against the current trust.
 ///
 /// # Errors
 /// `UNAUTHENTICATED` when the connection showed no certificate, or one that is not trusted any more.
@@ -131,8 +132,8 @@ pub fn former<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
     request.extensions().get::<Caller>().and_then(|caller| caller.former.clone())
 }
 
-/// Where to say that the peer behind a request has shown who it is. Of no consequence where it came over a socket of the
-/// machine, whose end is always noticed.
+/// The [`Proof`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
+/// because the end of such a connection is always noticed.
 #[must_use]
 pub fn proof<T>(request: &Request<T>) -> Proof {
     request.extensions().get::<Caller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
@@ -142,7 +143,7 @@ pub fn proof<T>(request: &Request<T>) -> Proof {
     })
 }
 
-/// Where a request came from.
+/// The source address of a request.
 #[must_use]
 pub fn source<T>(request: &Request<T>) -> Option<IpAddr> {
     request.extensions().get::<Caller>().and_then(|caller| caller.from)
@@ -169,6 +170,6 @@ mod tests {
         assert!(began.elapsed().is_zero(), "nothing is to be said");
         proof.note_departure();
         proof.last_word().await;
-        assert_eq!(began.elapsed(), LAST_WORD_WITHIN);
+        assert_eq!(began.elapsed(), DEPARTURE_GRACE);
     }
 }

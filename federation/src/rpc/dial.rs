@@ -1,14 +1,14 @@
 //! Channels to other gateways: TCP, mutual TLS with the SNI of the peer's gateways, gRPC.
 //!
-//! A channel that is open stays so when its peer is fenced or leaves: nobody calls it any more but the registry's leader,
-//! from which the peer hears of it, until it is no replica any more. It cannot call back.
+//! An open channel stays open when its peer is fenced or leaves. Only the registry's leader still calls that peer,
+//! until it is removed as a replica, which is how the peer learns of the change. The peer cannot call back.
 //!
-//! A channel connects when it is first used and again whenever it broke. What it connects to must prove to
-//! be the gateway that was meant; another gateway, even of the same cluster, will not do.
+//! A channel connects on first use, and reconnects after a failure. The server must authenticate as the intended
+//! gateway; any other gateway, even of the same cluster, is rejected.
 //!
-//! The gateways of a cluster may share the address of a load balancer. If the wrong gateway answers, the dialer connects again with an SNI
-//! that names the right one, and the gateway that accepts this connection forwards it. Earlier versions do not know this SNI. They never
-//! share an address, so that they never receive it.
+//! The gateways of a cluster may share the address of a load balancer. If the wrong gateway answers, the dialer
+//! connects again with an SNI that names the right one, and the gateway that accepts this connection forwards it.
+//! Earlier versions do not know this SNI. They never share an address, so they never receive it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -33,19 +33,19 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::peer::PeerAddress;
 
-/// Establishing TCP and TLS together. Three round trips of the slowest WAN, with room.
+/// The timeout for TCP and TLS together: three round trips of the slowest WAN, with headroom.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often an open channel is asked whether it is alive.
+/// The interval of HTTP/2 keep-alive pings.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the answer may take before the channel counts as broken.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Channels kept. Twice the gateways that a federation may have, for those that changed address.
+/// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
 
-/// A connection as bytes, under TLS.
+/// The byte stream below TLS.
 pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
@@ -53,12 +53,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 /// A connection that is being opened.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Wire>>> + Send>>;
 
-/// How connections are opened: by TCP, or by what a simulation has in its place. Cheap to clone.
+/// A connector: TCP, or a simulation's replacement for it. Cheap to clone.
 #[derive(Clone)]
 pub struct Connect(Arc<dyn Fn(SocketAddr) -> Connecting + Send + Sync>);
 
 impl Connect {
-    /// By TCP, without waiting to fill segments.
+    /// Connects by TCP, with `TCP_NODELAY`.
     #[must_use]
     pub fn tcp() -> Self {
         Self::by(|address| {
@@ -70,20 +70,21 @@ impl Connect {
         })
     }
 
-    /// By calling `open`.
+    /// Connects by calling `open`.
     pub fn by(open: impl Fn(SocketAddr) -> Connecting + Send + Sync + 'static) -> Self {
         Self(Arc::new(open))
     }
 }
 
-/// Addresses of the own cluster's other gateways within the cluster, by name. Some load balancers cannot be reached from inside.
+/// Cluster-internal addresses of the local cluster's other gateways, by name. Some load balancers cannot be reached
+/// from inside.
 pub type Siblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
 /// Opens and keeps channels to gateways.
 #[derive(Clone)]
 pub struct Dialer {
     federation: FederationDomain,
-    /// Of the own cluster.
+    /// The local cluster, and the internal addresses of its gateways.
     siblings: Option<(ClusterName, Siblings)>,
     identity: LiveIdentity,
     connect: Connect,
@@ -91,13 +92,13 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// A dialer that shows `identity` to peers in `federation`.
+    /// A dialer that presents `identity` to peers in `federation`.
     #[must_use]
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
         Self { federation, siblings: None, identity, connect, channels: Arc::default() }
     }
 
-    /// Reaches gateways of `cluster`, which is the own one, at the addresses in `siblings`, if there are any.
+    /// Dials gateways of the local `cluster` at the addresses in `siblings`, if there are any.
     #[must_use]
     pub fn with_siblings(self, cluster: ClusterName, siblings: Option<Siblings>) -> Self {
         Self { siblings: siblings.map(|siblings| (cluster, siblings)), ..self }
@@ -165,7 +166,7 @@ async fn open_tls(wire: Connecting, sni: String, tls: Arc<ClientConfig>) -> io::
     TlsConnector::from(tls).connect(server, wire.await?).await
 }
 
-/// A channel over what `open` opens, on first use and whenever it broke.
+/// A channel that calls `open` on first use and after every connection failure.
 fn lazy_channel<F>(open: impl Fn() -> F + Send + 'static) -> Channel
 where
     F: Future<Output = io::Result<TlsStream<Box<dyn Wire>>>> + Send + 'static,

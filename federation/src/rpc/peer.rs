@@ -1,7 +1,7 @@
-//! A gateway as a peer: where it is reached, and who may speak as it.
+//! A gateway as a Raft peer: its address, and the check of a message's sender.
 //!
-//! A Raft message says which node sent it, and a vote counts for that node. The Raft library believes the message, so its
-//! claim is compared with the certificate of the connection that it came over.
+//! A Raft message says which node sent it, and a vote counts for that node. The Raft library trusts the message, so the
+//! claim is compared with the certificate of the connection that carried it.
 
 use std::net::SocketAddr;
 
@@ -11,9 +11,9 @@ use isthmus_model::spiffe::{Principal, SpiffeId};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-/// Where a replica is reached. It is part of the Raft membership, not looked up in the registry, because
-/// a replica that restarts must find its peers before it knows what is committed. The Raft library wants a
-/// default value, which no real member has: hence the `Option`.
+/// A replica's address. It is part of the Raft membership, not looked up in the registry, because a replica that
+/// restarts must find its peers before it knows what is committed. The Raft library requires a default value, which no
+/// real member has: hence the `Option`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Peer(pub Option<PeerAddress>);
@@ -41,7 +41,8 @@ impl From<&isthmus_model::registry::node::Node> for Peer {
     }
 }
 
-/// Whether the gateway `caller` is the node `claimed`, which the Raft membership knows as `member`. Of others nothing is known here.
+/// Checks that the gateway `caller` is the node `claimed`, which the Raft membership lists as `member`. A node outside
+/// the membership cannot be checked, and passes.
 ///
 /// # Errors
 /// `PERMISSION_DENIED` when the node is another gateway.
@@ -55,7 +56,7 @@ pub(crate) fn check_sender(caller: &SpiffeId, claimed: NodeId, member: Option<&P
     Err(Status::permission_denied(format!("node {claimed} is gateway {gateway} of {cluster}, not {caller}")))
 }
 
-/// A replica as people know it.
+/// A replica's display name.
 pub(crate) fn peer_name(id: NodeId, peer: Option<&Peer>) -> String {
     match peer {
         Some(Peer(Some(address))) => format!("{}/{}", address.cluster, address.gateway),

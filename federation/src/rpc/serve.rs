@@ -26,23 +26,23 @@ use tonic::transport::server::Connected;
 
 use super::caller::{Caller, Proof};
 
-/// Connections that wait to be taken by the server: it takes them at once, so few ever do.
+/// Connections queued for the server. It takes them at once, so the queue is usually empty.
 const WAITING_MAX: usize = 64;
-/// Calls at once on one connection between gateways: Raft pipelines a handful, health holds one.
+/// Concurrent calls on one connection between gateways: Raft pipelines a handful, and the health stream holds one.
 pub const CALLS_PER_CONNECTION: u32 = 64;
 /// Header bytes of one call, decoded.
 const HEADERS_LEN_MAX: u32 = 16 << 10;
 /// Streams reset by the peer that may wait to be noticed (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
-/// How often a silent peer is asked whether it lives, and how long it may take to answer.
+/// The interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a peer may leave unread what it was sent: several times as long as it may take to answer. Whoever does not read is
-/// not told either that its connection is over, and would keep its place.
+/// How long a peer may leave sent data unread: several keep-alive timeouts. A peer that does not read never receives
+/// the close of its connection either, and would keep its slot.
 pub const UNREAD_MAX: Duration = Duration::from_secs(30);
 
-/// Serves `routes` on every connection sent to the returned channel, with so many `calls` at once on each, until told to
-/// stop; then connections get a GOAWAY and their calls may finish.
+/// Serves `routes` on every connection sent to the returned channel, with at most `calls` concurrent calls on each. At
+/// shutdown, connections get a GOAWAY and their calls may finish.
 pub fn start<S>(
     routes: Routes,
     calls: u32,
@@ -70,17 +70,17 @@ where
     connections
 }
 
-/// A TLS connection with what is known of its peer, as the gRPC server takes it.
+/// A TLS connection with its peer's identity, as input for the gRPC server.
 pub struct PeerStream<S = TcpStream> {
-    /// Breaks when the peer is not trusted any more, or comes for nothing.
+    /// Fails when the peer loses its trust, or makes no authorized call in time.
     tls: Guarded<TlsStream<S>>,
     caller: Caller,
-    /// What lives as long as the connection.
+    /// A guard that lives as long as the connection.
     _held: Option<Box<dyn Send>>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> PeerStream<S> {
-    /// Wraps a connection whose handshake is done. `from` is where it came from.
+    /// Wraps a connection whose handshake is done. `from` is its source address.
     pub fn new(tls: TlsStream<S>, identity: &LiveIdentity, from: Option<IpAddr>) -> Self {
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let former = if peer.is_none() { LiveIdentity::former(tls.get_ref().1).map(Arc::new) } else { None };
@@ -89,14 +89,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerStream<S> {
         Self { tls, caller: Caller { peer, former, from, proof }, _held: None }
     }
 
-    /// Keeps `held` until the connection ends: what it counts as where it was accepted.
+    /// Keeps `held`, such as the listener's connection permit, until the connection ends.
     #[must_use]
     pub fn holding(self, held: impl Send + 'static) -> Self {
         Self { _held: Some(Box::new(held)), ..self }
     }
 }
 
-/// Returns when the connection has no reason to be there.
+/// Completes when the connection must be closed.
 async fn over(peer: Option<Arc<Peer>>, proof: Proof) {
     let distrusted = async {
         match peer {
@@ -113,8 +113,8 @@ async fn over(peer: Option<Arc<Peer>>, proof: Proof) {
     }
 }
 
-/// Returns when the peer is not trusted any more: its key or root was taken away, or its certificate ended. An honest
-/// one connects again with what it has by then.
+/// Completes when the peer loses its trust: its key or root was revoked, or its certificate expired. A legitimate peer
+/// reconnects with its current certificate.
 pub(crate) async fn distrusted(peer: Arc<Peer>) {
     let end = peer.not_after() + CLOCK_SKEW;
     let left = end.duration_since(SystemTime::now()).unwrap_or_default();

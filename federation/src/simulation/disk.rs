@@ -1,8 +1,7 @@
-//! A disk under a database that keeps what is written in memory until it is synced, and forgets the rest in a crash.
+//! A simulated disk that buffers writes in memory until they are synced, and loses unsynced writes in a crash.
 //!
-//! What a database wrote before its last sync is in the file; what it wrote since is lost. A crash may come in the
-//! middle of a sync: then a part of its writes is in the file, in the order in which they were made. From the crash on
-//! nothing more gets to the file, whoever of the crashed process still tries.
+//! A crash may come in the middle of a sync; a prefix of the pending writes then reaches the file. After the crash
+//! nothing more reaches the file, even if tasks of the crashed process still write.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -27,7 +26,7 @@ pub struct SimulatedDisk(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     power: Power,
-    /// Whether it says of what is in its cache that it is synced: a known bad disk.
+    /// Whether it acknowledges syncs without performing them: a deliberately faulty disk.
     lies: bool,
     /// Crashes after this many more syncs.
     syncs_left: Option<usize>,
@@ -41,7 +40,7 @@ enum Power {
     Off,
 }
 
-/// A file, with the changes that are not in it yet.
+/// A file with its unsynced changes.
 #[derive(Debug)]
 struct Cached {
     file: File,
@@ -56,7 +55,7 @@ enum Change {
 }
 
 impl SimulatedDisk {
-    /// One that loses in a crash what it said was synced.
+    /// A disk that acknowledges syncs without performing them, and so loses synced data in a crash.
     #[must_use]
     pub fn lying() -> Self {
         let disk = Self::default();
@@ -64,7 +63,7 @@ impl SimulatedDisk {
         disk
     }
 
-    /// One that crashes right after its `syncs`-th sync.
+    /// A disk that crashes right after its `syncs`-th sync.
     #[must_use]
     pub fn dying(syncs: usize) -> Self {
         let disk = Self::default();
@@ -87,13 +86,13 @@ impl SimulatedDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends it: `kept` of the changes that were not synced are in each file, the first ones.
+    /// Crashes the disk. The first `kept` unsynced changes of each file reach that file.
     pub fn crash(&self, kept: usize) {
         let mut state = self.state();
         state.power = Power::Off;
         for file in state.files.drain(..) {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-            // Whoever reads the file next finds it damaged if it was: that is the point.
+            // A failed flush leaves a damaged file for the next reader, as a crash may.
             let _ = file.flush(kept);
             file.unsynced.clear();
         }
@@ -127,7 +126,7 @@ impl Cached {
         Ok(())
     }
 
-    /// What a reader sees, who does not know what is synced.
+    /// Reads the file with its unsynced changes applied.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let end = offset + out.len() as u64;
         if end > self.len {
@@ -152,7 +151,7 @@ fn to_index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }
 
-/// Copies what of `bytes`, written at `at`, is within `out`, which begins at `offset`.
+/// Copies the part of `bytes`, written at `at`, that overlaps `out`, which begins at `offset`.
 fn overlay(out: &mut [u8], offset: u64, at: u64, bytes: &[u8]) {
     let end = (offset + out.len() as u64).min(at + bytes.len() as u64);
     let start = offset.max(at);
@@ -163,7 +162,7 @@ fn overlay(out: &mut [u8], offset: u64, at: u64, bytes: &[u8]) {
     }
 }
 
-/// One file on it.
+/// A file on a simulated disk.
 #[derive(Debug)]
 pub(crate) struct SimulatedFile {
     disk: SimulatedDisk,

@@ -1,4 +1,4 @@
-//! The Raft library's runtime, with chance that can be seeded: it draws the timeouts of elections from it.
+//! The Raft library's runtime, with a seedable random number generator from which it draws election timeouts.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -12,12 +12,12 @@ thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Makes all that this thread draws follow from `seed`.
+/// Seeds this thread's random number generator.
 pub fn seed_this_thread(seed: u64) {
     SEEDED.set(Some(StdRng::seed_from_u64(seed)));
 }
 
-/// Draws from this thread's seed, or from the system where none was set.
+/// A random number generator that uses this thread's seed, or system randomness if none was set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Chance;
 

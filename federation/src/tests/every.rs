@@ -1,4 +1,4 @@
-//! One of everything that replicas send each other and keep: the same in each version's fixtures.
+//! One sample of everything that replicas send and store. The samples are the same in each version's fixtures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ fn valid<T: std::str::FromStr>(text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is not valid"))
 }
 
-/// Which kind it is. Whoever adds one adds it to [`commands`] too.
+/// The index of a command's kind. A new kind must be added to [`commands`] too.
 fn kind(command: &Command) -> usize {
     match command {
         Command::Found { .. } => 0,
@@ -49,7 +49,7 @@ fn kind(command: &Command) -> usize {
     }
 }
 
-/// Those of protocol 3.
+/// The number of command kinds in protocol 3.
 const KINDS: usize = 19;
 
 fn export() -> Export {
@@ -79,7 +79,7 @@ fn tokens() -> Vec<Command> {
     (1..).zip(grants).map(mint).collect()
 }
 
-/// Commands of every kind, in an order in which the registry takes them.
+/// Commands of every kind, in an order that the registry accepts.
 fn commands() -> Vec<Command> {
     let west = || fixture::introduction("us-west", "gw-1", "us-west-1/a", 2);
     let exports = [
@@ -198,14 +198,14 @@ pub(super) fn signed() -> LogEntry {
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch)) }
 }
 
-/// An entry that says who may export a service.
+/// An entry that restricts the exporters of a service.
 pub(super) fn exporters() -> LogEntry {
     let command = Command::SetExporters { scope: valid("shop/reviews"), clusters: [valid("us-east")].into() };
     let entry = Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
-/// The registry after all of them.
+/// The registry after all of [`entries`].
 pub(super) fn registry() -> Registry {
     registry_after(&entries())
 }
@@ -215,7 +215,7 @@ pub(super) fn registry_after(entries: &[LogEntry]) -> Registry {
     for entry in entries {
         if let EntryPayload::Normal(batch) = &entry.payload {
             for entry in batch.entries() {
-                // Some are refused, as they may be.
+                // Some commands are refused, which is allowed here.
                 let _ = registry.apply(entry);
             }
         }

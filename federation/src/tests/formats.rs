@@ -1,7 +1,8 @@
-//! The formats that isthmus 0.1.0 writes, as files in `tests/fixtures`: they have to be read, and written in the same way.
+//! The formats that isthmus 0.1.0 writes, as files in `tests/fixtures`. This version must read them, and write the same
+//! bytes.
 //!
-//! If a test says that something else is written, the format has changed, and needs a protocol or a store format of its own
-//! ([`crate::raft::protocol`], [`crate::raft::store`]) with files of its own. `WRITE_FIXTURES=1` writes files that are new.
+//! If a test reports different bytes, the format has changed, and needs a new protocol or store format
+//! ([`crate::raft::protocol`], [`crate::raft::store`]) with its own files. `WRITE_FIXTURES=1` writes the files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,19 +34,19 @@ fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(protocol).join(name)
 }
 
-fn kept(name: &str) -> Vec<u8> {
+fn fixture(name: &str) -> Vec<u8> {
     fs::read(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Holds what this version writes against what was kept.
+/// Asserts that this version writes the same bytes as the fixture.
 #[track_caller]
-fn assert_kept(name: &str, written: &[u8]) {
+fn assert_fixture(name: &str, written: &[u8]) {
     if std::env::var_os("WRITE_FIXTURES").is_some() {
         fs::write(path(name), written).expect("written");
     }
-    let kept = kept(name);
-    let (kept, written) = (String::from_utf8_lossy(&kept), String::from_utf8_lossy(written));
-    assert_eq!(kept, written, "the format of {name} has changed: see the module's documentation");
+    let fixture = fixture(name);
+    let (fixture, written) = (String::from_utf8_lossy(&fixture), String::from_utf8_lossy(written));
+    assert_eq!(fixture, written, "the format of {name} has changed: see the module's documentation");
 }
 
 /// A registry's file as text.
@@ -90,7 +91,7 @@ fn head(image: &Encoded) -> Head {
     Head { vote: every::vote(), meta: every::meta(), len: image.bytes.len() as u64, sha256: image.digest }
 }
 
-/// As isthmus 0.1.0 sends it to a gateway that it has heard.
+/// A message as isthmus 0.1.0 sends it to a gateway that it has heard from.
 fn message() -> RaftMessage {
     RaftMessage {
         format: 3,
@@ -104,7 +105,7 @@ fn message() -> RaftMessage {
             capabilities: 1,
             software: "0.1.0".to_owned(),
         }),
-        // They came later, and are left out where there is nothing to tell.
+        // These fields were added later, and are omitted when they are `None`.
         acknowledged: None,
         last_log: None,
     }
@@ -112,8 +113,8 @@ fn message() -> RaftMessage {
 
 #[test]
 fn an_entry_of_several_writes_is_what_it_was() {
-    assert_kept("several.json", &serde_json::to_vec(&every::several()).expect("serializable"));
-    let read: LogEntry = codec::read(&kept("several.json")).expect("understood");
+    assert_fixture("several.json", &serde_json::to_vec(&every::several()).expect("serializable"));
+    let read: LogEntry = codec::read(&fixture("several.json")).expect("understood");
     assert_eq!(read, every::several());
 }
 
@@ -126,34 +127,34 @@ fn entries_of_protocol_4_are_what_they_were() {
         ("releases.json", every::releases()),
         ("signed.json", every::signed()),
     ] {
-        assert_kept(name, &serde_json::to_vec(&entry).expect("serializable"));
-        assert_eq!(codec::read::<LogEntry>(&kept(name)).expect("understood"), entry);
+        assert_fixture(name, &serde_json::to_vec(&entry).expect("serializable"));
+        assert_eq!(codec::read::<LogEntry>(&fixture(name)).expect("understood"), entry);
     }
 }
 
 #[test]
 fn messages_of_this_version_are_what_they_were() {
-    assert_kept("append.json", &serde_json::to_vec(&every::append()).expect("serializable"));
-    assert_kept("vote.json", &serde_json::to_vec(&every::vote_request()).expect("serializable"));
+    assert_fixture("append.json", &serde_json::to_vec(&every::append()).expect("serializable"));
+    assert_fixture("vote.json", &serde_json::to_vec(&every::vote_request()).expect("serializable"));
     let image = Encoded::of(&Image { meta: every::meta(), registry: every::registry().into() }).expect("serializable");
-    assert_kept("snapshot.json", &image.bytes);
+    assert_fixture("snapshot.json", &image.bytes);
     assert_eq!(*image.read().expect("understood").registry, every::registry());
     let head = head(&image);
     let head_bytes = serde_json::to_vec(&head).expect("serializable");
-    assert_kept("head.json", &head_bytes);
+    assert_fixture("head.json", &head_bytes);
     assert_eq!(codec::read::<Head>(&head_bytes).expect("understood"), head);
     let answers = [Answer::Next(262_144), Answer::Settled(every::vote())];
-    assert_kept("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
+    assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
     assert_eq!(Spoken::own().common(&Spoken::told(message.spoken.clone())), Some(3));
-    assert_kept("message.bin", &message.encode_to_vec());
+    assert_fixture("message.bin", &message.encode_to_vec());
     let piece = SnapshotPiece { message: Some(message), offset: 262_144, data: b"bytes".to_vec() };
-    assert_kept("piece.bin", &piece.encode_to_vec());
+    assert_fixture("piece.bin", &piece.encode_to_vec());
 }
 
 #[test]
 fn fields_that_a_newer_version_adds_to_a_message_do_not_break_it() {
-    // Field 99, a string; and one within what is spoken.
+    // Append an unknown string field with number 99.
     let mut newer = message().encode_to_vec();
     newer.extend_from_slice(&[0x9a, 0x06, 3, b'n', b'e', b'w']);
     let read = RaftMessage::decode(newer.as_slice()).expect("decodes");
@@ -162,7 +163,7 @@ fn fields_that_a_newer_version_adds_to_a_message_do_not_break_it() {
 
 #[test]
 fn an_entry_of_a_newer_version_is_refused_and_never_skipped() {
-    let known = String::from_utf8(kept("append.json")).expect("text");
+    let known = String::from_utf8(fixture("append.json")).expect("text");
     for (newer, what) in [
         (known.replace(r#""kind":"drain""#, r#""kind":"evacuate""#), "unknown variant `evacuate`"),
         (known.replace(r#""draining":true"#, r#""draining":true,"percent":30"#), "percent`"),
@@ -191,7 +192,7 @@ async fn a_file_of_this_version_is_what_it_was() {
     }
     let mut dump = Dump::of(&path);
     dump.meta.remove("id");
-    assert_kept("store.json", &serde_json::to_vec_pretty(&dump).expect("serializable"));
+    assert_fixture("store.json", &serde_json::to_vec_pretty(&dump).expect("serializable"));
 
     let (mut log, machine) = store::open(&path, &store::Disk::Real).expect("opens again");
     assert_eq!(log.read_vote().await.expect("readable"), Some(every::vote()));
@@ -206,8 +207,8 @@ async fn a_file_of_this_version_is_what_it_was() {
 #[tokio::test]
 async fn a_file_with_what_only_another_version_knows_is_refused_with_what_to_do() {
     let dump = || {
-        let mut dump: Dump = serde_json::from_slice(&kept("store.json")).expect("a dump");
-        // Its pieces are not in the dump.
+        let mut dump: Dump = serde_json::from_slice(&fixture("store.json")).expect("a dump");
+        // The snapshot's chunks are not in the dump.
         dump.meta.retain(|name, _| name != "snapshot" && name != "purged");
         dump
     };
@@ -229,7 +230,7 @@ async fn a_file_with_what_only_another_version_knows_is_refused_with_what_to_do(
     let entry = newer.log.values_mut().next().expect("an entry");
     *entry = entry.replacen(r#""kind":"#, r#""urgent":true,"kind":"#, 1);
     assert!(refusal(&newer).contains("`payload.Normal.command.urgent`"), "{}", refusal(&newer));
-    let image = String::from_utf8(kept("snapshot.json")).expect("text");
+    let image = String::from_utf8(fixture("snapshot.json")).expect("text");
     let newer = image.replacen(r#""registry":{"#, r#""registry":{"quotas":{"us-east":5},"#, 1);
     let refused = Encoded::new(newer.into_bytes()).read().map(drop).expect_err("refused").to_string();
     assert!(refused.contains("`registry.quotas`"), "{refused}");
@@ -251,7 +252,7 @@ async fn a_snapshot_that_the_disk_changed_is_an_error() {
         {
             let mut pieces = transaction.open_table(PIECES).expect("opens");
             let piece = pieces.get((0, 0)).expect("readable").expect("there").value().to_vec();
-            // Still JSON, and a registry: another port.
+            // Change a port, so that the snapshot is still valid JSON of a registry.
             let changed = String::from_utf8(piece).expect("text").replacen("5432", "5433", 1);
             pieces.insert((0, 0), changed.as_bytes()).expect("inserted");
         }

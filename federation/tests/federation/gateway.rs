@@ -1,4 +1,4 @@
-//! A gateway in this process with just enough around it to be reached; the benches use it too.
+//! A minimal in-process gateway that peers can reach. The benches use it too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,33 +26,33 @@ pub(crate) const TIMING: Timing = Timing {
     election_min: Duration::from_millis(300),
     election_max: Duration::from_millis(600),
 };
-/// A voter that is gone is soon replaced, where there is another.
+/// A lost voter is replaced soon, if there is a replacement.
 pub(crate) const VOTING: Voting = Voting { seats: 5, replace_after: Duration::from_secs(3) };
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(2) };
-/// Generous: what is waited for takes milliseconds unless the machine is very busy.
+/// A generous timeout: conditions take milliseconds unless the machine is very busy.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 
-/// A gateway with just enough around it to be reached: its replica and a TLS listener.
+/// A minimal gateway: its replica and a TLS listener.
 pub(crate) struct Gateway {
     pub(crate) handle: Handle,
     pub(crate) replica: Replica,
     tasks: TaskTracker,
     stop: CancellationToken,
     pub(crate) address: SocketAddr,
-    /// By how many seconds its clock is ahead.
+    /// The offset of its clock, in seconds ahead.
     pub(crate) ahead: Arc<AtomicU64>,
-    /// Whom it trusts.
+    /// Its credentials and trust bundle.
     pub(crate) identity: LiveIdentity,
 }
 
-/// A place for a gateway: its directory and its listener outlive the gateway's restarts.
+/// A gateway's directory and name, which outlive its restarts.
 pub(crate) struct Place {
     pub(crate) dir: TempDir,
     pub(crate) name: GatewayName,
 }
 
 impl Place {
-    /// For the gateway of a new cluster, in a region of its own.
+    /// Creates the directory and listener for the gateway of a new cluster, in a region of its own.
     pub(crate) async fn new(cluster: &str) -> (Self, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let name = GatewayName {
@@ -76,7 +76,7 @@ impl Gateway {
         Self::run_at(TIMING, member, listener).await
     }
 
-    /// Runs with another timing than the tests'.
+    /// Runs with a timing other than the tests' default.
     pub(crate) async fn run_at(timing: Timing, mut member: Member, listener: TcpListener) -> Self {
         let identity = LiveIdentity::new();
         let credentials = &member.credentials;
@@ -99,7 +99,7 @@ impl Gateway {
                 let Ok((stream, from)) = listener.accept().await else { return };
                 let (acceptor, identity) = (acceptor.clone(), identity.clone());
                 let (gateways, joins, join_sni) = (gateways.clone(), joins.clone(), join_sni.clone());
-                // As a gateway's listener does: without it an answer may wait 40 ms for an acknowledgement.
+                // As in a gateway's listener: without `TCP_NODELAY`, a response may wait 40 ms for an ACK.
                 if stream.set_nodelay(true).is_err() {
                     continue;
                 }

@@ -66,19 +66,19 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
     for gateway in [&east, &west, &eu] {
         gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
     }
-    // The leader goes; the two others elect one of them and take writes.
+    // The leader stops; the other two elect a new one and accept writes.
     let east_address = east.address;
     east.stop().await;
     west.handle.propose(set_export(9080)).await.expect("two of three agree");
-    // The other may lead: a follower hears of the commit with the next message.
+    // The other gateway may be the leader, and a follower learns of the commit only with the next message.
     west.sees("the export", |registry| registry.exports().contains_key(&reviews())).await;
-    // A second one goes; what is agreed stays readable, and its age shows.
+    // A second gateway stops; committed state stays readable, and is reported as stale.
     eu.stop().await;
     west.stands("staleness", |status| status.stale_since.is_some()).await;
     assert!(west.handle.registry().borrow().exports().contains_key(&reviews()));
     let refused = tokio::time::timeout(SOON, west.handle.propose(set_export(9081))).await.expect("gives up");
     assert!(matches!(refused, Err(ProposeError::NoQuorum { .. })), "{refused:?}");
-    // The first comes back with its data: there is a quorum again, and nothing agreed is lost.
+    // The first gateway returns with its data: there is a quorum again, and nothing committed is lost.
     let listener = TcpListener::bind(east_address).await.expect("binds again");
     let member = member::resume(&east_place.name, &east_place.data()).expect("reads").expect("a member");
     let east = Gateway::run(member, listener).await;
@@ -102,7 +102,7 @@ async fn a_voter_that_is_gone_is_replaced_so_that_another_may_go_too() {
     eu.stop().await;
     east.stands("another one votes", |status| status.voters == [1, 2, 4]).await;
     ap.stands("it knows", |status| status.role == Role::Follower).await;
-    // The root's key went to the newcomer among the voters, so that the next loss leaves somebody who can sign.
+    // The root key is sealed to the new voter, so that a gateway can still sign after the next loss.
     east.sees("the root sealed to it", |registry| {
         registry.trust().is_some_and(|trust| trust.is_keeper(&trust.issuer().key, 4))
     })
@@ -114,7 +114,8 @@ async fn a_voter_that_is_gone_is_replaced_so_that_another_may_go_too() {
     }
 }
 
-/// Administrators name the voters with the keepers of the root's key. A leader that is not among them hands over.
+/// By naming the keepers of the root key, administrators also choose the voters. A leader that is not among them
+/// transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
 async fn clusters_that_administrators_named_vote_alone_and_lead() {
     let (_east_place, east) = founder().await;
@@ -149,7 +150,7 @@ async fn a_leader_whose_clock_jumps_ahead_stamps_nothing_and_leads_no_more() {
     let year = 365 * 24 * 3600;
     east.ahead.store(year, Ordering::Relaxed);
 
-    // Its own writes and others' are agreed all the same, by a leader whose clock is right.
+    // Its own writes and those of others are still committed, by a leader whose clock is right.
     east.handle.propose(set_export(9080)).await.expect("agreed");
     west.handle.propose(set_export(9081)).await.expect("agreed");
     west.stands("another leader", |status| status.leader.is_some_and(|leader| leader != 1)).await;
@@ -162,7 +163,7 @@ async fn a_leader_whose_clock_jumps_ahead_stamps_nothing_and_leads_no_more() {
         assert!(latest < Some((SystemTime::now() + Duration::from_secs(60)).into()), "{latest:?}");
     }
 
-    // It follows meanwhile, and is a replica like any once its clock is right.
+    // The gateway follows meanwhile, and is an ordinary replica again once its clock is right.
     east.ahead.store(0, Ordering::Relaxed);
     eu.stop().await;
     east.handle.propose(set_export(9082)).await.expect("its vote is needed, and counts");
@@ -180,14 +181,14 @@ async fn a_gateway_that_moved_tells_its_address() {
     let west = Gateway::run(member, listener).await;
     west.stands("replication", |status| status.applied > 0 && status.role == Role::Learner).await;
     west.stop().await;
-    // It restarts elsewhere.
+    // The gateway restarts at another address.
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let moved = listener.local_addr().expect("bound");
     place.name.east_west = moved;
     let member = member::resume(&place.name, &place.data()).expect("reads").expect("a member");
     let west = Gateway::run(member, listener).await;
     east.sees("the new address", |registry| registry.nodes().values().any(|node| node.east_west == moved)).await;
-    // Replication follows it there.
+    // Replication resumes at the new address.
     east.handle.propose(set_export(9080)).await.expect("agreed");
     west.sees("the export", |registry| registry.exports().contains_key(&reviews())).await;
     west.stop().await;
@@ -211,27 +212,27 @@ async fn every_bad_token_has_its_own_answer_and_changes_nothing() {
     east.handle.propose(Command::RevokeToken { id: revoked.id.clone() }).await.expect("revokes");
     let before = east.handle.registry().borrow().revision();
 
-    // Wrong for this configuration: told without asking anyone.
+    // A token that does not match the configuration is refused locally.
     let mut elsewhere = Place::new("eu-central").await.0;
     assert!(matches!(refusal(&elsewhere, &good).await, EnrollError::WrongCluster { .. }));
     elsewhere.name.federation = "other.mesh".parse().expect("valid");
     assert!(matches!(refusal(&elsewhere, &good).await, EnrollError::WrongFederation { .. }));
-    // A root that is not the federation's: told before the secret leaves.
+    // A root that is not the federation's is detected before the secret is sent.
     let foreign = BearerToken { root: sha256(b"another root"), ..good.clone() };
     assert!(matches!(refusal(&place, &foreign).await, EnrollError::WrongRoot { .. }));
-    // Told by the registry.
+    // The registry refuses these.
     let tampered = BearerToken { secret: TokenSecret::from_slice(&[7; 32]).expect("32 bytes"), ..good.clone() };
     assert!(matches!(refusal(&place, &tampered).await, EnrollError::Refused(Refusal::TokenSecretMismatch)));
     let unknown = BearerToken { id: "00000000000000ff".parse().expect("valid"), ..good.clone() };
     assert!(matches!(refusal(&place, &unknown).await, EnrollError::Refused(Refusal::TokenUnknown)));
     assert!(matches!(refusal(&place, &expired).await, EnrollError::Refused(Refusal::TokenExpired)));
     assert!(matches!(refusal(&place, &revoked).await, EnrollError::Refused(Refusal::TokenRevoked)));
-    // Nobody there.
+    // The contact is unreachable.
     let nowhere = BearerToken { contacts: vec![([127, 0, 0, 1], 1).into()], ..good.clone() };
     assert!(matches!(refusal(&place, &nowhere).await, EnrollError::Unreachable { .. }));
     assert_eq!(east.handle.registry().borrow().revision(), before, "nothing was written");
 
-    // The good one works, and again for the same key; for another key it is used.
+    // The good token works once; for another key it is refused as used.
     let joined = member::join(&place.name, &place.data(), &good, PATIENCE, &Connect::tcp()).await.expect("joins");
     assert_eq!(joined.node, 2);
     let (other, _listener) = Place::new("us-west").await;
@@ -255,7 +256,7 @@ async fn of_many_concurrent_redemptions_one_wins() {
     for attempt in attempts.collect::<Vec<_>>() {
         match attempt.await.expect("no panic") {
             Ok(node) => admitted.push(node),
-            // Those that came while the bound on joins at once was reached gave up after their deadline.
+            // Attempts that hit the limit on concurrent joins gave up after their deadline.
             Err(EnrollError::Refused(Refusal::TokenUsed) | EnrollError::Unreachable { .. }) => {}
             Err(error) => panic!("{error}"),
         }
@@ -267,7 +268,7 @@ async fn of_many_concurrent_redemptions_one_wins() {
     east.stop().await;
 }
 
-/// What a newcomer says of itself, with its keys on disk.
+/// Builds a newcomer's introduction, and stores its keys on disk.
 fn introduction(place: &Place) -> Introduction {
     let keys = GatewayKeys::load_or_generate(&place.data().next_identity()).expect("saves");
     let opening_key = OpeningKey::generate().expect("generates");
@@ -287,12 +288,12 @@ async fn a_join_whose_answer_was_lost_is_the_same_join_again() {
     let (_east_place, east) = founder().await;
     let (place, _listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
-    // The newcomer's keys are on disk before it asks. Its redemption is agreed, but it dies before it hears.
+    // The newcomer's keys are on disk before it asks. Its redemption is committed, but it crashes before the reply.
     let newcomer = introduction(&place);
     let redeem = Command::RedeemToken { id: token.id.clone(), secret_hash: token.secret.hash(), newcomer, from: None };
     let first = east.handle.propose(redeem).await.expect("redeems");
     assert_eq!(first, Outcome::Admitted { node: 2 });
-    // It starts again with the same token.
+    // The newcomer restarts with the same token.
     let member = member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.expect("joins");
     assert_eq!(member.node, 2);
     assert_eq!(east.handle.registry().borrow().nodes().len(), 2);
@@ -313,7 +314,7 @@ async fn a_join_outlives_the_leader_that_took_it() {
             })
             .await;
     }
-    // The redemption is agreed, and the leader is gone.
+    // The redemption is committed, and then the leader stops.
     let (place, _listener) = Place::new("ap-south").await;
     let mut token = east.mint(&place, Duration::from_secs(60)).await;
     let newcomer = introduction(&place);
@@ -321,7 +322,7 @@ async fn a_join_outlives_the_leader_that_took_it() {
     assert_eq!(east.handle.propose(redeem).await.expect("redeems"), Outcome::Admitted { node: 4 });
     eu.sees("the redemption", |registry| registry.nodes().contains_key(&4)).await;
     east.stop().await;
-    // Another gateway finishes the same join, with certificates that another keeper signed if that one had not.
+    // Another gateway finishes the same join. If the old leader had not signed yet, another keeper does.
     token.contacts = vec![eu.address];
     let patience = Patience { attempt: Duration::from_secs(10), deadline: SOON };
     let member = member::join(&place.name, &place.data(), &token, patience, &Connect::tcp()).await.expect("joins");
@@ -349,7 +350,7 @@ async fn a_source_that_guesses_is_held_off_and_costs_no_write() {
         }
     };
     assert!(guesses >= 10 && held_off.contains("too many failed joins"), "after {guesses} guesses: {held_off}");
-    // A good token from the same place has to wait as well: until it is checked it is a guess like any other.
+    // A valid token from the same address is limited too: it cannot be distinguished from a guess before it is checked.
     assert!(matches!(refusal(&place, &good).await, EnrollError::Unreachable { .. }));
     assert_eq!(east.handle.registry().borrow().revision(), before, "nothing was written");
     east.stop().await;

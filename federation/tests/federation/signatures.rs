@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::{Gateway, export, founder, joined, set_export};
 
-/// Writes at once: more than the registry remembers signatures of one gateway.
+/// Concurrent writes: more than the number of signatures that the registry remembers for one gateway.
 const WRITES: usize = 200;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +32,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
         written.expect("agreed");
     }
 
-    // A gateway that restarts goes on counting.
+    // A restarted gateway continues its sequence numbers.
     let address = west.address;
     west.stop().await;
     let listener = TcpListener::bind(address).await.expect("binds again");
@@ -43,7 +43,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     west.stop().await;
     east.stop().await;
 
-    // What a replica does with entries that a leader with modified software sends.
+    // Apply entries as a leader with modified software would send them.
     let (mut log, mut machine) = store::open(&east_place.data().registry(), &Disk::Real).expect("opens");
     let entries = log.try_get_log_entries(..).await.expect("read");
     let is_wests = |entry: &&Entry| entry.origin == west_place.name.cluster;
@@ -53,7 +53,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     let genuine = writes.flat_map(|batch| batch.entries()).rfind(is_wests).expect("its last one").clone();
     let signature = genuine.signature.clone().expect("signed");
     let at = entries.last().expect("an entry").log_id;
-    // The others are in the snapshot that was built when signatures were required.
+    // Earlier entries are in the snapshot that was built when signatures became required.
     let (last, _) = machine.applied_state().await.expect("read");
     machine.apply(entries.into_iter().filter(|entry| Some(entry.log_id) > last)).await.expect("applied");
 

@@ -1,4 +1,4 @@
-//! The registry as a whole: to a learner that joins a large one while writes go on, and from those who may not send it.
+//! Snapshot transfer: to a learner that joins a large registry during writes, and from senders that must be refused.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,9 +27,10 @@ use tonic::Code;
 
 use super::{Gateway, PATIENCE, Place, SOON, export, founder, joined, set_export};
 
-/// As many as the issue says, which one cluster may export.
+/// The size of a large registry. One cluster's quota allows this many exports.
 const EXPORTS: usize = 50_000;
-/// No write waits longer than the Raft library's own timeouts would let pass unseen, on a machine that is busy with tests.
+/// The limit for one write: as much delay as the Raft library's own timeouts could hide on a machine that is busy with
+/// tests.
 const SLOWEST_WRITE_MAX: Duration = Duration::from_secs(5);
 
 fn service(number: usize) -> ServiceName {
@@ -65,7 +66,7 @@ async fn large_founder() -> (Place, Gateway) {
     (place, gateway)
 }
 
-/// Writes one export after the other until told to stop. Returns how long each took.
+/// Writes one export after the other until `stop` is cancelled. Returns how long each took.
 async fn write_on(handle: Handle, stop: CancellationToken) -> Vec<Duration> {
     let mut took = Vec::new();
     for port in (1_000..60_000).cycle() {
@@ -92,7 +93,7 @@ async fn a_learner_joins_a_large_registry_while_writes_go_on() {
     let (_west_place, west) = joined("us-west", &east).await;
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;
     let arrived = joining.elapsed();
-    // It follows what is written meanwhile.
+    // The learner catches up with the writes made meanwhile.
     let written = east.handle.registry().borrow().revision();
     west.sees("what was written meanwhile", |registry| registry.revision() >= written).await;
     stop.cancel();
@@ -113,7 +114,7 @@ async fn a_learner_joins_a_large_registry_while_writes_go_on() {
     east.stop().await;
 }
 
-/// A link to a gateway that can be cut: all connections at once, and new ones come up again.
+/// A TCP proxy to a gateway. A cut closes all open connections; new ones succeed.
 struct Link {
     cut: watch::Sender<()>,
     /// Bytes that went to the gateway.
@@ -121,7 +122,7 @@ struct Link {
 }
 
 impl Link {
-    /// From `listener` to the gateway at `to`.
+    /// Forwards from `listener` to the gateway at `to`.
     fn new(listener: TcpListener, to: SocketAddr) -> Self {
         let (cut, cuts) = watch::channel(());
         let inward = Arc::<AtomicU64>::default();
@@ -186,7 +187,7 @@ async fn a_transfer_whose_link_is_cut_again_and_again_goes_on_where_it_was() {
     east.stop().await;
 }
 
-/// Sends the first piece to `to`, over a connection of its own, as `from`.
+/// Sends the first chunk to `to`, over a new connection, as `from`.
 async fn send_piece(from: &Gateway, to: &Gateway, head: &Value, data: &[u8]) -> Result<Value, tonic::Status> {
     send_piece_at(0, from, to, head, data).await
 }
@@ -229,7 +230,7 @@ async fn a_snapshot_is_taken_only_from_who_leads_and_only_whole() {
     let term = eu.handle.status().borrow().term;
     let code = |sent: Result<Value, tonic::Status>| sent.expect_err("refused").code();
 
-    // Who leads no more hears whom they follow now; who never led, that it is not who it says.
+    // A sender with a stale term is answered with the current vote; a sender that claims another node's id is denied.
     let stale = send_piece(&west, &eu, &head(0, 2, 3, sha256(b"abc")), b"abc").await.expect("an answer");
     assert!(stale["Ok"]["settled"]["leader_id"]["term"].as_u64() >= Some(1), "{stale}");
     assert_eq!(
@@ -237,7 +238,7 @@ async fn a_snapshot_is_taken_only_from_who_leads_and_only_whole() {
         Code::PermissionDenied
     );
 
-    // A gateway that claims to lead can send what it likes: nothing of it is installed, and nothing breaks.
+    // A gateway that claims to lead can send arbitrary bytes: nothing is installed, and nothing breaks.
     let claims = term + 1;
     let far = head(u64::MAX, 2, 3, sha256(b"abc"));
     assert_eq!(code(send_piece(&west, &eu, &far, b"abc").await), Code::InvalidArgument);
@@ -264,7 +265,7 @@ async fn a_snapshot_is_taken_only_from_who_leads_and_only_whole() {
     eu.sees("it", |registry| registry.requires_signatures()).await;
     assert_eq!(code(send_piece(&west, &eu, &head(claims, 2, 5, sha256(b"fghij")), b"fgh").await), Code::Unavailable);
 
-    // One that was fenced is not heard at all.
+    // A fenced gateway is refused outright.
     let fence = Command::Fence { cluster: "us-west".parse().expect("valid"), why: "a test".to_owned() };
     east.handle.propose(fence).await.expect("fenced");
     eu.sees("the fence", |registry| !registry.denied().is_empty()).await;

@@ -1,4 +1,4 @@
-//! Gateways of other versions, spoken for by hand: what they send, over their own connections.
+//! Gateways of other versions, imitated with handcrafted messages over real gateway connections.
 
 use isthmus_federation::protocol::{EARLIEST, LATEST};
 use isthmus_federation::raft::types::PeerAddress;
@@ -19,7 +19,7 @@ fn client(from: &Gateway, to: &Gateway) -> RaftClient<tonic::transport::Channel>
     RaftClient::new(from.handle.dialer().channel(&PeerAddress::from(&registry.nodes()[&node])))
 }
 
-/// Of a term that is over: it is answered, and changes nothing.
+/// A vote request with a stale term: it is answered, and changes nothing.
 fn stale_vote() -> Value {
     json!({"vote": {"leader_id": {"term": 0, "node_id": 2}, "committed": false}, "last_log_id": null})
 }
@@ -41,11 +41,11 @@ async fn the_version_before_is_answered_and_one_that_is_too_far_away_hears_what_
     let (_west_place, west) = joined("us-west", &east).await;
     west.stands("replication", |status| status.applied > 0).await;
 
-    // Isthmus 0.1.0 calls its first message protocol 2, and tells that it speaks 3.
+    // Isthmus 0.1.0 labels its first message as protocol 2, and advertises protocol 3.
     let reply = vote(&west, &east, 2, spoken(2, 3)).await.expect("an answer");
     assert_eq!((reply.format, reply.spoken.map(|own| (own.earliest, own.latest))), (3, Some((EARLIEST, LATEST))));
     assert_eq!(vote(&west, &east, LATEST, spoken(LATEST, LATEST + 1)).await.expect("an answer").format, LATEST);
-    // Who took this gateway for a later version hears what it is, and asks anew.
+    // A sender that assumed a later version here is refused with the supported range, so that it can retry.
     let mistaken = vote(&west, &east, LATEST + 1, spoken(LATEST, LATEST + 1)).await.expect_err("refused");
     assert_eq!(mistaken.code(), Code::FailedPrecondition);
 
@@ -89,7 +89,7 @@ async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
     assert!(refused.message().contains("unknown variant `evacuate`"), "{refused}");
     assert!(refused.message().contains("upgrade this gateway"), "{refused}");
 
-    // Nothing of it is in the log, and what the own leader writes goes on.
+    // The entry is not in the log, and the real leader's writes still replicate.
     assert_eq!(*west.handle.registry().borrow(), before);
     east.handle.propose(set_export(9080)).await.expect("agreed");
     west.sees("the export", |registry| registry.exports().contains_key(&reviews())).await;

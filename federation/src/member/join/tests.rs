@@ -35,15 +35,15 @@ async fn a_contact_that_hangs_up_is_not_said_to_be_out_of_reach_only() {
             drop(contact.accept().await);
         }
     };
-    let told = tokio::select! {
-        told = refusal(&token) => told,
+    let message = tokio::select! {
+        message = refusal(&token) => message,
         () = hang_up => unreachable!("it never ends"),
     };
-    assert!(told.contains("it closed the connection: is it a gateway of acme.mesh?"), "{told}");
+    assert!(message.contains("it closed the connection: is it a gateway of acme.mesh?"), "{message}");
 }
 
 #[tokio::test]
 async fn a_token_for_another_cluster_may_be_a_workload_token() {
-    let told = refusal(&token("us-east", ([127, 0, 0, 1], 1).into())).await;
-    assert!(told.contains("check `cluster`, and that it is no workload token"), "{told}");
+    let message = refusal(&token("us-east", ([127, 0, 0, 1], 1).into())).await;
+    assert!(message.contains("check `cluster`, and that it is no workload token"), "{message}");
 }

@@ -1,4 +1,5 @@
-//! The pre-vote (§9.6 of Ongaro's thesis): voters ask each other whether they would vote, and how far apart they are.
+//! The pre-vote (§9.6 of Ongaro's thesis): voters ask each other whether they would vote, and measure their round
+//! trips.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -21,18 +22,18 @@ use crate::raft::types::LogId;
 use crate::rpc::caller::{self, GatewayCaller};
 use crate::rpc::peer::{Peer, check_sender};
 
-/// Whether most of each council are among the `willing`. While voters change there are two.
-fn is_quorum(willing: &BTreeSet<NodeId>, councils: &[BTreeSet<NodeId>]) -> bool {
-    councils.iter().all(|council| council.intersection(willing).count() > council.len() / 2)
+/// Whether `willing` contains a majority of each voter set. During joint consensus there are two sets.
+fn is_quorum(willing: &BTreeSet<NodeId>, configs: &[BTreeSet<NodeId>]) -> bool {
+    configs.iter().all(|config| config.intersection(willing).count() > config.len() / 2)
 }
 
 impl Election {
-    /// Whether most voters would vote for this replica.
+    /// Whether a majority of the voters would vote for this replica.
     pub(super) async fn would_be_elected(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> bool {
-        let councils = self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
+        let configs = self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
         let mut answers = self.canvass(own, voters).await;
         let mut willing = BTreeSet::from([own]);
-        while !is_quorum(&willing, &councils) {
+        while !is_quorum(&willing, &configs) {
             match answers.next().await {
                 Some((voter, Some(opinion))) if opinion.would_vote => {
                     willing.insert(voter);
@@ -45,8 +46,8 @@ impl Election {
         self.is_abandoned()
     }
 
-    /// Asks all other voters for their opinion of this replica. Opinions come as they are given, in good time or not at
-    /// all.
+    /// Sends a pre-vote request to all other voters. Responses are yielded as they arrive, with `None` for a timeout or
+    /// an error.
     async fn canvass(
         &self,
         own: NodeId,
@@ -87,13 +88,13 @@ impl Election {
         }
     }
 
-    /// Measures how far the other voters are, and hears how far they are from each other.
+    /// Measures the round trips to the other voters, and collects their median round trips.
     pub(super) async fn sound(&self, own: NodeId, voters: &BTreeSet<NodeId>) {
         let mut answers = self.canvass(own, voters).await;
         while answers.next().await.is_some() {}
     }
 
-    /// Of a question that costs nothing to answer: those of a leader wait for disks.
+    /// Records the round trip of a pre-vote. A leader's appends would not do, because they wait for disks.
     fn note_round_trip(&self, voter: NodeId, round_trip: Duration) {
         let mut measured = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         if measured.len() >= NODES_MAX {
@@ -124,7 +125,7 @@ fn median(mut round_trips: Vec<Duration>) -> Option<Duration> {
     round_trips.get(round_trips.len().checked_sub(1)? / 2).copied()
 }
 
-/// Answers voters.
+/// Serves the election RPCs.
 pub(crate) struct ElectionService(Election, Leadership);
 
 impl ElectionService {
@@ -132,7 +133,7 @@ impl ElectionService {
         Self(election, leadership)
     }
 
-    /// A candidacy of a member, as whom it says.
+    /// Checks that a candidacy comes from the member that it names.
     fn receive(&self, request: Request<Candidacy>) -> Result<(GatewayCaller, Candidacy), Status> {
         let caller = caller::gateway(&request)?;
         let candidacy = request.into_inner();
@@ -161,7 +162,7 @@ impl election_server::Election for ElectionService {
         let election = &self.0;
         let has_all = last_of(&candidacy) >= election.last_entry().await;
         let metrics = election.raft.metrics().borrow().clone();
-        // Asked now, so that the vote itself is not held up.
+        // Start the check during the pre-vote, so that it does not delay the vote itself.
         let votes = self.1.votes(&caller, candidacy.node, &metrics);
         let distance = election.own_distance(metrics.id, &voters(&metrics));
         Ok(Response::new(Opinion {
@@ -201,12 +202,12 @@ mod tests {
 
     #[test]
     fn while_voters_change_most_of_both_councils_have_to_be_willing() {
-        let councils = |ids: &[&[NodeId]]| ids.iter().map(|ids| ids.iter().copied().collect()).collect::<Vec<_>>();
+        let configs = |ids: &[&[NodeId]]| ids.iter().map(|ids| ids.iter().copied().collect()).collect::<Vec<_>>();
         let willing = BTreeSet::from([1, 2]);
-        assert!(is_quorum(&willing, &councils(&[&[1, 2, 3]])));
-        assert!(is_quorum(&willing, &councils(&[&[1, 2, 3], &[1, 2, 4]])));
-        assert!(!is_quorum(&willing, &councils(&[&[1, 2, 3], &[2, 3, 4]])));
-        assert!(!is_quorum(&willing, &councils(&[&[1, 2, 3, 4]])));
+        assert!(is_quorum(&willing, &configs(&[&[1, 2, 3]])));
+        assert!(is_quorum(&willing, &configs(&[&[1, 2, 3], &[1, 2, 4]])));
+        assert!(!is_quorum(&willing, &configs(&[&[1, 2, 3], &[2, 3, 4]])));
+        assert!(!is_quorum(&willing, &configs(&[&[1, 2, 3, 4]])));
     }
 
     fn ms(millis: u64) -> Duration {

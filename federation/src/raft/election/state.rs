@@ -1,4 +1,5 @@
-//! What the parts of an election share: who was heard when, how far away the voters are, and whether this replica may speak.
+//! State shared by the election modules: when a leader was last heard, the voters' round trips, and whether heartbeats
+//! are enabled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,9 +21,9 @@ use crate::raft::writer::{Rest, Writer};
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::Peer;
 
-/// How often a replica looks whether it is time for something: a small part of any patience.
+/// The tick of the election loop: a small fraction of any timeout.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long what a voter told of its distance counts.
+/// How long a voter's reported distance is valid.
 pub(super) const DISTANCE_FRESH: Duration = Duration::from_secs(60);
 
 /// One replica's part in elections. Clones share it.
@@ -42,11 +43,11 @@ pub(crate) struct Election {
 }
 
 pub(super) struct Shared {
-    /// When a leader was last heard, or a vote given.
+    /// The time at which a leader was last heard, or a vote granted.
     heard: Mutex<Instant>,
-    /// How far away other voters are.
+    /// The round-trip times to other voters.
     pub(super) round_trips: Mutex<BTreeMap<NodeId, Duration>>,
-    /// How far they say that they are from the others.
+    /// The distance that each voter reported: its median round trip to the others.
     pub(super) distances: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
     pub(super) handing_over: AtomicBool,
 }
@@ -92,8 +93,8 @@ impl Election {
         self.log.clone().get_log_state().await.ok()?.last_log_id
     }
 
-    /// Lets this replica be heard as a leader, or not. One that is not heard takes no writes either, and sends none: that
-    /// would be heard.
+    /// Enables or suspends heartbeats. A suspended leader also accepts no writes and sends no entries, which would act
+    /// as heartbeats.
     pub(super) fn speak(&self, aloud: bool) {
         if aloud && self.shared.handing_over.load(Ordering::Relaxed) {
             return;
@@ -104,7 +105,7 @@ impl Election {
     }
 
     pub(super) async fn stand(&self) {
-        // Fails only when the replica has stopped, which its status tells.
+        // Fails only when the replica has stopped, which its status reports.
         let _ = self.raft.trigger().elect().await;
     }
 }

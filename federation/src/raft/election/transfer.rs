@@ -16,30 +16,30 @@ use tonic::{Request, Status};
 use super::state::{DISTANCE_FRESH, Election, LOOK_INTERVAL, voters};
 use crate::raft::config::lease;
 
-/// How much nearer another has to be for a leader to make way: a handover holds writes up for about a second.
+/// The minimum gain in round-trip time that justifies a transfer, which delays writes for about a second.
 const GAIN_MIN: Duration = Duration::from_millis(10);
 
-/// Voters that could lead at once, with how far they say that they are from the others.
+/// The voters that could lead at once, each with its reported median round trip to the others.
 type Candidates = BTreeMap<NodeId, Option<Duration>>;
 
-/// Why a leader did not hand over.
+/// The reason that leadership was not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotHandedOver {
-    /// Nothing to hand over.
+    /// This replica is not the leader.
     #[error("this gateway does not lead the registry")]
     DoesNotLead,
-    /// Nobody to hand over to.
+    /// No other voter is caught up and responsive.
     #[error("no other voter is in step and answers")]
     NoSuccessor,
-    /// One at a time.
+    /// Another transfer is in progress.
     #[error("it is being handed over already")]
     UnderWay,
-    /// Nobody leads in its place yet: the others will elect one.
+    /// The successor was not elected in time. The other voters will elect a leader.
     #[error("the successor was not elected in time")]
     NotElected,
 }
 
-/// A handover under way, of which there is one at a time. However it ends, this replica is heard again, if it leads still.
+/// A guard for the one transfer in progress. Dropping it resumes heartbeats, if this replica still leads.
 struct HandingOver<'a>(&'a Election);
 
 impl<'a> HandingOver<'a> {
@@ -73,7 +73,7 @@ impl Election {
         others.map(|voter| (voter, fresh(voter))).collect()
     }
 
-    /// Hands over to a voter that is much better placed, if there is one. Returns whether it was tried.
+    /// Transfers leadership to a much better placed voter, if there is one. Returns whether a transfer was attempted.
     pub(super) async fn make_way(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> bool {
         let Some(distance) = self.own_distance(own, voters) else { return false };
         if better(distance, &self.candidates(own, voters)).is_none() {
@@ -91,8 +91,8 @@ impl Election {
         self.hand_over_to(nearest).await
     }
 
-    /// Takes no more writes, waits for a successor that has all of them, falls silent until voters are free to vote for
-    /// another, and lets it stand.
+    /// Stops accepting writes, waits for a successor that has all entries, suspends heartbeats until the leader lease
+    /// expires, and asks the successor to start an election.
     async fn hand_over_to(&self, choose: impl Fn(&Candidates) -> Option<NodeId>) -> Result<NodeId, NotHandedOver> {
         let metrics = self.raft.metrics().borrow().clone();
         if !metrics.state.is_leader() {
@@ -114,7 +114,7 @@ impl Election {
         });
         let successor = chosen.await.map_err(|_| NotHandedOver::NoSuccessor)?;
         self.speak(false);
-        // As long as the library's voters keep to a leader that they heard.
+        // Wait for the leader lease, during which the library's voters refuse other candidates.
         tokio::time::sleep(lease(self.timing) + LOOK_INTERVAL).await;
         let elected = timeout(self.timing.heartbeat * 3, self.have_stand(own, successor)).await;
         elected.unwrap_or(Err(NotHandedOver::NotElected)).map(|()| successor)
@@ -135,13 +135,13 @@ impl Election {
     }
 }
 
-/// The candidate that is nearest to all others; any, where none told.
+/// The candidate with the shortest distance to the others; any candidate if none reported a distance.
 fn nearest(candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
     let distance = |candidate: &(&NodeId, &Option<Duration>)| candidate.1.unwrap_or(Duration::MAX);
     candidates.iter().min_by_key(distance).map(|(candidate, _)| *candidate)
 }
 
-/// The candidate for which a leader at that distance makes way: one that is nearer by a third, and by [`GAIN_MIN`].
+/// The candidate to which a leader with distance `own` yields: one that is nearer by a third, and by [`GAIN_MIN`].
 fn better(own: Duration, candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
     let candidate = nearest(candidates)?;
     let distance = (*candidates.get(&candidate)?)?;

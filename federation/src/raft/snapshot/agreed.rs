@@ -1,11 +1,12 @@
-//! Snapshots are not signed. Instead, all replicas build them of the same states, and a receiver asks other clusters for the digest of theirs.
+//! Snapshots are not signed. Instead, all replicas build them at the same log positions, and a receiver asks other
+//! clusters for their digests.
 //!
-//! | answers | a leader's snapshot |
+//! | witnesses | the leader's snapshot |
 //! | --- | --- |
-//! | at least as many have it as have another one | is accepted |
-//! | more have another one | is refused |
-//! | none of them has come that far | is refused, unless fewer than three clusters vote: the leader may then be the only one that has |
-//! | nobody answers | is accepted: the leader may be the only one that this gateway reaches |
+//! | at least as many have the same digest as a different one | is accepted |
+//! | more have a different digest | is refused |
+//! | none has reached that position | is refused, unless fewer than three clusters vote: the leader may then be the only one that has |
+//! | none answers | is accepted: the leader may be the only one that this gateway reaches |
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,13 +34,13 @@ use crate::rpc::peer::PeerAddress;
 /// Pause before each request to build a snapshot. A snapshot that was just installed counts by then, and the Raft library ignores requests while it
 /// builds another one.
 const BUILD_PAUSE: Duration = Duration::from_secs(1);
-/// Gateways that are asked about one snapshot. The next question goes to others.
+/// Gateways that are asked about one snapshot. The next check asks others.
 const WITNESSES_MAX: usize = 15;
 /// How long they may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Before they are asked again about a snapshot that was refused.
+/// Pause before they are asked again about a refused snapshot.
 const ASK_PAUSE: Duration = Duration::from_secs(1);
-/// Clusters that vote, from which on others have what the leader has.
+/// The number of voting clusters from which on another cluster must have the leader's committed entries.
 const SHARED_FROM: usize = 3;
 
 /// Has the Raft library build each snapshot that is due.
@@ -67,19 +68,19 @@ pub(crate) struct Agreement {
     dialer: Dialer,
     lineage: LineageCheck,
     registry: watch::Receiver<Arc<Registry>>,
-    /// Voters at most.
+    /// The maximum number of voters.
     seats: usize,
     /// The last snapshot that others were asked about, whether it is accepted, and when that was.
     judged: Arc<Mutex<Option<(Digest, bool, Instant)>>>,
     asked: Arc<AtomicUsize>,
 }
 
-/// What another gateway says of a snapshot.
+/// Another gateway's verdict on a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     Same,
     Other,
-    /// It has not come that far.
+    /// The gateway has not reached the snapshot's position.
     Behind,
 }
 
@@ -93,8 +94,9 @@ impl Agreement {
         Self { dialer, lineage, registry, seats, judged: Arc::default(), asked: Arc::default() }
     }
 
-    /// Checks that others have the snapshot that `caller` begins to send. While commands are not signed, they may have built theirs of other
-    /// states, and a newcomer knows nobody to ask.
+    /// Checks that other clusters have the snapshot that `caller` begins to send. Skipped while the local registry
+    /// requires no signatures: others may then have built theirs at other positions, and a newcomer knows no gateway to
+    /// ask.
     ///
     /// # Errors
     /// `UNAVAILABLE`, after which the leader tries again: others may have it by then.
@@ -128,7 +130,7 @@ impl Agreement {
     }
 
     async fn is_accepted(&self, registry: &Registry, own: u64, caller: &GatewayCaller, head: &Head) -> bool {
-        // By the registry, whose entries are signed: who votes, the leader could make up.
+        // Choose witnesses from the registry, whose entries are signed: the leader could forge the list of voters.
         let others = registry.members().filter(|(id, node)| **id != own && node.cluster != *caller.cluster());
         let others: Vec<PeerAddress> = others.map(|(_, node)| node.into()).collect();
         let count = others.len().min(WITNESSES_MAX);
@@ -148,7 +150,7 @@ impl Agreement {
         }
     }
 
-    /// `None` if it does not answer.
+    /// Asks one witness. `None` if it does not answer.
     async fn ask(&self, witness: &PeerAddress, head: &Head) -> Option<Answer> {
         let (term, leader, index) = message::position(head.meta.last_log_id);
         let position = LogPosition { term, leader, index, lineage: self.lineage.own() };

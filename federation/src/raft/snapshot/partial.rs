@@ -1,4 +1,4 @@
-//! What a receiver has of a snapshot.
+//! A partially received snapshot.
 
 use isthmus_identity::sha256;
 use isthmus_model::registry::token::Digest;
@@ -11,7 +11,7 @@ use crate::raft::types::Encoded;
 /// The largest snapshot: a registry of 50,000 exports has some 10 MB, and a federation a few times as much.
 const SNAPSHOT_LEN_MAX: u64 = 512 << 20;
 
-/// Why a piece is not taken.
+/// The reason that a chunk is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error("a snapshot of {0} bytes is larger than any registry: {SNAPSHOT_LEN_MAX} at most")]
@@ -29,18 +29,18 @@ impl From<Refused> for Status {
     }
 }
 
-/// What comes of a piece.
+/// The result of receiving a chunk.
 #[derive(Debug)]
 pub(super) enum Taken {
-    /// That is where to go on.
+    /// The offset at which the sender should continue.
     Next(u64),
-    /// That was the last one.
+    /// The snapshot is complete.
     Whole(Unchecked),
-    /// It was installed already.
+    /// The snapshot was already installed.
     Installed,
 }
 
-/// All the bytes of a snapshot, as they came.
+/// A complete snapshot whose digest has not been verified.
 #[derive(Debug)]
 pub(super) struct Unchecked {
     bytes: Vec<u8>,
@@ -48,7 +48,7 @@ pub(super) struct Unchecked {
 }
 
 impl Unchecked {
-    /// The snapshot, if these are its bytes.
+    /// Returns the snapshot if its digest is the announced one, and the actual digest otherwise.
     pub(super) fn check(self) -> Result<Encoded, Digest> {
         let found = sha256(&self.bytes);
         if found == self.announced { Ok(Encoded::new(self.bytes)) } else { Err(found) }
@@ -69,7 +69,7 @@ impl Partial {
         Self { digest: head.sha256, len: head.len, bytes: Vec::new(), touched: now }
     }
 
-    /// Room grows with what came, at most twofold, whatever was announced.
+    /// Appends `data`. The buffer grows with the received bytes, at most doubling, regardless of the announced size.
     fn append(&mut self, data: &[u8]) {
         if self.bytes.capacity() - self.bytes.len() < data.len() {
             let missing = usize::try_from(self.len).unwrap_or(usize::MAX).saturating_sub(self.bytes.len());
@@ -79,7 +79,7 @@ impl Partial {
     }
 }
 
-/// At most one snapshot that is under way, and which one came last.
+/// At most one snapshot in transfer, and the digest of the last one installed.
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
     partial: Option<Partial>,
@@ -87,8 +87,8 @@ pub(super) struct Receiving {
 }
 
 impl Receiving {
-    /// Takes a piece if it follows on what there is. One of another snapshot puts that in the place of what there was:
-    /// it comes from the leader, and the one before did or does not lead any more.
+    /// Appends a chunk if it starts at the expected offset. A chunk of another snapshot replaces the partial one: it
+    /// comes from the current leader, which supersedes any earlier transfer.
     pub(super) fn take(&mut self, head: &Head, offset: u64, data: &[u8], now: Instant) -> Result<Taken, Refused> {
         if head.len > SNAPSHOT_LEN_MAX {
             return Err(Refused::TooLong(head.len));
@@ -113,17 +113,17 @@ impl Receiving {
         Ok(Taken::Next(have))
     }
 
-    /// The snapshot is this replica's now. Whoever did not hear of it may ask again.
+    /// Records that the snapshot is installed, because a sender that missed the response may ask again.
     pub(super) fn installed(&mut self, digest: Digest) {
         self.installed = Some(digest);
     }
 
-    /// When a piece of what is under way last came.
+    /// The arrival time of the partial snapshot's last chunk.
     pub(super) fn touched(&self) -> Option<Instant> {
         self.partial.as_ref().map(|partial| partial.touched)
     }
 
-    /// Drops what is under way. Returns how much it was.
+    /// Drops the partial snapshot. Returns its size in bytes.
     pub(super) fn forget(&mut self) -> usize {
         self.partial.take().map_or(0, |partial| partial.bytes.len())
     }
@@ -156,15 +156,15 @@ mod tests {
         }
     }
 
-    /// Sends `snapshot` with exchanges failing as `lost` says of the n-th: `Some(true)` after the receiver took the piece,
-    /// `Some(false)` before. Returns what arrived, and how many bytes were sent for it.
+    /// Sends `snapshot`. `lost(n)` decides whether the n-th exchange fails: `Some(true)` after the receiver took the
+    /// chunk, `Some(false)` before. Returns the received snapshot and the number of bytes sent.
     fn send(
         receiving: &mut Receiving,
         snapshot: &[u8],
         mut lost: impl FnMut(usize) -> Option<bool>,
     ) -> (Option<Encoded>, usize) {
         let (head, mut sent, mut exchanges) = (head(snapshot), 0, 0);
-        // Another leader, or the same again, each time that this one gives up.
+        // A new transfer, as by another leader or the same one, starts each time that this one gives up.
         let mut transfer = Transfer::new(head.len);
         loop {
             let piece = transfer.piece();

@@ -1,4 +1,4 @@
-//! Takes a snapshot piece by piece, checks it whole, and has the Raft library install it.
+//! Receives a snapshot in chunks, verifies it, and has the Raft library install it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::raft::store::{Digests, Disk};
 use crate::raft::types::{Encoded, Raft, RegistryRaft};
 use crate::rpc::caller::GatewayCaller;
 
-/// How long a part of a snapshot is kept when nothing more comes: longer than an outage that its sender outlasts.
+/// How long an idle partial snapshot is kept: longer than any outage that its sender retries through.
 const PART_KEPT: Duration = Duration::from_secs(600);
 
-/// Receives for one replica.
+/// Receives snapshots for one replica.
 #[derive(Clone)]
 pub(crate) struct Receiver {
     raft: Raft,
@@ -32,7 +32,7 @@ pub(crate) struct Receiver {
 #[derive(Default)]
 struct State {
     receiving: Receiving,
-    /// Whether somebody looks that nothing is kept for too long.
+    /// Whether the task that expires a partial snapshot is running.
     watched: bool,
 }
 
@@ -41,15 +41,15 @@ impl Receiver {
         Self { raft, disk, digests, agreement, state: Arc::default() }
     }
 
-    /// The digest of the own snapshot whose last entry is at a position.
+    /// The digest of the local snapshot whose last entry is at `position`.
     pub(crate) fn digest(&self, position: Position) -> Option<Digest> {
         self.digests.at(position)
     }
 
-    /// Takes a piece of a leader's snapshot.
+    /// Receives a chunk of a leader's snapshot.
     ///
     /// # Errors
-    /// What keeps it from being taken, for the sender and its log.
+    /// The reason for the refusal, for the sender to log.
     pub(crate) async fn take(
         &self,
         caller: &GatewayCaller,
@@ -63,7 +63,7 @@ impl Receiver {
             return Ok(Answer::Settled(own));
         }
         self.agreement.check(&self.raft, caller, &head).await?;
-        // While one is installed, the next has to wait: its sender asks again.
+        // Chunks wait here while a snapshot is being installed. Their sender retries.
         let mut state = self.state.clone().lock_owned().await;
         match state.receiving.take(&head, offset, data, Instant::now())? {
             Taken::Next(next) => {
@@ -74,7 +74,7 @@ impl Receiver {
             }
             Taken::Installed => Ok(Answer::Settled(head.vote)),
             Taken::Whole(whole) => {
-                // A task of its own, because the call may be over before this is: then the sender asks again.
+                // A separate task, because the RPC may be cancelled first. The sender then asks again.
                 let installing = tokio::spawn(install(self.raft.clone(), self.disk.clone(), state, head, whole));
                 installing.await.map_err(|error| Status::internal(error.to_string()))?
             }
@@ -108,7 +108,7 @@ async fn install(
     Ok(Answer::Settled(installed.vote))
 }
 
-/// Reads a snapshot before the Raft library gets it, for which one that cannot be read is the end.
+/// Verifies and parses a snapshot before the Raft library gets it, because an unreadable one is fatal there.
 fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
     let encoded = whole.check().map_err(|found| {
         let announced = head.sha256;
@@ -124,7 +124,7 @@ fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
     Ok(Encoded { registry: Some(image.registry), ..encoded })
 }
 
-/// Drops what is under way once nothing has come for long; ends when there is nothing.
+/// Drops the partial snapshot once it has been idle for [`PART_KEPT`]. Ends when there is none.
 async fn forget_when_idle(state: std::sync::Weak<Mutex<State>>) {
     let mut wait = PART_KEPT;
     loop {

@@ -1,5 +1,5 @@
-//! The sender's side of a transfer: which piece is next, and how fast pieces go. All transfers of a gateway share one
-//! pace, because they share its link.
+//! The sender's side of a snapshot transfer: chooses the next chunk, and paces the chunks. All transfers of a gateway
+//! share one rate limit, because they share its link.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -9,18 +9,18 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// Answers or failures in a row that bring a transfer no further, before it is given up. The Raft library starts another
-/// one then, perhaps with a later snapshot.
+/// Consecutive responses or failures without progress before a transfer is abandoned. The Raft library then starts
+/// another, possibly with a later snapshot.
 const SETBACKS_MAX: u32 = 10;
-/// Bytes of a snapshot per message, of which one is on the way at a time. On a link of 10 Mbit/s it takes 0.2 s, so that a
-/// heartbeat which has to wait behind it is still answered before the next one. Over 100 ms of round trip that is 2.5 MB/s.
+/// Snapshot bytes per message; one message is in flight at a time. A chunk takes 0.2 s on a link of 10 Mbit/s, so a
+/// heartbeat queued behind it is still answered before the next one. A round trip of 100 ms allows 2.5 MB/s.
 pub(super) const PIECE_LEN: usize = 256 << 10;
-/// Bytes a second: two thirds of a link of 100 Mbit/s. A registry of 50,000 exports is through in some seconds.
+/// Bytes per second: two thirds of a link of 100 Mbit/s. A registry of 50,000 exports takes a few seconds.
 pub const RATE_DEFAULT: NonZeroU64 = NonZeroU64::new(8 << 20).expect("not zero");
-/// Transfers at once. More would only make each slower; who waits gets heartbeats and entries meanwhile.
+/// Concurrent transfers. More would only slow each down; a waiting replica still gets heartbeats and entries.
 const TRANSFERS_MAX: usize = 4;
 
-/// Why a transfer is given up.
+/// The reason that a transfer is abandoned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum GivenUp {
     #[error("the receiver wants to go on at byte {next} of {len}, where there is none")]
@@ -29,31 +29,31 @@ pub(crate) enum GivenUp {
     Stuck { offset: u64 },
 }
 
-/// Where a transfer is.
+/// The progress of a transfer.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     len: u64,
-    /// Where the receiver goes on; unknown at first, and after a failure.
+    /// The offset that the receiver expects; unknown at first, and after a failure.
     next: Option<u64>,
-    /// The furthest that it ever was.
+    /// The highest offset reached so far.
     furthest: u64,
     setbacks: u32,
 }
 
 impl Transfer {
-    /// Of a snapshot of so many bytes.
+    /// Starts the transfer of a snapshot of `len` bytes.
     pub(crate) fn new(len: u64) -> Self {
         Self { len, next: None, furthest: 0, setbacks: 0 }
     }
 
-    /// The bytes to send next. None while it has to be asked where to go on.
+    /// The byte range to send next. An empty range probes for the receiver's offset.
     pub(crate) fn piece(&self) -> Range<u64> {
         let start = self.next.unwrap_or(0);
         let len = if self.next.is_some() { PIECE_LEN as u64 } else { 0 };
         start..self.len.min(start + len)
     }
 
-    /// The receiver wants to go on there.
+    /// Records that the receiver expects offset `next`.
     pub(crate) fn go_on(&mut self, next: u64) -> Result<(), GivenUp> {
         if next > self.len {
             return Err(GivenUp::Beyond { next, len: self.len });
@@ -63,11 +63,11 @@ impl Transfer {
             (self.furthest, self.setbacks) = (next, 0);
             return Ok(());
         }
-        // The answer to a question is no step back, whatever it is: the failure before it was one.
+        // The response to a probe never counts as a setback: the failure before it already did.
         if asked { Ok(()) } else { self.set_back() }
     }
 
-    /// No answer came, or none of use: it has to be asked where to go on.
+    /// Records a missing or unusable response. The next message probes for the offset.
     pub(crate) fn broke(&mut self) -> Result<(), GivenUp> {
         self.next = None;
         self.set_back()
@@ -79,16 +79,16 @@ impl Transfer {
     }
 }
 
-/// When the next piece may go: a token bucket that is as deep as the last piece was long.
+/// Paces chunks: a token bucket whose depth is the size of the last chunk.
 #[derive(Debug)]
 struct Pace {
     rate: NonZeroU64,
-    /// When the last piece has gone, at this rate.
+    /// The time at which the last chunk is fully sent, at this rate.
     free_at: Option<Instant>,
 }
 
 impl Pace {
-    /// When so many bytes may go. They count as sent from then on.
+    /// Reserves `bytes`, and returns the time at which they may be sent.
     fn reserve(&mut self, bytes: usize, now: Instant) -> Instant {
         let start = self.free_at.map_or(now, |free| free.max(now));
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.rate.get());
@@ -97,7 +97,7 @@ impl Pace {
     }
 }
 
-/// What the transfers of one gateway share. Clones share it too.
+/// The rate and concurrency limits of one gateway's transfers. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Sending {
     pace: Arc<Mutex<Pace>>,
@@ -110,12 +110,12 @@ impl Sending {
         Self { pace: Arc::new(Mutex::new(pace)), places: Arc::new(Semaphore::new(TRANSFERS_MAX)) }
     }
 
-    /// Waits for its turn.
+    /// Waits for a transfer permit.
     pub(crate) async fn place(&self) -> SemaphorePermit<'_> {
         self.places.acquire().await.expect("it is never closed")
     }
 
-    /// Waits until so many bytes may go.
+    /// Waits until the rate limit allows `bytes` to be sent.
     pub(crate) async fn pass(&self, bytes: usize) {
         let at = self.pace.lock().unwrap_or_else(PoisonError::into_inner).reserve(bytes, Instant::now());
         tokio::time::sleep_until(at).await;

@@ -1,5 +1,5 @@
-//! The open file of a replica: its tables and transactions, on a disk or on a simulated one, which loses on a crash what
-//! was not synced.
+//! A replica's open file, with its tables and transactions. The disk is real, or simulated and loses unsynced data in a
+//! crash.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::raft::types::StorageError;
 
 /// Log index → entry.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The name of the file's own mark, by which its owner knows it again.
+/// The key of the file's random id, by which its owner recognizes it.
 pub(super) const ID: &str = "id";
 /// Singletons by name.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -36,7 +36,7 @@ impl File {
         value.map(|value| Ok(serde_json::from_slice(value.value())?)).transpose()
     }
 
-    /// The same within a write transaction.
+    /// Reads a singleton within a write transaction.
     pub(super) fn get_within<T: DeserializeOwned>(
         transaction: &WriteTransaction,
         name: &str,
@@ -69,7 +69,7 @@ impl File {
     }
 }
 
-/// Why one read or write failed.
+/// An error in one read or write.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error("{0}")]
@@ -88,7 +88,7 @@ impl Failure {
     }
 }
 
-/// Runs a blocking disk operation off the async workers: a sync can take as long as the disk likes.
+/// Runs a blocking disk operation off the async workers, because a sync can take arbitrarily long.
 pub(super) async fn off_thread<T: Send + 'static>(
     disk: &Disk,
     subject: ErrorSubject<u64>,
@@ -103,19 +103,19 @@ pub(super) async fn off_thread<T: Send + 'static>(
     }
 }
 
-/// Where files are. Cheap to clone.
+/// The disk that holds the files. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub enum Disk {
-    /// On this machine's.
+    /// This machine's file system.
     #[default]
     Real,
-    /// On one that a simulation can crash.
+    /// A disk that a simulation can crash.
     #[cfg(feature = "simulation")]
     Simulated(crate::simulation::SimulatedDisk),
 }
 
 impl Disk {
-    /// Opens or makes the database at `path`.
+    /// Opens or creates the database at `path`.
     pub(super) fn open(&self, builder: &mut Builder, path: &Path) -> Result<Database, DatabaseError> {
         match self {
             Self::Real => builder.create(path),

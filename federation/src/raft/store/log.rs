@@ -16,8 +16,8 @@ use crate::raft::types::{LogEntry, LogId, RegistryRaft, StorageError};
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// Bytes of entries in one message, unless one alone is longer: no more than a piece of a snapshot, so that the answer to
-/// it is not later than the next heartbeat.
+/// Bytes of entries in one message, unless a single entry is larger. No more than a snapshot chunk, so that the
+/// response arrives before the next heartbeat.
 const BATCH_LEN_MAX: usize = 256 << 10;
 
 /// The log, the vote and the commit mark of one replica.
@@ -42,10 +42,10 @@ impl LogStore {
         last.max(purged(&self.file).ok()?.index())
     }
 
-    /// By what the file is known.
+    /// The file's id.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the id cannot be read.
     pub fn id(&self) -> Result<Option<Digest>, String> {
         self.file.get(ID).map_err(|failure| failure.to_string())
     }
@@ -56,8 +56,8 @@ fn purged(file: &File) -> Result<Option<LogId>, Failure> {
     file.get(PURGED)
 }
 
-/// Deletes purged entries that the stored snapshot covers. openraft purges the log before it has installed the leader's snapshot
-/// that covers it, so that a crash in between must find the entries.
+/// Deletes purged entries that the stored snapshot covers. openraft purges the log before it has installed the leader's
+/// snapshot that covers it, so the entries must survive a crash in between.
 pub(super) fn drop_purged(transaction: &WriteTransaction, snapshot: Option<LogId>) -> Result<(), redb::Error> {
     let purged: Option<LogId> = File::get_within(transaction, PURGED)?;
     if let Some((purged, snapshot)) = purged.zip(snapshot) {
@@ -105,7 +105,7 @@ pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Ve
     Ok(entries)
 }
 
-/// The entries from `range` on that fit one message; one at least, if there is one.
+/// Reads the first entries of `range` that fit into one message; at least one, if there is any.
 fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, Failure> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
@@ -121,7 +121,7 @@ fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, Failure> 
     Ok(entries)
 }
 
-/// The last entry that is known to be agreed.
+/// The last entry that is known to be committed.
 pub(super) fn committed(file: &File) -> Result<Option<LogId>, Failure> {
     let committed: Option<Option<LogId>> = file.get(COMMITTED)?;
     Ok(committed.flatten())
@@ -185,8 +185,8 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
         self.file.get(VOTE).map_err(|failure| failure.on(ErrorSubject::Vote, ErrorVerb::Read))
     }
 
-    /// Synced before the entries are applied: what was once seen as agreed is seen again after a restart, also
-    /// where no quorum is left to ask.
+    /// Synced before the entries are applied, so that committed state is visible again after a restart, even without a
+    /// quorum.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let file = self.file.clone();
         off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Write, move || file.put(COMMITTED, &committed)).await

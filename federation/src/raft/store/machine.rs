@@ -15,7 +15,7 @@ use crate::raft::signature;
 use crate::raft::types::{Applied, Encoded, Image, LogEntry, LogId, RegistryRaft, StorageError, StoredMembership};
 use crate::rpc::peer::Peer;
 
-/// The agreed registry in memory, published to everyone who watches.
+/// The committed registry in memory, published to its watchers.
 pub struct StateMachine {
     snapshots: SnapshotFile,
     last_applied: Option<LogId>,
@@ -46,19 +46,20 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Watches the registry. Every state that is seen was agreed.
+    /// Watches the registry. Every published state is committed.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Registry>> {
         self.registry.subscribe()
     }
 
-    /// The same with a snapshot after so many entries. All replicas have to build them of the same states, so that they can compare them.
+    /// Sets the number of entries between snapshots. All replicas must build them at the same log positions, so that
+    /// they can compare them.
     #[must_use]
     pub(crate) fn with_interval(self, interval: NonZeroU64) -> Self {
         Self { interval, ..self }
     }
 
-    /// Watches the state of which the next snapshot has to be built.
+    /// Watches the state from which the next snapshot is to be built.
     pub(crate) fn due(&self) -> watch::Receiver<Image> {
         self.due.subscribe()
     }
@@ -100,12 +101,12 @@ impl StateMachine {
         results
     }
 
-    /// The last entry that is in the state.
+    /// The last applied entry.
     pub(super) fn last(&self) -> Option<LogId> {
         self.last_applied
     }
 
-    /// Who votes.
+    /// The current voters.
     pub(super) fn voters(&self) -> BTreeSet<u64> {
         self.membership.membership().voter_ids().collect()
     }
@@ -172,12 +173,12 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
         SnapshotBuilder { snapshots: self.snapshots.clone(), image: self.due.borrow().clone() }
     }
 
-    /// Not used: [`crate::raft::snapshot`] receives into a place of its own, and installs what is whole.
+    /// Not used: [`crate::raft::snapshot`] receives into its own buffer, and installs only complete snapshots.
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Encoded>, StorageError> {
         Ok(Box::new(Encoded::new(Vec::new())))
     }
 
-    /// Takes over a leader's snapshot, once it is on disk.
+    /// Writes a leader's snapshot to disk, and then adopts its state.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta<u64, Peer>,

@@ -1,8 +1,8 @@
-//! The last snapshot on disk: in pieces, so that whoever writes entries never waits for more than one piece, and with
-//! the digest of the whole.
+//! The last snapshot on disk, with its digest. It is written in chunks, so that a log write never waits for more than
+//! one chunk.
 //!
-//! redb keeps checksums of its pages and compares them when the file is opened, not when a page is read later: what the
-//! disk changes under an open file would go unnoticed to a learner. So the digest is compared at every reading.
+//! redb verifies its page checksums when the file is opened, not when a page is read later, so corruption of an open
+//! file would reach a learner unnoticed. The digest is therefore verified at every read.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,18 +20,19 @@ use crate::raft::message::{Position, position};
 use crate::raft::types::{Encoded, Image, LogId, StorageError};
 use crate::rpc::peer::Peer;
 
-/// Generation and place → bytes.
+/// (generation, chunk index) → bytes.
 pub(super) const PIECES: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("snapshot");
-/// Which generation counts: [`Record`] among the singletons.
+/// The key of the singleton [`Record`], which names the active generation.
 const SNAPSHOT: &str = "snapshot";
-/// Bytes of a piece: some milliseconds of a slow disk.
+/// Bytes of a chunk: a few milliseconds on a slow disk.
 const PIECE_LEN: usize = 1 << 20;
 /// Snapshots whose digests are remembered: a leader may send an earlier one than the last.
 const DIGESTS_KEPT: usize = 16;
-/// Between two pieces, so that whoever waits gets a turn: redb's lock goes to who comes first, which would be the next piece.
+/// Pause between two chunks, so that waiting writers get a turn. redb's lock is not fair, and the next chunk would take
+/// it first.
 const TURN: Duration = Duration::from_millis(1);
 
-/// The snapshot that counts. Pieces of another generation are left from a crash.
+/// The active snapshot. Chunks of other generations are left over from a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     generation: u64,
@@ -40,7 +41,7 @@ struct Record {
     meta: SnapshotMeta<NodeId, Peer>,
 }
 
-/// A snapshot, and what it is of.
+/// A snapshot with its metadata.
 pub(super) type Stored = (SnapshotMeta<NodeId, Peer>, Encoded);
 
 /// Digests of the last snapshots. Clones share them.
@@ -48,7 +49,7 @@ pub(super) type Stored = (SnapshotMeta<NodeId, Peer>, Encoded);
 pub(crate) struct Digests(Arc<Mutex<VecDeque<(Position, Digest)>>>);
 
 impl Digests {
-    /// That of the snapshot whose last entry is at a position.
+    /// The digest of the snapshot whose last entry is at `position`.
     pub(crate) fn at(&self, position: Position) -> Option<Digest> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.iter().find(|(last, _)| *last == position).map(|(_, digest)| *digest)
@@ -66,7 +67,7 @@ impl Digests {
 pub(super) struct SnapshotFile {
     file: File,
     pub(super) digests: Digests,
-    /// The last one as long as a transfer holds on to it.
+    /// The last snapshot's bytes, for as long as a transfer holds them.
     shared: Arc<Mutex<Shared>>,
     /// Serializes writers.
     writing: Arc<tokio::sync::Mutex<()>>,
@@ -103,7 +104,7 @@ impl Writing {
         Ok(Some(Self { file, meta, encoded, generation, place: 0 }))
     }
 
-    /// Writes the next piece, or activates the snapshot after the last one. Returns whether it is complete.
+    /// Writes the next chunk, or activates the snapshot after the last one. Returns whether it is complete.
     pub(super) fn step(&mut self) -> Result<bool, Failure> {
         let Self { file, meta, encoded, generation, place } = self;
         let start = usize::try_from(*place).unwrap_or(usize::MAX).saturating_mul(PIECE_LEN);
@@ -137,12 +138,12 @@ impl SnapshotFile {
         Self { file, digests: Digests::default(), shared: Arc::default(), writing: Arc::default() }
     }
 
-    /// Where it is.
+    /// The disk that holds the file.
     pub(super) fn disk(&self) -> &Disk {
         &self.file.disk
     }
 
-    /// Writes a snapshot. Other transactions can run between its pieces.
+    /// Writes a snapshot. Other transactions can run between its chunks.
     pub(super) async fn write(&self, meta: SnapshotMeta<NodeId, Peer>, encoded: Encoded) -> Result<(), StorageError> {
         let _alone = self.writing.lock().await;
         let (file, known) = (self.file.clone(), (encoded.digest, Arc::downgrade(&encoded.bytes)));
@@ -194,7 +195,7 @@ impl SnapshotFile {
         Ok(Some((record.meta, encoded)))
     }
 
-    /// Reads what the last snapshot says, which has to be understood whole.
+    /// Reads and decodes the last snapshot, which this version must fully understand.
     pub(super) fn image(&self) -> Result<Option<Image>, Failure> {
         let Some((meta, encoded)) = self.read()? else { return Ok(None) };
         self.digests.note(meta.last_log_id, encoded.digest);
@@ -212,7 +213,7 @@ fn pieces(transaction: &ReadTransaction, generation: u64) -> Result<Vec<u8>, Fai
     Ok(bytes)
 }
 
-/// Drops the pieces of other generations.
+/// Deletes the chunks of other generations.
 fn keep_only(transaction: &WriteTransaction, generation: Option<u64>) -> Result<(), redb::Error> {
     let mut pieces = transaction.open_table(PIECES)?;
     match generation {

@@ -1,4 +1,4 @@
-//! The Raft library's own battery over this store, and what must survive a restart.
+//! Runs openraft's storage test suite on this store, and checks the state that must survive a restart.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ fn a_file_in_use_is_refused() {
 fn a_crash_while_the_file_is_made_is_forgotten_at_the_next_start() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("registry.redb");
-    // What redb leaves when it is killed before it has written its magic number.
+    // The file that redb leaves when it is killed before it has written its magic number.
     std::fs::write(path.with_extension("redb.new"), vec![0; 4096]).expect("written");
     drop(open(&path, &Disk::Real).expect("opens"));
     assert!(path.exists() && !path.with_extension("redb.new").exists());
@@ -185,7 +185,7 @@ async fn a_snapshot_that_was_built_while_a_later_one_was_installed_does_not_repl
 #[tokio::test]
 async fn replicas_build_snapshots_of_the_same_states() {
     let mut digests = Vec::new();
-    // However the entries come.
+    // The snapshot must not depend on how entries are batched.
     for batch in [1, 2, 8] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (_, machine) = open(&dir.path().join("registry.redb"), &Disk::Real).expect("opens");
