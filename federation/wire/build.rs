@@ -2,19 +2,20 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    // It uses types of `observe.proto` and `peer.proto`. What this writes for those files is replaced by the second compilation.
+    // `control.proto` imports `observe.proto` and `peer.proto`. The output for those two is overwritten when `others`
+    // is compiled below.
     let control = tonic_prost_build::configure()
         .extern_path(".isthmus.observe.v1", "crate::observe")
         .extern_path(".isthmus.peer.v1", "crate::peer");
     control.compile_fds(protox::compile(["proto/control.proto"], ["proto"])?)?;
-    // It uses types of `ext_authz.proto`.
+    // `ext_proc.proto` imports `ext_authz.proto`.
     let processing = tonic_prost_build::configure().extern_path(".envoy.service.auth.v3", "crate::ext_authz");
     processing.compile_fds(protox::compile(["proto/ext_proc.proto"], ["proto"])?)?;
     let others =
         ["ext_authz", "observe", "otlp", "peer", "probe", "workload"].map(|name| format!("proto/{name}.proto"));
     let others = protox::compile(others, ["proto"])?;
     tonic_prost_build::configure().compile_fds(others)?;
-    // Bodies and headers are passed on as they are.
+    // `Bytes` fields let bodies and headers pass through without copying.
     tonic_prost_build::configure().bytes(".").compile_fds(protox::compile(["proto/plugin.proto"], ["proto"])?)?;
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! What trust costs: certificates issued, peers verified and handshakes made per second of one processor, beside the
-//! TLS library's own verifiers over the same chains.
+//! Benchmarks of certificate issuance, peer verification and handshakes, per second of one CPU. Our verifier is
+//! compared with those of rustls on the same chains.
 //!
-//! Processor time is measured, not the clock on the wall, so that other work on the machine matters little. What is
-//! compared takes turns, and the median of the rounds counts.
+//! They measure CPU time, not wall-clock time, so other load on the machine has little effect. The compared variants
+//! alternate, and the median round is reported.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, WebPkiClientVerifier};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, ServerConfig, ServerConnection, version};
 
-/// Rounds of each of the things that are compared; odd, so that there is a median.
+/// Rounds per compared variant; odd, so that there is a median.
 const ROUNDS: usize = 15;
 /// Handshakes in a round.
 const HANDSHAKES: u32 = 300;
@@ -34,9 +34,9 @@ const HANDSHAKES: u32 = 300;
 const VERIFICATIONS: u32 = 2_000;
 /// Certificates that each thread issues.
 const ISSUED: u32 = 4_000;
-/// What is aimed at: certificates per second of two processors.
+/// Target: certificates issued per second on two CPUs.
 const ISSUED_MIN: f64 = 2_000.0;
-/// What is aimed at: how much more than the library's own verifier ours may take.
+/// Target: the extra time that our verifier may take, as a fraction of the time of rustls's.
 const COST_MAX: f64 = 0.15;
 
 const WORKLOAD: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
@@ -57,7 +57,7 @@ fn processor_time(clock: ClockId) -> Duration {
     Duration::new(seconds, u32::try_from(time.tv_nsec).expect("below a second"))
 }
 
-/// What `times` runs take in all, on this thread.
+/// Returns the CPU time that `times` runs take on this thread.
 fn cost(times: u32, mut run: impl FnMut()) -> Duration {
     let before = processor_time(ClockId::ThreadCPUTime);
     (0..times).for_each(|_| run());
@@ -69,7 +69,7 @@ fn median(mut rounds: Vec<Duration>) -> Duration {
     rounds[rounds.len() / 2]
 }
 
-/// The median costs of two things that take turns.
+/// Runs two variants in alternating rounds and returns the median cost of one run of each.
 fn compare(times: u32, mut ours: impl FnMut(), mut theirs: impl FnMut()) -> (Duration, Duration) {
     ours();
     theirs();
@@ -82,20 +82,20 @@ fn per_second(one: Duration) -> f64 {
     1.0 / one.as_secs_f64()
 }
 
-fn tell(what: &str, figure: f64, unit: &str, met: Option<bool>) {
+fn report(label: &str, figure: f64, unit: &str, met: Option<bool>) {
     let verdict = match met {
         Some(true) => "  met",
         Some(false) => "  MISSED",
         None => "",
     };
-    println!("  {what:<64} {figure:>10.1} {unit}{verdict}");
+    println!("  {label:<64} {figure:>10.1} {unit}{verdict}");
 }
 
-fn tell_both(what: &str, (ours, theirs): (Duration, Duration)) {
-    tell(&format!("{what}, ours"), per_second(ours), "/s", None);
-    tell(&format!("{what}, the library's own"), per_second(theirs), "/s", None);
+fn report_both(label: &str, (ours, theirs): (Duration, Duration)) {
+    report(&format!("{label}, ours"), per_second(ours), "/s", None);
+    report(&format!("{label}, the library's own"), per_second(theirs), "/s", None);
     let more = ours.as_secs_f64() / theirs.as_secs_f64() - 1.0;
-    tell(&format!("{what}, ours takes more (< 15)"), more * 100.0, "%", Some(more < COST_MAX));
+    report(&format!("{label}, ours takes more (< 15)"), more * 100.0, "%", Some(more < COST_MAX));
 }
 
 // ---- Issuance ----
@@ -110,7 +110,7 @@ fn authority() -> ClusterAuthority {
     ClusterAuthority::new(key, certificate).expect("matches")
 }
 
-/// Requests are checked, signature and all, and answered.
+/// Measures issuance, including the check of each CSR's signature.
 fn issuance() {
     let authority = authority();
     let id: SpiffeId = WORKLOAD.parse().expect("valid");
@@ -123,19 +123,19 @@ fn issuance() {
         running.into_iter().map(|thread| per_second(thread.join().expect("it issues") / ISSUED)).sum()
     });
     println!("workload certificates issued, requests checked");
-    tell("per second of one processor", alone, "/s", None);
+    report("per second of one processor", alone, "/s", None);
     let met = (threads >= 2).then_some(together >= ISSUED_MIN);
-    tell(&format!("per second of {threads} processors, one authority (>= 2000)"), together, "/s", met);
+    report(&format!("per second of {threads} processors, one authority (>= 2000)"), together, "/s", met);
 }
 
-// ---- Chains that both kinds of verifier take: with the SPIFFE ID, and the host name that the library asks for ----
+// ---- Chains that both verifiers accept: with the SPIFFE ID, and the host name that rustls requires ----
 
 struct Chains {
     root: CertificateDer<'static>,
     /// Leaf and intermediate.
     chain: Vec<CertificateDer<'static>>,
     own: PrivateKey,
-    /// The same key, as the library takes it.
+    /// The same key, in the form that rustls takes.
     key: PrivateKeyDer<'static>,
 }
 
@@ -167,7 +167,7 @@ impl Chains {
         east.distinguished_name.push(rcgen::DnType::CommonName, "east");
         let east = CertifiedIssuer::signed_by(east, key(), &root).expect("signed");
         let names = vec![uri(WORKLOAD), SanType::DnsName(HOST.try_into().expect("ASCII"))];
-        // The way out of a private key of ours is a file.
+        // A `PrivateKey` can only be exported through a file.
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("leaf.key");
         let own = PrivateKey::generate().expect("a key");
@@ -189,7 +189,7 @@ impl Chains {
         live
     }
 
-    fn own_verifiers(&self, like: &ServerConfig) -> (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>) {
+    fn rustls_verifiers(&self, like: &ServerConfig) -> (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>) {
         let mut roots = RootCertStore::empty();
         roots.add(self.root.clone()).expect("a root");
         let (roots, provider) = (Arc::new(roots), like.crypto_provider().clone());
@@ -199,12 +199,12 @@ impl Chains {
     }
 }
 
-/// The verifiers alone.
+/// Measures the verifiers without a handshake.
 fn verification(chains: &Chains) {
     println!("peers verified");
     let live = chains.live();
     let bundle = chains.bundle();
-    let (servers, clients) = chains.own_verifiers(&live.server_config(ClientAuth::Required, &[]));
+    let (servers, clients) = chains.rustls_verifiers(&live.server_config(ClientAuth::Required, &[]));
     let (leaf, issuers) = chains.chain.split_first().expect("two certificates");
     let now = UnixTime::since_unix_epoch(SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970"));
     let name = ServerName::try_from(HOST).expect("a name");
@@ -215,20 +215,20 @@ fn verification(chains: &Chains) {
     let server = || {
         black_box(servers.verify_server_cert(leaf, issuers, &name, &[], now).expect("genuine"));
     };
-    tell_both("servers", compare(VERIFICATIONS, || ours(PeerUsage::Server), server));
+    report_both("servers", compare(VERIFICATIONS, || ours(PeerUsage::Server), server));
     let client = || {
         black_box(clients.verify_client_cert(leaf, issuers, now).expect("genuine"));
     };
-    tell_both("clients", compare(VERIFICATIONS, || ours(PeerUsage::Client), client));
+    report_both("clients", compare(VERIFICATIONS, || ours(PeerUsage::Client), client));
 }
 
 // ---- Handshakes ----
 
 type Configs = (Arc<ClientConfig>, Arc<ServerConfig>);
 
-/// The library's verifiers with everything else as we have it.
-fn own_configs(chains: &Chains, like: &ServerConfig, resumed: bool) -> Configs {
-    let (servers, clients) = chains.own_verifiers(like);
+/// Returns configurations like ours, but with the verifiers of rustls.
+fn rustls_configs(chains: &Chains, like: &ServerConfig, resumed: bool) -> Configs {
+    let (servers, clients) = chains.rustls_verifiers(like);
     let provider = like.crypto_provider().clone();
     let key = || chains.key.clone_key();
     let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&version::TLS13]);
@@ -236,7 +236,7 @@ fn own_configs(chains: &Chains, like: &ServerConfig, resumed: bool) -> Configs {
     let mut client = client.with_client_auth_cert(chains.chain.clone(), key()).expect("matches");
     let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&version::TLS13]);
     let server = server.expect("TLS 1.3").with_client_cert_verifier(clients);
-    // Servers of ours show the root too.
+    // Our servers also present the root.
     let shown = chains.chain.iter().chain([&chains.root]).cloned().collect();
     let mut server = server.with_single_cert(shown, key()).expect("matches");
     if resumed {
@@ -250,8 +250,8 @@ fn own_configs(chains: &Chains, like: &ServerConfig, resumed: bool) -> Configs {
     (Arc::new(client), Arc::new(server))
 }
 
-/// A whole handshake in memory, both ends, with the ticket that follows it if there is one.
-fn shake((client, server): &Configs) -> HandshakeKind {
+/// Runs both ends of a handshake in memory, including the session ticket if one follows.
+fn handshake((client, server): &Configs) -> HandshakeKind {
     let name = ServerName::try_from(HOST).expect("a name");
     let mut client = ClientConnection::new(client.clone(), name).expect("a connection");
     let mut server = ServerConnection::new(server.clone()).expect("a connection");
@@ -275,19 +275,19 @@ fn shake((client, server): &Configs) -> HandshakeKind {
     client.handshake_kind().expect("it is over")
 }
 
-/// Client and server together, on one processor.
+/// Measures handshakes, with client and server on one CPU.
 fn handshakes(chains: &Chains) {
     println!("mutual TLS 1.3 handshakes, X25519MLKEM768, both ends");
     let live = chains.live();
     let server = live.server_config(ClientAuth::Required, &[]);
-    let full = own_configs(chains, &server, false);
+    let full = rustls_configs(chains, &server, false);
     let ours = (live.client_config(Arc::new(|_: &SpiffeId| true), &[]), server.clone());
-    let shake_full = |configs| assert_eq!(shake(configs), HandshakeKind::Full);
-    tell_both("full", compare(HANDSHAKES, || shake_full(&ours), || shake_full(&full)));
-    let resumed = own_configs(chains, &server, true);
-    shake(&resumed);
-    let shake_resumed = || assert_eq!(shake(&resumed), HandshakeKind::Resumed);
+    let shake_full = |configs| assert_eq!(handshake(configs), HandshakeKind::Full);
+    report_both("full", compare(HANDSHAKES, || shake_full(&ours), || shake_full(&full)));
+    let resumed = rustls_configs(chains, &server, true);
+    handshake(&resumed);
+    let shake_resumed = || assert_eq!(handshake(&resumed), HandshakeKind::Resumed);
     let rounds = (0..ROUNDS).map(|_| cost(HANDSHAKES, shake_resumed)).collect();
     let one = median(rounds) / HANDSHAKES;
-    tell("resumed, the library's own; ours are never resumed", per_second(one), "/s", None);
+    report("resumed, the library's own; ours are never resumed", per_second(one), "/s", None);
 }

@@ -5,10 +5,10 @@
 //! chunks   64 KiB each, the last one shorter or as long, each followed by its tag (16 bytes)
 //! ```
 //!
-//! A fresh key of 256 bits is sealed to the recipient with HPKE; the chunks are AES-256-GCM under it. A chunk's nonce is
-//! its number and whether it is the last (the STREAM construction, Hoang et al. 2015), and the header is the associated
-//! data of each: a file that was cut, lengthened, put together anew or given another header does not open. Whoever
-//! reads gets no byte that was not authenticated, but has the whole only once the end was read.
+//! A fresh 256-bit key is sealed to the recipient with HPKE, and encrypts the chunks with AES-256-GCM. A chunk's nonce
+//! holds its number and whether it is the last (the STREAM construction, Hoang et al. 2015), and the header is each
+//! chunk's associated data. A file that was truncated, extended, reordered or given another header fails to decrypt.
+//! The reader returns only authenticated bytes, but the content is known to be complete only at EOF.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -26,7 +26,7 @@ use crate::error::IdentityError;
 use crate::key::sha256;
 use crate::sealing::{OpeningKey, seal};
 
-/// What an archive begins with: its kind, and the version of what follows.
+/// The first bytes of an archive: file type and format version.
 const MAGIC: &[u8; 16] = b"isthmus archive1";
 /// Bytes of an encapsulated X25519 key (RFC 9180 §7.1).
 const ENCAPSULATED_LEN: usize = 32;
@@ -35,27 +35,28 @@ const KEY_LEN: usize = 32;
 /// Bytes that AES-GCM adds.
 const TAG_LEN: usize = 16;
 const HEADER_LEN: usize = MAGIC.len() + ENCAPSULATED_LEN + KEY_LEN + TAG_LEN;
-/// Bytes sealed at once: few enough to hold, enough that a tag costs nothing.
+/// Plaintext bytes per chunk: small enough to buffer, large enough that the tag's overhead is negligible.
 const CHUNK_LEN: usize = 64 << 10;
 const SEALED_CHUNK_LEN: usize = CHUNK_LEN + TAG_LEN;
-/// Bytes of a nonce that stay zero: the key is this archive's alone.
+/// Leading nonce bytes that stay zero. No random prefix is needed, because each archive has its own key.
 const NONCE_ZEROS: usize = 7;
 
-/// What a recipient's text begins with.
+/// The prefix of a recipient's text form.
 const RECIPIENT_PREFIX: &str = "isthmus-recipient1.";
-/// Bytes of the hash that a recipient's text ends with: every 32 bytes are an X25519 key, also mistyped ones.
+/// Bytes of checksum at the end of a recipient's text form. Any 32 bytes are a valid X25519 key, so a typo would
+/// otherwise go unnoticed.
 const CHECK_LEN: usize = 4;
 
-/// Why an archive cannot be read.
+/// The reason why an archive cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
     /// Another kind of file.
     #[error("it is not an archive of this version")]
     NotAnArchive,
-    /// The file key does not open.
+    /// The file key cannot be decrypted.
     #[error("it is sealed to another key, or its beginning was altered")]
     NotOurs,
-    /// A chunk does not open.
+    /// A chunk fails authentication.
     #[error("it was altered or cut short: nothing in it can be relied on; use another copy")]
     Damaged,
 }
@@ -66,7 +67,7 @@ impl From<ArchiveError> for io::Error {
     }
 }
 
-/// Whom an archive is sealed to: the public half of an [`OpeningKey`], with a text form for operators.
+/// The recipient of an archive: the public half of an [`OpeningKey`], with a text form for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recipient(pub SealingKey);
 
@@ -122,7 +123,7 @@ impl Cipher {
         sealed.map_err(|_| io::Error::other("sealing failed in the cryptographic library"))
     }
 
-    /// Opens a chunk in place; returns its length.
+    /// Decrypts a chunk in place and returns the plaintext's length.
     fn open(&mut self, chunk: &mut [u8], last: bool) -> io::Result<usize> {
         let nonce = self.nonce(last)?;
         let opened = self.key.open_in_place(nonce, Aad::from(&self.header), chunk);
@@ -130,19 +131,19 @@ impl Cipher {
     }
 }
 
-/// Seals what is written to it. Nothing can be read back until [`finish`](Self::finish).
+/// A writer that encrypts its input. The archive is incomplete until [`finish`](Self::finish) is called.
 pub struct ArchiveWriter<W> {
     sink: W,
     cipher: Cipher,
-    /// Wiped when the writer ends. Never grows: it has room for a chunk and its tag from the start.
+    /// Zeroized on drop. Never reallocated: it has room for a chunk and its tag from the start.
     buffer: Zeroizing<Vec<u8>>,
 }
 
 impl<W: Write> ArchiveWriter<W> {
-    /// Begins an archive for `recipient` in `sink`.
+    /// Starts an archive for `recipient` in `sink`.
     ///
     /// # Errors
-    /// When sealing fails, or the sink refuses.
+    /// When sealing fails, or writing to the sink fails.
     pub fn new(mut sink: W, recipient: Recipient) -> Result<Self, IdentityError> {
         let mut key = Zeroizing::new([0; KEY_LEN]);
         rand::fill(&mut *key).map_err(|_| IdentityError::Crypto("key generation"))?;
@@ -161,10 +162,10 @@ impl<W: Write> ArchiveWriter<W> {
         Ok(())
     }
 
-    /// Ends the archive and gives the sink back.
+    /// Writes the last chunk and returns the sink.
     ///
     /// # Errors
-    /// When sealing fails, or the sink refuses.
+    /// When sealing fails, or writing to the sink fails.
     pub fn finish(mut self) -> io::Result<W> {
         self.flush_chunk(true)?;
         self.sink.flush()?;
@@ -174,7 +175,7 @@ impl<W: Write> ArchiveWriter<W> {
 
 impl<W: Write> Write for ArchiveWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A full chunk waits for what follows it: only then is it known not to be the last.
+        // A full chunk is held back until more data arrives, because only then is it known not to be the last.
         if self.buffer.len() == CHUNK_LEN && !bytes.is_empty() {
             self.flush_chunk(false)?;
         }
@@ -183,19 +184,20 @@ impl<W: Write> Write for ArchiveWriter<W> {
         Ok(taken)
     }
 
-    /// A chunk is written when it is full or the last, so that its length tells nothing of how it was written.
+    /// Does nothing. Only full chunks and the last one are written, so chunk lengths do not reveal the pattern of
+    /// writes.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Opens an archive. Errors of reading carry an [`ArchiveError`] where the content is at fault.
+/// A reader that decrypts an archive. I/O errors caused by the content wrap an [`ArchiveError`].
 pub struct ArchiveReader<R> {
     source: R,
     cipher: Cipher,
-    /// The chunk that is being read, opened; then sealed bytes that follow it.
+    /// The decrypted current chunk, followed by encrypted bytes that were read ahead.
     buffer: Zeroizing<Vec<u8>>,
-    /// How much of the chunk was given out, and where it ends.
+    /// Bytes of the current chunk already returned; `opened` is the chunk's plaintext length.
     given: usize,
     opened: usize,
     ended: bool,
@@ -205,7 +207,8 @@ impl<R: Read> ArchiveReader<R> {
     /// Reads the header.
     ///
     /// # Errors
-    /// [`ArchiveError`] inside, when it is no archive or is sealed to another key; otherwise the source's error.
+    /// A wrapped [`ArchiveError`] when the input is not an archive or is sealed to another key; otherwise the source's
+    /// error.
     pub fn new(mut source: R, identity: &OpeningKey) -> io::Result<Self> {
         let mut header = [0; HEADER_LEN];
         source.read_exact(&mut header).map_err(|error| match error.kind() {
@@ -224,7 +227,7 @@ impl<R: Read> ArchiveReader<R> {
         Ok(Self { source, cipher, buffer, given: 0, opened: 0, ended: false })
     }
 
-    /// Opens the next chunk. A byte more than a chunk is read, which tells whether it is the last.
+    /// Decrypts the next chunk. Reads one byte ahead to detect the last chunk.
     fn next_chunk(&mut self) -> io::Result<()> {
         let ahead = self.buffer.len().saturating_sub(SEALED_CHUNK_LEN);
         let keep = self.buffer.len() - ahead;
@@ -235,7 +238,7 @@ impl<R: Read> ArchiveReader<R> {
         let sealed = self.buffer.len().min(SEALED_CHUNK_LEN);
         (self.given, self.opened) = (0, 0);
         self.opened = self.cipher.open(&mut self.buffer[..sealed], last)?;
-        // Not before it opened: an archive that failed does not end, it fails again.
+        // Set only after decryption succeeded, so that a damaged archive fails again instead of reporting EOF.
         self.ended = last;
         Ok(())
     }
@@ -277,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_comes_back_whatever_its_length() {
+    fn content_of_any_length_round_trips() {
         let key = OpeningKey::generate().expect("made");
         for length in [0, 1, CHUNK_LEN - 1, CHUNK_LEN, CHUNK_LEN + 1, 3 * CHUNK_LEN, 3 * CHUNK_LEN + 7] {
             let content: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn recipients_are_text_that_tells_a_mistake() {
+    fn a_mistyped_recipient_is_refused() {
         let recipient = Recipient(OpeningKey::generate().expect("made").public());
         let text = recipient.to_string();
         assert_eq!(text.parse::<Recipient>().expect("reads"), recipient);

@@ -26,17 +26,17 @@ use crate::error::IdentityError;
 use crate::key::{KeyMaterial, PrivateKey};
 use crate::request::requested_key;
 
-/// How far apart the clocks of two machines may be. Certificates begin this much in the past, and a
-/// verifier gives this much on either side of a leaf's validity. Five minutes is what Kerberos made
-/// operators used to.
+/// The tolerated clock difference between two machines. Certificates are backdated by this much, and the verifier
+/// extends a leaf's validity by this much at both ends. Five minutes is familiar to operators from Kerberos.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(5 * 60);
-/// How long a federated root lives: 10 years of 365 days.
+/// The lifetime of a federated root: 10 years of 365 days.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// How long a cluster's intermediate lives: 90 days, so that losing touch with the root for a whole
-/// quarter is survivable and a stolen cluster key is not forever.
+/// The lifetime of a cluster's intermediate: 90 days. A cluster survives up to a quarter without the root, and a stolen
+/// cluster key eventually expires.
 pub const INTERMEDIATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
-/// Random bits of a serial number. RFC 5280 §4.1.2.2 allows 20 octets, CA/B asks for at least 64 bits.
+/// Length of a random serial number in bytes. RFC 5280 §4.1.2.2 allows 20 octets; CA/B requires at least 64 random
+/// bits.
 const SERIAL_LEN: usize = 16;
 
 /// Parameters that all certificates share: a fresh serial, the issuer's key identifier, and validity
@@ -83,7 +83,7 @@ fn issuer<'a>(
     Issuer::from_ca_cert_der(certificate, key.material()).map_err(|_| IdentityError::Crypto("reading the authority"))
 }
 
-/// An X.509-SVID for the key in `csr` and nothing else of it.
+/// Signs an X.509-SVID for the key in `csr`. Nothing else is taken from the CSR.
 fn sign_leaf(
     csr: &[u8],
     id: &SpiffeId,

@@ -1,4 +1,4 @@
-//! Reading certificates strictly. Nothing here trusts anything: it only says what is written.
+//! Strict parsing of certificates. This module reads their fields and makes no trust decisions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,27 +18,27 @@ use x509_parser::x509::X509Version;
 use crate::error::{IdentityError, VerifyError};
 use crate::key::sha256;
 
-/// The largest certificate that is looked at, in bytes of DER. Those of a federation stay below 1 KiB;
-/// the rest is room for other people's subject names.
+/// The largest certificate that is parsed, in bytes of DER. A federation's certificates stay below 1 KiB; the rest is
+/// room for the subject names of third-party CAs.
 pub const CERTIFICATE_LEN_MAX: usize = 4096;
 
-/// What is wrong with a certificate, as the end of a sentence.
+/// A certificate's defect, worded as the end of an error message.
 pub(crate) type Flaw = &'static str;
 
-/// SHA-256 of a certificate's public key (SubjectPublicKeyInfo, DER).
+/// Returns the SHA-256 of a certificate's public key (SubjectPublicKeyInfo, DER).
 ///
 /// # Errors
-/// [`IdentityError::Certificate`] when it is not one.
+/// [`IdentityError::Certificate`] when `der` is not a certificate.
 pub fn certificate_key_digest(der: &[u8]) -> Result<Digest, IdentityError> {
     let certificate =
         parse(der).map_err(|flaw| IdentityError::Certificate { role: "given", reason: flaw.to_owned() })?;
     Ok(key_digest(&certificate))
 }
 
-/// A certificate's subject, and when it ends.
+/// Returns a certificate's subject and expiry time.
 ///
 /// # Errors
-/// [`IdentityError::Certificate`] when it is not one.
+/// [`IdentityError::Certificate`] when `der` is not a certificate.
 pub fn certificate_summary(der: &[u8]) -> Result<(String, SystemTime), IdentityError> {
     let certificate =
         parse(der).map_err(|flaw| IdentityError::Certificate { role: "given", reason: flaw.to_owned() })?;
@@ -64,7 +64,7 @@ pub(crate) fn key_digest(certificate: &X509Certificate<'_>) -> Digest {
     sha256(certificate.public_key().raw)
 }
 
-/// Its URI subject alternative names, in order.
+/// Returns the URI subject alternative names, in order.
 pub(crate) fn uris<'a>(certificate: &'a X509Certificate<'_>) -> Result<Vec<&'a str>, Flaw> {
     let names = certificate.subject_alternative_name().map_err(|_| "its subject alternative names are unreadable")?;
     let Some(names) = names else { return Ok(Vec::new()) };
@@ -92,7 +92,7 @@ pub(crate) fn signing_domain(certificate: &X509Certificate<'_>) -> Result<TrustD
     }
 }
 
-/// Its SPIFFE ID: the one URI that it has.
+/// Returns the SPIFFE ID, which must be the certificate's only URI name.
 pub(crate) fn spiffe_id(certificate: &X509Certificate<'_>) -> Result<SpiffeId, VerifyError> {
     match uris(certificate).map_err(VerifyError::Malformed)?.as_slice() {
         [uri] => Ok(uri.parse()?),
@@ -100,29 +100,30 @@ pub(crate) fn spiffe_id(certificate: &X509Certificate<'_>) -> Result<SpiffeId, V
     }
 }
 
-/// What the common name of a workload's certificate begins with, before the id of the token that vouched for it.
+/// The prefix of a workload certificate's common name. The id of the token that authorized the workload follows it.
 const VOUCHER: &str = "token ";
 
-/// The common name that tells of `token`.
+/// Returns the common name that records `token`.
 pub(crate) fn voucher_name(token: &TokenId) -> String {
     format!("{VOUCHER}{token}")
 }
 
-/// The token that its subject tells of. Only the workload's own cluster makes anything of it.
+/// Returns the token id recorded in the subject. Only the workload's own cluster uses it.
 pub(crate) fn voucher(certificate: &X509Certificate<'_>) -> Option<TokenId> {
     let mut names = certificate.subject().iter_common_name();
     let (Some(name), None) = (names.next(), names.next()) else { return None };
     name.as_str().ok()?.strip_prefix(VOUCHER)?.parse().ok()
 }
 
-/// Whether its key is on P-256: the only kind of private key that there is here.
+/// Whether the key is on P-256, the only curve that `PrivateKey` supports.
 pub(crate) fn has_p256_key(certificate: &X509Certificate<'_>) -> bool {
     let algorithm = &certificate.public_key().algorithm;
     let curve = algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
     algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| curve == OID_EC_P256)
 }
 
-/// Whether its key is of a kind that a federation signs. The TLS library would take others, such as RSA.
+/// Whether the key is ECDSA on P-256 or P-384, or Ed25519: the types that a federation signs. rustls would accept
+/// others, such as RSA.
 pub(crate) fn has_modern_key(certificate: &X509Certificate<'_>) -> bool {
     let algorithm = &certificate.public_key().algorithm;
     let curve = algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
@@ -133,7 +134,7 @@ pub(crate) fn has_modern_key(certificate: &X509Certificate<'_>) -> bool {
     }
 }
 
-/// Whether it may stand at the top: an authority, valid for authorities below it, that signs with a key of ours.
+/// Checks that the certificate can be a root: a CA that may sign intermediates, with a supported ECDSA key.
 pub(crate) fn check_root(certificate: &X509Certificate<'_>) -> Result<(), Flaw> {
     check_authority(certificate)?;
     let constraints = certificate.basic_constraints().map_err(|_| "its basic constraints are unreadable")?;
@@ -153,12 +154,12 @@ pub(crate) fn check_root(certificate: &X509Certificate<'_>) -> Result<(), Flaw> 
     Ok(())
 }
 
-/// RFC 5280 §4.2: never more than one extension of a kind, known or not.
+/// Checks that no extension, known or not, occurs twice (RFC 5280 §4.2).
 pub(crate) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), Flaw> {
     certificate.extensions_map().map(|_| ()).map_err(|_| "it has an extension twice")
 }
 
-/// Whether it may sign certificates at all (RFC 5280 §4.2.1.3 and §4.2.1.9).
+/// Checks that the certificate may sign certificates (RFC 5280 §4.2.1.3 and §4.2.1.9).
 pub(crate) fn check_authority(certificate: &X509Certificate<'_>) -> Result<(), Flaw> {
     check_extensions(certificate)?;
     let constraints = certificate.basic_constraints().map_err(|_| "its basic constraints are unreadable")?;
@@ -172,7 +173,7 @@ pub(crate) fn check_authority(certificate: &X509Certificate<'_>) -> Result<(), F
     Ok(())
 }
 
-/// From when to when a certificate is valid, both inclusive, in whole seconds.
+/// A certificate's validity period in whole seconds, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) not_before: SystemTime,

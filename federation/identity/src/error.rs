@@ -1,4 +1,4 @@
-//! What can go wrong with keys, certificates and peers. Every text says what to check.
+//! Errors of keys, certificates and peer verification. Each message says what to check.
 
 use std::error::Error;
 use std::io;
@@ -13,20 +13,20 @@ use crate::certificate::CERTIFICATE_LEN_MAX;
 use crate::request::CSR_LEN_MAX;
 use crate::verify::{CHAIN_LEN_MAX, ROOTS_MAX};
 
-/// Why a key, a certificate or a signing request of our own side cannot be used.
+/// The reason why a local key, a certificate or a signing request cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file operation failed.
     #[error("cannot {action} {path}: {source}", path = path.display())]
     File {
-        /// What was tried, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A private key that others on the machine can read is no longer private.
+    /// A private key file is accessible to group or others.
     #[error("{path} has mode {mode:04o}, readable beyond its owner: run chmod 600 on it", path = path.display())]
     KeyPermissions {
         /// The key's file.
@@ -34,12 +34,12 @@ pub enum IdentityError {
         /// Its permission bits.
         mode: u32,
     },
-    /// The file does not hold what its name promises.
+    /// The file does not have the expected content.
     #[error("{path} does not hold {expected}: restore it from a backup", path = path.display())]
     FileContent {
         /// The file.
         path: PathBuf,
-        /// What it should hold.
+        /// A description of the expected content.
         expected: &'static str,
     },
     /// Not a PKCS#8 private key on P-256.
@@ -48,9 +48,9 @@ pub enum IdentityError {
     /// A certificate cannot serve its purpose.
     #[error("the {role} certificate cannot be used: {reason}")]
     Certificate {
-        /// Its part in the chain: root, cluster, workload.
+        /// The certificate's role: root, cluster, gateway or workload; `given` if it has none.
         role: &'static str,
-        /// What is wrong with it.
+        /// The certificate's defect.
         reason: String,
     },
     /// The certificate was issued for another key.
@@ -59,18 +59,18 @@ pub enum IdentityError {
     /// A certificate signing request was refused.
     #[error("the certificate request was refused: {0}")]
     Request(#[from] RequestError),
-    /// A cluster's authority speaks only for its own trust domain.
+    /// A cluster's authority signs only for its own trust domain.
     #[error("{id} is outside the trust domain {trust_domain} of this cluster")]
     OutsideTrustDomain {
-        /// What was asked for.
+        /// The requested identity.
         id: SpiffeId,
-        /// What the authority may sign.
+        /// The authority's trust domain.
         trust_domain: TrustDomain,
     },
-    /// The other kind of identity than this authority signs: the root signs gateways, clusters sign workloads.
+    /// The wrong kind of identity for this authority: the root signs gateways, clusters sign workloads.
     #[error("{id} is not for this authority to sign: the root signs gateways, a cluster's intermediate workloads")]
     NotToSign {
-        /// What was asked for.
+        /// The requested identity.
         id: SpiffeId,
     },
     /// Not an X25519 private key.
@@ -79,18 +79,18 @@ pub enum IdentityError {
     /// Sealed to another gateway, for another purpose, or altered.
     #[error("the sealed key cannot be opened here: it is sealed to other gateways, or was altered")]
     Envelope,
-    /// An archive could not be begun.
+    /// An archive's header could not be written.
     #[error("cannot write the archive: {0}")]
     Archive(io::Error),
     /// A root signs only clusters of its own federation.
     #[error("{trust_domain} is not a cluster of the federation {federation}")]
     OutsideFederation {
-        /// What was asked for.
+        /// The requested trust domain.
         trust_domain: TrustDomain,
         /// The root's federation.
         federation: FederationDomain,
     },
-    /// The authority's own certificate is not valid at the time, or no lifetime is left to give.
+    /// The authority's certificate is not valid at the time of signing, or has no validity left.
     #[error("the authority's certificate is not valid now: check the clock, then renew it")]
     AuthorityNotValid,
     /// No root, or more than a rotation needs.
@@ -101,10 +101,10 @@ pub enum IdentityError {
     Crypto(&'static str),
 }
 
-/// Why a certificate signing request was refused. Nothing but its key would have been used anyway.
+/// The reason why a certificate signing request was refused. Only its public key would have been used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// Larger than any request of ours.
+    /// Larger than [`CSR_LEN_MAX`].
     #[error("it is {0} bytes long, more than {CSR_LEN_MAX}")]
     TooLarge(usize),
     /// Not PKCS#10 (RFC 2986) in DER.
@@ -116,18 +116,18 @@ pub enum RequestError {
     /// A key that this federation does not use.
     #[error("its key is not ECDSA on P-256 or P-384, nor Ed25519")]
     KeyType,
-    /// It asks for names, authority or other extensions.
+    /// The request has attributes, such as requested names, CA rights or other extensions.
     #[error("it carries attributes or requested extensions: send only the public key, names are given by the signer")]
     Attributes,
 }
 
-/// Why a peer's certificates are not an identity of this federation.
+/// The reason why a peer's certificate chain is not a valid identity of this federation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
     /// This side has no roots yet.
     #[error("no trust bundle yet: this side has not joined or attached")]
     NoTrust,
-    /// The peer showed nothing.
+    /// The peer presented no certificate.
     #[error("the peer presented no certificate")]
     NoCertificate,
     /// More certificates than a chain of this federation has.
@@ -136,7 +136,7 @@ pub enum VerifyError {
     /// A certificate larger than any of this federation.
     #[error("a presented certificate is {0} bytes long, more than {CERTIFICATE_LEN_MAX}")]
     TooLarge(usize),
-    /// Not a certificate that may stand at the end of a chain.
+    /// The certificate is not a well-formed leaf.
     #[error("the peer's certificate is malformed: {0}")]
     Malformed(&'static str),
     /// A SPIFFE certificate has exactly one URI (X509-SVID §2).
@@ -145,24 +145,24 @@ pub enum VerifyError {
     /// The URI is not a SPIFFE ID of the kinds that a federation issues.
     #[error(transparent)]
     Spiffe(#[from] NameError),
-    /// A signing certificate shown as one's own (X509-SVID §5.2).
+    /// A CA certificate was presented as the leaf (X509-SVID §5.2).
     #[error("the peer presented an authority's certificate as its own")]
     LeafIsAuthority,
-    /// Not meant for this end of a connection.
+    /// The extended key usage does not allow the peer's role, client or server.
     #[error("the peer's certificate is not meant for {0} authentication")]
     Usage(&'static str),
-    /// Before its time.
+    /// The certificate is not valid yet.
     #[error("the peer's certificate becomes valid in {in_future:?}: compare the clocks of both machines")]
     NotYetValid {
-        /// How far off its beginning is.
+        /// The time until it becomes valid.
         in_future: Duration,
     },
-    /// After its time.
+    /// The certificate has expired.
     #[error(
         "the peer's certificate expired {ago:?} ago: it does not reach its gateway for renewal, or a clock is wrong"
     )]
     Expired {
-        /// How far past its end is.
+        /// The time since it expired.
         ago: Duration,
     },
     /// No path to a root of the bundle.
@@ -171,7 +171,7 @@ pub enum VerifyError {
     /// There is a path, but it breaks a rule (RFC 5280 §6).
     #[error("the peer's certificate chain is not valid: {0}")]
     Chain(webpki::Error),
-    /// Issued by somebody else than its kind is issued by.
+    /// The issuer is wrong for this kind of identity.
     #[error(
         "the peer's certificate was not issued as it should be: a workload's by its cluster's intermediate directly below the root, a gateway's by the root"
     )]
@@ -187,33 +187,33 @@ pub enum VerifyError {
     /// The intermediate is not bound to one trust domain, or may not sign.
     #[error("the peer's issuing certificate is not a cluster's: {0}")]
     Issuer(&'static str),
-    /// A cluster vouching for another cluster's workloads.
+    /// One cluster's intermediate signed another cluster's identity.
     #[error("the peer claims trust domain {claimed}, but its certificate was issued by {issuer}")]
     ForeignIssuer {
-        /// What the leaf says.
+        /// The trust domain in the leaf.
         claimed: TrustDomain,
-        /// What the issuing intermediate was signed for.
+        /// The trust domain of the issuing intermediate.
         issuer: TrustDomain,
     },
     /// A trust domain that is not below the federation domain.
     #[error("the peer's trust domain {claimed} is not in the federation {federation}")]
     OtherFederation {
-        /// What the leaf says.
+        /// The trust domain in the leaf.
         claimed: TrustDomain,
-        /// Which federation this side is in.
+        /// The local federation.
         federation: FederationDomain,
     },
-    /// Somebody real, but not who was called.
+    /// The peer has a valid identity, but not the expected one.
     #[error("the peer is {0}, which is not who was called")]
     Unexpected(SpiffeId),
-    /// First contact: what answers is not the federation that the token was made by.
+    /// At first contact, the server's root is not the one that the token pins.
     #[error("the server's root does not match the token: it is another federation, or something is intercepting")]
     RootMismatch,
 }
 
 impl VerifyError {
-    /// Finds the verdict inside an error of a TLS connection, however deep I/O, HTTP and RPC layers
-    /// have wrapped it.
+    /// Finds the verification error inside the error of a TLS connection, through any number of I/O, HTTP and RPC
+    /// wrappers.
     #[must_use]
     pub fn find_in<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut next = Some(error);

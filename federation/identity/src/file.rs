@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use crate::error::IdentityError;
 
-/// Who may read a file that is written here.
+/// The permissions of a file.
 #[derive(Clone, Copy)]
 pub(crate) enum Secrecy {
     /// Mode 0600.
@@ -37,7 +37,7 @@ pub(crate) fn write_pem(path: &Path, label: &str, der: &[u8], secrecy: Secrecy) 
     write_sections(path, [(label, der)], secrecy)
 }
 
-/// The same, with several sections in one file.
+/// Like `write_pem`, with several sections in one file.
 pub(crate) fn write_sections<'a>(
     path: &Path,
     sections: impl IntoIterator<Item = (&'a str, &'a [u8])>,
@@ -51,7 +51,7 @@ pub(crate) fn write_sections<'a>(
     let mut aside = path.as_os_str().to_owned();
     aside.push(".new");
     let aside = Path::new(&aside);
-    // A crash may have left one behind, with any content.
+    // A crash may have left a temporary file behind, with any content.
     match fs::remove_file(aside) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", aside)(error)),
         _ => {}

@@ -52,7 +52,7 @@ impl Federation {
         TrustBundle::new(federation_domain(), vec![self.root.certificate().to_vec()]).expect("a bundle")
     }
 
-    /// Credentials and trust of the identity, in the cluster that its trust domain names.
+    /// Returns a `LiveIdentity` with credentials for `identity` and the federation's trust bundle.
     pub(crate) fn live(&self, identity: &str) -> LiveIdentity {
         let identity = id(identity);
         let live = LiveIdentity::new();
@@ -62,7 +62,7 @@ impl Federation {
         live
     }
 
-    /// A key and its chain, signed by whoever signs that kind of identity.
+    /// Returns a key and its chain. The root signs a gateway's, a cluster's intermediate a workload's.
     pub(crate) fn credentials(&self, identity: &SpiffeId) -> (PrivateKey, Vec<Vec<u8>>) {
         let key = PrivateKey::generate().expect("generated");
         let csr = key.csr().expect("requested");

@@ -1,7 +1,7 @@
-//! Certificates that come back from where the root's key is: judged before anyone relies on them.
+//! Validation of the certificates that come back from the holder of the root key, before they are used.
 //!
-//! Between the root's key and the gateway that asked are files on a stick, an operator, and an admin API. None of
-//! them is believed: what is not signed by the root, for the keys and the identity that were asked for, is refused.
+//! They reach the requesting gateway through removable media, an operator and the admin API, none of which is trusted.
+//! A certificate is refused unless the root signed it for the requested keys and identity.
 
 use std::time::SystemTime;
 
@@ -14,14 +14,14 @@ use crate::certificate::{self, Window};
 use crate::error::IdentityError;
 use crate::verify::{PeerUsage, TrustBundle};
 
-/// The AlgorithmIdentifier of ecdsa-with-SHA256, DER (RFC 5758 §3.2): what a key on P-256 signs with here.
+/// The AlgorithmIdentifier of ecdsa-with-SHA256, DER (RFC 5758 §3.2). P-256 keys sign with this algorithm.
 const ECDSA_WITH_SHA256: &[u8] = &[0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
 
-/// Checks that `certificates` are what the root (DER) of `federation` answers to the requests of the gateway `id`.
-/// Returns them with the end of their validity as it is written in them.
+/// Checks that the root (DER) of `federation` issued `certificates` for the `requests` of gateway `id`. Returns them
+/// with `not_after` read from the certificates themselves.
 ///
 /// # Errors
-/// [`IdentityError::Certificate`] with the first thing that is wrong.
+/// [`IdentityError::Certificate`] with the first check that failed.
 pub fn check_issued(
     root: &[u8],
     federation: &FederationDomain,
@@ -42,34 +42,34 @@ pub fn check_issued(
     if !verified.key().same_as(&requests.gateway_key) {
         return Err(gateway("it is for another key than was asked for".to_owned()));
     }
-    let told = |reason: &str| cluster(reason.to_owned());
-    let signer = certificate::parse(root).map_err(told)?;
-    let intermediate = certificate::parse(&certificates.intermediate.0).map_err(told)?;
+    let bad_intermediate = |reason: &str| cluster(reason.to_owned());
+    let signer = certificate::parse(root).map_err(bad_intermediate)?;
+    let intermediate = certificate::parse(&certificates.intermediate.0).map_err(bad_intermediate)?;
     if !certificate::key_digest(&intermediate).same_as(&requests.authority_key) {
-        return Err(told("it is for another key than was asked for"));
+        return Err(bad_intermediate("it is for another key than was asked for"));
     }
-    let domain = certificate::signing_domain(&intermediate).map_err(told)?;
+    let domain = certificate::signing_domain(&intermediate).map_err(bad_intermediate)?;
     if domain != id.trust_domain {
         return Err(cluster(format!("it is for {domain}, not for {}", id.trust_domain)));
     }
     let plain = ends_with_signature(&certificates.intermediate.0, &intermediate.signature_value.data);
     let signed = plain && intermediate.verify_signature(Some(signer.public_key())).is_ok();
     if !signed || intermediate.issuer().as_raw() != signer.subject().as_raw() {
-        return Err(told("it is not signed by the federation's root"));
+        return Err(bad_intermediate("it is not signed by the federation's root"));
     }
     let window = Window::of(&intermediate);
     if !window.contains(now) {
-        return Err(told("it is not valid now: check the clocks here and where it was signed"));
+        return Err(bad_intermediate("it is not valid now: check the clocks here and where it was signed"));
     }
     let root = certificate::key_digest(&signer);
     if certificates.root != root {
-        return Err(told("it names another root as its signer"));
+        return Err(bad_intermediate("it names another root as its signer"));
     }
     Ok(Certificates { root, not_after: verified.not_after().min(window.not_after).into(), ..certificates.clone() })
 }
 
-/// Whether what the signature does not cover is as the root's signer writes it. Other readers are stricter about it
-/// than the parser here, and every one of the cluster's workloads would be refused.
+/// Whether the certificate's unsigned tail (algorithm and signature) is encoded exactly as our signer writes it. Other
+/// parsers are stricter about it than x509-parser, and would refuse all of the cluster's workloads.
 fn ends_with_signature(der: &[u8], signature: &[u8]) -> bool {
     // A BIT STRING of at most 127 bytes has one length byte; then none of its bits are unused (X.690 §8.6).
     let Ok(length @ ..=0x7f) = u8::try_from(signature.len() + 1) else { return false };
@@ -120,8 +120,8 @@ mod tests {
     #[test]
     fn the_roots_answer_is_taken_and_its_end_is_read_from_it() {
         let case = Case::new();
-        let told = Certificates { not_after: isthmus_model::time::UnixMillis(u64::MAX), ..case.good.clone() };
-        assert_eq!(case.judge(&told, case.federation.now), Ok(case.good.clone()), "the file's word is not taken");
+        let claimed = Certificates { not_after: isthmus_model::time::UnixMillis(u64::MAX), ..case.good.clone() };
+        assert_eq!(case.judge(&claimed, case.federation.now), Ok(case.good.clone()), "the file's word is not taken");
         let late = case.judge(&case.good, case.federation.now + HOUR + Duration::from_secs(2));
         assert!(late.is_err_and(|why| why.contains("not valid now")));
     }

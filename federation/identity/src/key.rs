@@ -1,4 +1,4 @@
-//! The one kind of private key: ECDSA on P-256, kept in PKCS#8 and wiped when the last owner lets go.
+//! Private keys for signing: ECDSA on P-256 only, stored as PKCS#8 and zeroized when the last clone is dropped.
 
 use std::fmt;
 use std::path::Path;
@@ -26,13 +26,14 @@ pub fn sha256(bytes: &[u8]) -> Digest {
     Digest(sum)
 }
 
-/// Whether the owner of a public key (SubjectPublicKeyInfo, DER) has signed a message as [`PrivateKey::sign`] does.
+/// Whether `signature` is a valid [`PrivateKey::sign`] signature of `message` under the public `key`
+/// (SubjectPublicKeyInfo, DER).
 #[must_use]
 pub fn has_signed(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(message, signature).is_ok()
 }
 
-/// 32 bytes that nobody can guess.
+/// Returns 32 cryptographically random bytes.
 ///
 /// # Errors
 /// [`IdentityError::Crypto`] when the system has no randomness.
@@ -46,7 +47,7 @@ pub fn random_digest() -> Result<Digest, IdentityError> {
 #[derive(Clone)]
 pub struct PrivateKey(Arc<KeyMaterial>);
 
-/// The key in the two forms that are needed: to sign with, and to write down or hand to rustls.
+/// The key in two forms: a key pair for signing, and PKCS#8 for files and rustls.
 pub(crate) struct KeyMaterial {
     pair: EcdsaKeyPair,
     pkcs8: Zeroizing<Vec<u8>>,
@@ -83,12 +84,12 @@ impl PrivateKey {
     /// Writes the key as PKCS#8 PEM with mode 0600, atomically and durably.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
         file::write_pem(path, "PRIVATE KEY", &self.0.pkcs8, Secrecy::Owner)
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER): how registry and tokens name a key.
+    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER), which identifies the key in the registry and in tokens.
     #[must_use]
     pub fn digest(&self) -> Digest {
         sha256(&self.public())

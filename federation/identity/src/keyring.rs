@@ -1,13 +1,13 @@
-//! The two keys that a gateway signs with, before and after they are certified, and their place on disk.
+//! A gateway's two signing keys, before and after they are certified, and their files.
 //!
-//! | file | what |
+//! | files | purpose |
 //! | --- | --- |
-//! | `gateway.key`, `gateway.crt` | whom the gateway shows itself as; signed by the root |
+//! | `gateway.key`, `gateway.crt` | the gateway's own identity, signed by the root |
 //! | `cluster.key`, `cluster.crt` | the cluster's intermediate, which signs workloads |
 //!
-//! They live in one directory that is replaced whole: a renewal is prepared beside it, and becomes it with a
-//! rename. The gateway's own certificate comes from the root, not from the intermediate, so that whoever steals
-//! the intermediate's key can make workloads of that cluster, but no gateway.
+//! The files share one directory, which is replaced as a whole: a renewal is prepared in a sibling directory and
+//! renamed into place. The root, not the intermediate, signs the gateway's certificate, so a stolen intermediate key
+//! can forge that cluster's workloads but not a gateway.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,10 +43,11 @@ impl GatewayKeys {
         Ok(Self { gateway: PrivateKey::generate()?, authority: PrivateKey::generate()? })
     }
 
-    /// The keys of a directory; made and kept there if it has none, so that asking again is the same request.
+    /// Loads the keys from `dir`, generating and saving any that are missing, so that a retried request has the same
+    /// keys.
     ///
     /// # Errors
-    /// When the file system refuses, or what is there is unusable.
+    /// When a file operation fails, or an existing key file is unusable.
     pub fn load_or_generate(dir: &Path) -> Result<Self, IdentityError> {
         file::create_dir(dir)?;
         let (gateway, cluster) = (dir.join(GATEWAY_KEY), dir.join(CLUSTER_KEY));
@@ -61,7 +62,7 @@ impl GatewayKeys {
         Ok(Self { gateway: load(&gateway)?, authority: load(&cluster)? })
     }
 
-    /// What to have certified.
+    /// Returns the CSRs for both keys.
     ///
     /// # Errors
     /// [`IdentityError::Crypto`] when signing fails.
@@ -74,10 +75,10 @@ impl GatewayKeys {
         })
     }
 
-    /// Puts the keys together with what was signed for them.
+    /// Pairs the keys with the certificates issued for them.
     ///
     /// # Errors
-    /// When a certificate is not of its key, or not of its kind.
+    /// When a certificate does not match its key, or is of the wrong kind.
     pub fn certified(self, certificates: &Certificates) -> Result<GatewayCredentials, IdentityError> {
         GatewayCredentials::new(self, certificates.gateway.0.clone(), certificates.intermediate.0.clone())
     }
@@ -122,10 +123,10 @@ impl GatewayCredentials {
         Self::new(GatewayKeys { gateway: gateway_key, authority }, gateway, intermediate)
     }
 
-    /// Writes everything into `next`, then makes that `current`. A crash in between is made good by [`recover`].
+    /// Writes all files into `next`, then renames it to `current`. [`recover`] handles a crash in between.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn install(&self, next: &Path, current: &Path) -> Result<(), IdentityError> {
         file::create_dir(next)?;
         self.key.save(&next.join(GATEWAY_KEY))?;
@@ -138,7 +139,7 @@ impl GatewayCredentials {
     /// Writes the gateway's own key and certificate to one file, with the root that signed it. The cluster's signing key is not included.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn save_own(&self, path: &Path, root: &[u8]) -> Result<(), IdentityError> {
         let sections = [("PRIVATE KEY", self.key.pkcs8()), ("CERTIFICATE", &self.certificate), ("CERTIFICATE", root)];
         file::write_sections(path, sections, Secrecy::Owner)
@@ -156,13 +157,13 @@ impl GatewayCredentials {
         vec![self.certificate.to_vec()]
     }
 
-    /// Who the gateway is.
+    /// The gateway's SPIFFE ID.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
         &self.id
     }
 
-    /// From when to when both certificates are valid.
+    /// The start and end of the period in which both certificates are valid.
     #[must_use]
     pub fn lifetime(&self) -> (std::time::SystemTime, std::time::SystemTime) {
         let (not_before, not_after) = self.authority.lifetime();
@@ -200,10 +201,11 @@ fn swap(next: &Path, current: &Path) -> Result<(), IdentityError> {
     file::sync_dir(current.parent().unwrap_or(current))
 }
 
-/// Makes installed credentials the ones to be installed again, unless others are about to be.
+/// Moves the installed credentials from `current` back to `next`, to be installed again. Does nothing if `next` exists
+/// or `current` does not.
 ///
 /// # Errors
-/// When the file system refuses.
+/// When the rename fails.
 pub fn set_back(current: &Path, next: &Path) -> Result<(), IdentityError> {
     if next.exists() || !current.exists() {
         return Ok(());
@@ -215,14 +217,14 @@ pub fn set_back(current: &Path, next: &Path) -> Result<(), IdentityError> {
     })
 }
 
-/// Finishes an [`install`](GatewayCredentials::install) that a crash interrupted: when there is no `current`, a
-/// complete `next` becomes it, or else what was set aside comes back.
+/// Finishes an [`install`](GatewayCredentials::install) that a crash interrupted. If `current` is missing, a complete
+/// `next` takes its place; failing that, the previous credentials are restored.
 ///
 /// # Errors
-/// When the file system refuses.
+/// When a file operation fails.
 pub fn recover(next: &Path, current: &Path) -> Result<(), IdentityError> {
     if current.exists() {
-        // The last step was missing: to remove the keys that were replaced.
+        // Only the last step can be missing: removing the replaced keys.
         let old = outdated(current);
         return match fs::remove_dir_all(&old) {
             Err(source) if old.exists() => Err(IdentityError::File { action: "remove", path: old, source }),

@@ -1,17 +1,16 @@
-//! Who is who in a federation: keys, the two kinds of certificate authority, tokens, the one verifier
-//! and the TLS configurations built on it.
+//! Identities in a federation: keys, the two kinds of certificate authority, tokens, the certificate verifier and the
+//! TLS configurations built on it.
 //!
-//! Trust has three storeys. The federated root signs the gateways, and an intermediate for each of them; the
-//! intermediate is bound to the cluster's trust domain by a URI name of its own; it signs the short-lived
-//! certificates (X.509-SVIDs) of the cluster's workloads, and no gateway's. [`TrustBundle::verify`] is the only place where a
-//! peer's certificates become an identity, and [`Verified`] the only proof that it happened.
+//! The hierarchy has three levels. The federated root signs each gateway's certificate and an intermediate for it. The
+//! intermediate is bound to the cluster's trust domain by its URI name. It signs the short-lived certificates
+//! (X.509-SVIDs) of the cluster's workloads, never a gateway's. [`TrustBundle::verify`] is the only place where a
+//! peer's certificates become an identity, and [`Verified`] is the only proof of that.
 //!
-//! All of it is ECDSA over P-256 with SHA-256, TLS 1.3 only, cryptography by aws-lc-rs only.
+//! The federation uses ECDSA on P-256 with SHA-256, and TLS 1.3 only. All cryptography comes from aws-lc-rs.
 //!
-//! Deliberately absent: revocation lists (lifetimes are short, and the registry withdraws a cluster),
-//! session resumption (see [`tls`]), host name verification (identities are SPIFFE IDs, never DNS
-//! names), and any reading of clocks other than the one that rustls hands to its verifiers and the one
-//! in [`Peer::verified`].
+//! Deliberately absent: revocation lists (lifetimes are short, and the registry revokes a cluster's keys), session
+//! resumption (see [`tls`]) and host name verification (identities are SPIFFE IDs, never DNS names). Callers pass the
+//! time in; only rustls, [`Peer`] and [`LiveIdentity::is_valid`] read the clock.
 
 pub mod archive;
 pub mod authority;

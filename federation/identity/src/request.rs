@@ -1,6 +1,6 @@
-//! Certificate signing requests of others. Only the public key is ever taken from one, and only when
-//! the request is signed with it; a request that asks for more is refused rather than trimmed, because
-//! whoever sent it would not get what it thinks it got.
+//! Parsing of untrusted certificate signing requests (CSRs). Only the public key is taken from a CSR, and only if that
+//! key signed it. A CSR that asks for more is refused rather than trimmed, because its sender would not get the
+//! certificate that it expects.
 
 use isthmus_model::registry::token::Digest;
 use rcgen::{PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PublicKeyData, SubjectPublicKeyInfo};
@@ -10,7 +10,7 @@ use x509_parser::prelude::FromDer;
 use crate::error::{IdentityError, RequestError};
 use crate::key::sha256;
 
-/// The largest request that is looked at, in bytes of DER. One of P-256 takes about 200.
+/// The largest CSR that is parsed, in bytes of DER. A P-256 CSR takes about 200.
 pub const CSR_LEN_MAX: usize = 2048;
 
 /// SHA-256 of the public key (SubjectPublicKeyInfo, DER) that a request is for, after the same checks
@@ -22,7 +22,7 @@ pub fn csr_key_digest(csr: &[u8]) -> Result<Digest, IdentityError> {
     Ok(sha256(&requested_key(csr)?.subject_public_key_info()))
 }
 
-/// The public key of a well-formed, self-signed, modest request.
+/// Returns the public key of a CSR that is well-formed, self-signed and without attributes.
 pub(crate) fn requested_key(csr: &[u8]) -> Result<SubjectPublicKeyInfo, RequestError> {
     if csr.len() > CSR_LEN_MAX {
         return Err(RequestError::TooLarge(csr.len()));

@@ -1,8 +1,8 @@
 //! Secrets sealed to one gateway: HPKE (RFC 9180) in base mode, X25519, HKDF-SHA256, AES-256-GCM.
 //!
-//! Each gateway has a key of its own for this, apart from those that it signs with: whoever steals a cluster's
-//! signing key must not read what was sealed to its gateways. Base mode proves nothing about the sender; what is
-//! opened is believed only because it fits a certificate that is known by other means.
+//! Each gateway has a sealing key separate from its signing keys, so that a stolen cluster signing key cannot decrypt
+//! secrets sealed to the cluster's gateways. Base mode does not authenticate the sender; a decrypted key is trusted
+//! only because it matches a certificate that is known by other means.
 
 use std::fmt;
 use std::path::Path;
@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use crate::error::IdentityError;
 use crate::file::{self, Secrecy};
 
-/// What these envelopes are for; another use of the same keys has another text.
+/// The HPKE `info` string. Any other use of the same keys must have a different one.
 const INFO: &[u8] = b"isthmus sealed key v1";
 /// The label of the file (RFC 7468).
 const PEM_LABEL: &str = "ISTHMUS SEALING KEY";
@@ -73,21 +73,21 @@ impl OpeningKey {
     /// Writes the key with mode 0600, atomically and durably.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
         file::write_pem(path, PEM_LABEL, &*self.0.seed, Secrecy::Owner)
     }
 
-    /// What others seal to.
+    /// The public key, which senders seal to.
     #[must_use]
     pub fn public(&self) -> SealingKey {
         self.0.public
     }
 
-    /// Opens what was sealed to this key under the same `context`.
+    /// Decrypts an envelope that was sealed to this key with the same `context`.
     ///
     /// # Errors
-    /// [`IdentityError::Envelope`] when it was sealed to another key, for something else, or altered.
+    /// [`IdentityError::Envelope`] when it was sealed to another key or with another context, or was altered.
     pub fn open(&self, envelope: &Envelope, context: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         let encapsulated = EncapsulatedSecret(envelope.encapsulated.0.clone());
         let secret = HpkePrivateKey::from(self.0.seed.to_vec());
@@ -102,10 +102,11 @@ impl fmt::Debug for OpeningKey {
     }
 }
 
-/// Seals `secret` to `key`. `context` says what it is and for whom; it is not in the envelope.
+/// Seals `secret` to `key`. `context` is associated data that names the secret and its recipient; it is not stored in
+/// the envelope.
 ///
 /// # Errors
-/// [`IdentityError::Crypto`] when the key is no X25519 key, or the system has no randomness.
+/// [`IdentityError::Crypto`] when `key` is not an X25519 key, or the system has no randomness.
 pub fn seal(key: &SealingKey, secret: &[u8], context: &[u8]) -> Result<Envelope, IdentityError> {
     let sealed = SUITE.seal(INFO, context, secret, &HpkePublicKey(key.0.0.to_vec()));
     let (encapsulated, ciphertext) = sealed.map_err(|_| IdentityError::Crypto("sealing a key"))?;

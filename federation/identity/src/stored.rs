@@ -25,7 +25,7 @@ const CHAIN_LEN: usize = 2;
 pub struct StoredIdentity {
     /// The SPIFFE ID in the certificate.
     pub id: SpiffeId,
-    /// The token that vouched for it.
+    /// The token that authorized the workload's certificate.
     pub voucher: Option<TokenId>,
     key: PrivateKey,
     chain: Vec<Vec<u8>>,
@@ -33,10 +33,10 @@ pub struct StoredIdentity {
 }
 
 impl StoredIdentity {
-    /// Reads the file; `None` where there is none.
+    /// Reads the file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// When it cannot be read, others can read it, or its content is not what [`LiveIdentity::save`] writes.
+    /// When it cannot be read, is accessible to group or others, or was not written by [`LiveIdentity::save`].
     pub fn load(path: &Path) -> Result<Option<Self>, IdentityError> {
         if !path.exists() {
             return Ok(None);
@@ -62,7 +62,7 @@ impl LiveIdentity {
     /// Writes the credentials and roots to `path`, with mode 0600. Does nothing while either is missing.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
         let (Some(own), Some(trust)) = (self.export_svid(), self.trust()) else { return Ok(()) };
         file::create_dir(path.parent().unwrap_or(Path::new(".")))?;

@@ -1,14 +1,14 @@
-//! TLS configurations that live as long as the process, over credentials and roots that do not.
+//! TLS configurations that last as long as the process, while credentials and roots are replaced.
 //!
-//! A [`LiveIdentity`] is a shared cell. Configurations made from it look into the cell at every
-//! handshake, so renewal and root rotation never rebuild a listener or a connection pool.
+//! A [`LiveIdentity`] is a shared cell. Configurations made from it read the cell at every handshake, so renewal and
+//! root rotation never rebuild a listener or a connection pool.
 //!
-//! TLS 1.3 only, with the post-quantum hybrid X25519MLKEM768 preferred. Host names are not verified:
-//! whom a client reached is decided by the SPIFFE ID and an [`Expected`] rule.
+//! TLS 1.3 only, with the post-quantum hybrid X25519MLKEM768 preferred. Host names are not verified: a client checks
+//! the server's SPIFFE ID against an [`Expected`] predicate.
 //!
-//! Sessions are never resumed. A resumed session skips the certificates of both sides: it would admit
-//! a peer whose root or cluster was removed since, and would go on showing a short-lived certificate
-//! that was renewed long ago. Connections are pooled and long-lived, so little is lost.
+//! Sessions are never resumed. Resumption skips the certificates of both sides: it would admit a peer whose root or
+//! cluster has been removed, and would keep using a short-lived certificate long after its renewal. Connections are
+//! pooled and long-lived, so little is lost.
 
 mod credentials;
 mod export;
@@ -52,25 +52,25 @@ use crate::verify::{PeerUsage, TrustBundle};
 use credentials::{Credentials, LiveCredentials};
 use verifier::{JudgesServer, LiveClientVerifier, LiveServerVerifier, ServerVerifier};
 
-/// Decides whether a verified server is the one that was meant.
+/// A predicate that decides whether a verified server is the intended one.
 pub type Expected = Arc<dyn Fn(&SpiffeId) -> bool + Send + Sync>;
 
-/// What a server asks of its clients.
+/// A server's policy for client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// No handshake without a verified certificate.
+    /// The handshake fails without a valid certificate.
     Required,
-    /// A client may show none; one that it shows must verify.
+    /// A certificate is optional, but one that is presented must be valid.
     Optional,
-    /// The same, but the handshake also accepts a workload certificate that has expired or is of a replaced root. Such a client
-    /// is not authenticated: it has no [`Peer`], only a [`FormerIdentity`].
+    /// Like `Optional`, but also accepts a workload certificate that has expired or was issued under a replaced root.
+    /// Such a client is not authenticated: it has no [`Peer`], only a [`FormerIdentity`].
     AllowFormer,
-    /// Never asked for.
+    /// No certificate is requested.
     None,
 }
 
-/// aws-lc-rs with the key exchanges in our order: first the hybrid that a recording of today's traffic
-/// cannot be broken without, then the two that everybody has.
+/// aws-lc-rs with our order of key exchange groups: first the post-quantum hybrid, which protects recorded traffic from
+/// later decryption, then the two widely supported groups.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider {
         kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1],
@@ -82,17 +82,18 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 #[derive(Clone, Default)]
 pub struct LiveIdentity {
     cell: Arc<RwLock<Arc<State>>>,
-    /// The trust of the cell, for those who wait for it to change.
+    /// Publishes the cell's trust bundle to tasks that wait for changes.
     trust: watch::Sender<Option<Arc<TrustBundle>>>,
 }
 
 #[derive(Clone, Default)]
 struct State {
     credentials: Option<Credentials>,
-    /// How often they were replaced.
+    /// The number of times that the credentials were set.
     renewals: u64,
     trust: Option<Arc<TrustBundle>>,
-    /// The credentials as a server shows them: with the root, by which a first contact checks its token.
+    /// The credentials as a server presents them: with the root, which a client at first contact checks against its
+    /// token.
     server: Option<Arc<CertifiedKey>>,
     /// The gateway's credentials under the previous root, for sidecars that do not know the current one.
     former: Option<Arc<CertifiedKey>>,
@@ -105,15 +106,13 @@ impl LiveIdentity {
         Self::default()
     }
 
-    /// Replaces the credentials, DER: leaf and intermediate, as [`ClusterAuthority::sign`] returns them, or a
-    /// gateway's leaf alone.
-    /// Handshakes from now on use them; established sessions stay.
-    ///
-    /// [`ClusterAuthority::sign`]: crate::ClusterAuthority::sign
+    /// Replaces the credentials. `chain` is DER: leaf and intermediate, as
+    /// [`ClusterAuthority::sign`](crate::ClusterAuthority::sign) returns them, or a gateway's leaf alone. New
+    /// handshakes use them; established sessions are not affected.
     ///
     /// # Errors
-    /// When the chain is something else, the leaf has no SPIFFE ID, or the key is another's. The old
-    /// credentials stay.
+    /// When the chain has another form, the leaf has no SPIFFE ID, or the key does not match. The old credentials are
+    /// kept.
     pub fn set_credentials(&self, chain: Vec<Vec<u8>>, key: PrivateKey) -> Result<(), IdentityError> {
         let credentials = Credentials::read(chain, &key)?;
         self.replace(|state| {
@@ -139,39 +138,40 @@ impl LiveIdentity {
         Ok(former.window.not_after)
     }
 
-    /// How often the credentials were replaced: tells whether a session was begun with the present ones.
+    /// The number of times that the credentials were set. Comparing it shows whether a session was opened with the
+    /// current ones.
     #[must_use]
     pub fn renewals(&self) -> u64 {
         self.state().renewals
     }
 
-    /// Replaces the roots, and the denied keys, that peers are verified against. Whoever holds a [`Peer`] judges it
-    /// again.
+    /// Replaces the roots and the denied keys that peers are verified against. Each [`Peer`] is then verified again.
     pub fn set_trust(&self, bundle: TrustBundle) {
         let bundle = Arc::new(bundle);
         self.replace(|state| state.trust = Some(bundle.clone()));
         self.trust.send_replace(Some(bundle));
     }
 
-    /// What peers are verified against, as it changes.
+    /// Subscribes to changes of the trust bundle.
     #[must_use]
     pub fn trust_changes(&self) -> watch::Receiver<Option<Arc<TrustBundle>>> {
         self.trust.subscribe()
     }
 
-    /// Who this process is, if it has credentials.
+    /// This process's SPIFFE ID, if it has credentials.
     #[must_use]
     pub fn id(&self) -> Option<SpiffeId> {
         self.state().credentials.as_ref().map(|credentials| credentials.id.clone())
     }
 
-    /// The key of the current credentials. What it signs must begin with a text that no other protocol signs.
+    /// The key of the current credentials. Messages signed with it must begin with a prefix that no other protocol
+    /// uses.
     #[must_use]
     pub fn key(&self) -> Option<PrivateKey> {
         self.state().credentials.as_ref().map(|own| own.key.clone())
     }
 
-    /// Whether the own certificate is valid under the current roots.
+    /// Whether this process's certificate is valid under the current roots.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let state = self.state();
@@ -179,7 +179,7 @@ impl LiveIdentity {
         trust.verify(&own.certified.cert, PeerUsage::Client, SystemTime::now()).is_ok()
     }
 
-    /// From when to when the current leaf is valid.
+    /// The start and end of the current leaf's validity.
     #[must_use]
     pub fn lifetime(&self) -> Option<(SystemTime, SystemTime)> {
         let window = self.state().credentials.as_ref()?.window;
@@ -192,7 +192,7 @@ impl LiveIdentity {
         self.state().trust.clone()
     }
 
-    /// A server configuration that shows the current leaf, intermediate and root.
+    /// Returns a server configuration that presents the current leaf, intermediate and root.
     #[must_use]
     pub fn server_config(&self, client_auth: ClientAuth, alpn: &[&[u8]]) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(PROVIDER.clone())
@@ -212,8 +212,8 @@ impl LiveIdentity {
         Arc::new(config)
     }
 
-    /// A client configuration that shows the current leaf and intermediate, if there are any, and
-    /// accepts a verified server for which `expected` holds.
+    /// Returns a client configuration that presents the current leaf and intermediate, if any, and accepts a verified
+    /// server that satisfies `expected`.
     #[must_use]
     pub fn client_config(&self, expected: Expected, alpn: &[&[u8]]) -> Arc<ClientConfig> {
         client_config(Arc::new(LiveServerVerifier { identity: self.clone(), expected }), Some(self), alpn)

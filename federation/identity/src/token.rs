@@ -1,10 +1,9 @@
-//! Tokens in the form that an operator copies: where to call, which root to expect there, and the
-//! secret to show once it is seen. Join tokens and workload tokens look alike; what one is good for
-//! stands in the registry under its id.
+//! The text form of tokens, which operators copy. A token holds the addresses to contact, the digest of the root to
+//! expect there, and the secret to present once that root is verified. Join tokens and workload tokens have the same
+//! form; the registry records a token's purpose under its id.
 //!
-//! The text is `isthmus1.` and base64url (RFC 4648 §5, no padding) of: a version byte, the first four
-//! bytes of SHA-256 over the rest, then the fields. The checksum is against slips of the hand, not
-//! against forgery: what cannot be forged is the secret.
+//! The text is `isthmus1.` and base64url (RFC 4648 §5, no padding) of: a version byte, the first four bytes of SHA-256
+//! over the fields, then the fields. The checksum detects copying mistakes; only the secret prevents forgery.
 
 #[cfg(test)]
 mod tests;
@@ -21,21 +20,21 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::key::sha256;
 
-/// What every token begins with, so that secret scanners and people recognise one.
+/// The prefix of every token, so that secret scanners and people recognise one.
 const PREFIX: &str = "isthmus1.";
-/// The layout of the fields.
+/// The version of the fields' layout.
 const VERSION: u8 = 1;
 /// Bytes of the checksum.
 const CHECKSUM_LEN: usize = 4;
-/// The most addresses in a token: one per gateway of a few clusters is plenty to find one alive.
+/// The most addresses in a token. The gateways of a few clusters are enough to find a live one.
 pub const CONTACTS_MAX: usize = 16;
 /// The longest token in characters. The longest possible with [`CONTACTS_MAX`] contacts has 679.
 const TOKEN_LEN_MAX: usize = 1024;
 
-/// Why a text is not a usable token.
+/// The reason why a text is not a usable token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenParseError {
-    /// Something else entirely.
+    /// The text lacks the token prefix.
     #[error("this is not a token: tokens begin with {PREFIX}")]
     NotAToken,
     /// Made by a newer release.
@@ -46,7 +45,7 @@ pub enum TokenParseError {
     /// Altered or cut while copying.
     #[error("the token is damaged: copy it again, as a whole and on one line")]
     Damaged,
-    /// Undamaged, yet it does not hold what a token holds.
+    /// The checksum matches, but the fields are invalid.
     #[error("the token is malformed: create a new one")]
     Malformed,
 }
@@ -56,19 +55,19 @@ pub enum TokenParseError {
 pub struct TokenSecret([u8; 32]);
 
 impl TokenSecret {
-    /// Takes over the 32 bytes that came over the wire; `None` for any other length.
+    /// Wraps 32 received bytes; `None` for any other length.
     #[must_use]
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// The bytes, to be shown to the gateway whose root was verified.
+    /// The secret's bytes, to be sent only to a gateway whose root was verified.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// SHA-256: all that the registry ever sees of it.
+    /// The secret's SHA-256. The registry sees only this hash.
     #[must_use]
     pub fn hash(&self) -> Digest {
         sha256(&self.0)
@@ -100,9 +99,9 @@ impl fmt::Debug for TokenSecret {
 pub struct BearerToken {
     /// The federation that it belongs to.
     pub federation: FederationDomain,
-    /// The cluster that may join, or that the workload runs in; none when any may that the registry lets in.
+    /// The cluster that may join, or that the workload runs in; `None` for any cluster that the registry admits.
     pub cluster: Option<ClusterName>,
-    /// Where to call, in order; [`CONTACTS_MAX`] at most are written, without IPv6 scopes.
+    /// The addresses to contact, in order. At most [`CONTACTS_MAX`] are encoded, without IPv6 scope ids.
     pub contacts: Vec<SocketAddr>,
     /// SHA-256 of the federated root's public key (SPKI).
     pub root: Digest,

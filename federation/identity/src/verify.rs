@@ -1,12 +1,11 @@
-//! The one verifier. webpki judges the chain (signatures, path length, name constraints, validity);
-//! what makes it an identity of the federation is judged here: exactly one strict SPIFFE ID; a workload's issued
-//! by an intermediate that the root signed for that very trust domain, a gateway's by the root itself. So a stolen
-//! cluster key can impersonate the workloads of its own cluster, and nobody else. A key on the registry's denylist
-//! ends all that hangs on it.
+//! The federation's certificate verifier. webpki validates the chain (signatures, path length, name constraints,
+//! validity). This module adds the federation's rules: the leaf has exactly one strict SPIFFE ID, a workload's leaf is
+//! issued by an intermediate that the root signed for the same trust domain, and a gateway's by the root itself. A
+//! stolen cluster key can therefore impersonate only the workloads of its own cluster. A key on the registry's denylist
+//! invalidates its certificate and all that it signed.
 //!
-//! Clocks: a certificate chain is judged at one moment, `now` moved by at most
-//! [`CLOCK_SKEW`] into the leaf's own validity. That moment is right for the whole chain, because our
-//! authorities never let a certificate begin before or end after its issuer's.
+//! Clocks: a chain is validated at a single time, `now` moved by at most [`CLOCK_SKEW`] into the leaf's validity. That
+//! time suits the whole chain, because our authorities keep each certificate's validity within its issuer's.
 
 #[cfg(test)]
 mod tests;
@@ -32,10 +31,10 @@ use crate::error::{IdentityError, VerifyError};
 pub const CHAIN_LEN_MAX: usize = 3;
 /// The most roots that are trusted at once: a rotation needs two, and an interrupted one more.
 pub const ROOTS_MAX: usize = 8;
-/// What authorities of a federation sign with.
+/// The signature algorithms of a federation's authorities.
 const SIGNATURES: &[&dyn SignatureVerificationAlgorithm] = &[ECDSA_P256_SHA256, ECDSA_P384_SHA384];
 
-/// Which end of the connection the peer is at.
+/// The peer's role in the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerUsage {
     /// The peer connected to us.
@@ -54,25 +53,25 @@ pub struct Verified {
 }
 
 impl Verified {
-    /// Who it is.
+    /// The verified SPIFFE ID.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
         &self.id
     }
 
-    /// SHA-256 of the key (SPKI) that it proved to hold.
+    /// SHA-256 of the leaf's public key (SPKI).
     #[must_use]
     pub fn key(&self) -> &Digest {
         &self.key
     }
 
-    /// When its certificate ends; a session with it should not outlive this.
+    /// The certificate's expiry time. A session with this peer should not outlive it.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }
 
-    /// The token that vouched for the workload when it first got a certificate, by its certificate.
+    /// The token that authorized the workload's first certificate, as recorded in the leaf.
     #[must_use]
     pub fn voucher(&self) -> Option<&TokenId> {
         self.voucher.as_ref()
@@ -102,10 +101,11 @@ struct Root {
 }
 
 impl TrustBundle {
-    /// Takes 1 to [`ROOTS_MAX`] root certificates, DER. Expired ones are held but match nothing.
+    /// Creates a bundle of 1 to [`ROOTS_MAX`] root certificates, DER. Expired roots are kept but verify nothing.
     ///
     /// # Errors
-    /// [`IdentityError::RootCount`], or [`IdentityError::Certificate`] for anything but an authority over authorities.
+    /// [`IdentityError::RootCount`], or [`IdentityError::Certificate`] for a certificate that is not a CA that may sign
+    /// intermediates.
     pub fn new(federation: FederationDomain, roots: Vec<Vec<u8>>) -> Result<Self, IdentityError> {
         if roots.is_empty() || roots.len() > ROOTS_MAX {
             return Err(IdentityError::RootCount(roots.len()));
@@ -114,7 +114,8 @@ impl TrustBundle {
         Ok(Self { federation, roots, denied: Arc::default() })
     }
 
-    /// The same, without trust in these keys: of gateways, or of intermediates with all that they signed.
+    /// Sets the denylist: keys of gateways, or of intermediates. Denying an intermediate denies every leaf that it
+    /// signed.
     #[must_use]
     pub fn with_denied(self, denied: Arc<BTreeSet<Digest>>) -> Self {
         Self { denied, ..self }
@@ -131,8 +132,8 @@ impl TrustBundle {
         self.roots.iter().map(|root| root.der.as_ref())
     }
 
-    /// Judges what a peer presented, leaf first. Accepts the root at the end of the chain, but trusts
-    /// only its own copy of it.
+    /// Verifies a peer's chain, leaf first. The chain may end with the root, but only the bundle's copy of it is
+    /// trusted.
     ///
     /// # Errors
     /// The first rule that the chain breaks.
@@ -169,7 +170,7 @@ impl TrustBundle {
         Ok(Verified { id, key, not_after: window.not_after, voucher: certificate::voucher(&leaf) })
     }
 
-    /// Builds the path to a root that is valid at `at`, and tells whose intermediate it goes through, if any.
+    /// Builds a path to a root that is valid at `at`, and returns the intermediate on that path, if any.
     fn issuer(
         &self,
         leaf: &CertificateDer<'_>,
@@ -199,8 +200,8 @@ impl TrustBundle {
         Ok(Some(Issuer { domain, key: certificate::key_digest(&issuer) }))
     }
 
-    /// A signature that does not verify means another root of the same name as often as a forgery, and
-    /// the operator checks the same things for both.
+    /// Maps a path-building error. A bad signature counts as an unknown root: another root with the same name is as
+    /// likely a cause as a forgery, and the operator checks the same things for both.
     fn no_path(&self, error: webpki::Error) -> VerifyError {
         match error {
             webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
@@ -235,7 +236,7 @@ impl Root {
     }
 }
 
-/// Splits off the leaf, if count and sizes are those of a chain of ours.
+/// Checks the chain's length and each certificate's size, then splits off the leaf.
 pub(crate) fn bounded<'a, 'b>(
     chain: &'a [CertificateDer<'b>],
 ) -> Result<(&'a CertificateDer<'b>, &'a [CertificateDer<'b>]), VerifyError> {
@@ -248,7 +249,7 @@ pub(crate) fn bounded<'a, 'b>(
     chain.split_first().ok_or(VerifyError::NoCertificate)
 }
 
-/// What X509-SVID §4 and §5.2 ask of a leaf and webpki does not look at.
+/// Checks the leaf requirements of X509-SVID §4 and §5.2 that webpki does not check.
 pub(crate) fn check_leaf(leaf: &X509Certificate<'_>, usage: PeerUsage) -> Result<(), VerifyError> {
     let unreadable = |_| VerifyError::Malformed("its key usage is unreadable");
     certificate::check_extensions(leaf).map_err(VerifyError::Malformed)?;

@@ -1,14 +1,14 @@
-//! What can be wrong with a message that was well-formed protobuf.
+//! Validation errors of messages that are well-formed protobuf.
 
 use isthmus_model::authorization::PatternError;
 use isthmus_model::name::{ClusterName, NameError, ServiceName};
 use isthmus_model::rules::http::{TooLarge, valid::Invalid};
 use isthmus_model::traffic::OutOfBounds;
 
-/// Why a message was refused. A refused message changes nothing.
+/// The reason why a message was refused. A refused message changes nothing.
 ///
-/// Peers of one federation send each other only what they themselves read from the model, so any of these
-/// means a peer of another version, or one that is broken: `field` names what to look for in its log.
+/// Peers of a federation send only values from their own model, so each of these errors means that the peer runs
+/// another version or is broken. `field` names the field to look for in its log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A text is longer than any valid one.
@@ -16,9 +16,9 @@ pub enum WireError {
     TooLong {
         /// Path of the field within the message.
         field: &'static str,
-        /// How long it is, in bytes.
+        /// The actual length in bytes.
         length: usize,
-        /// How long it may be.
+        /// The maximum length in bytes.
         limit: usize,
     },
     /// A list is longer than its bound.
@@ -26,33 +26,33 @@ pub enum WireError {
     TooMany {
         /// Path of the field within the message.
         field: &'static str,
-        /// How many there are, or would be with this message.
+        /// The number of entries, including those that this message would add.
         count: usize,
-        /// How many may be.
+        /// The maximum number of entries.
         limit: usize,
     },
-    /// A key's digest that is none.
+    /// A key digest that is not 32 bytes long.
     #[error("{field} has an entry that is not 32 bytes long: check the peer's version")]
     Key {
         /// Path of the field within the message.
         field: &'static str,
     },
-    /// A name that is not one.
+    /// An invalid name.
     #[error("{field}: {source}")]
     Name {
         /// Path of the field within the message.
         field: &'static str,
-        /// What is wrong with it.
+        /// The parse error.
         source: NameError,
     },
-    /// Not an IP address, or not one with a port.
+    /// An invalid IP address, socket address or network.
     #[error("{field} is {text:?}, expected {expected}: check the peer's version")]
     Address {
         /// Path of the field within the message.
         field: &'static str,
-        /// What it is.
+        /// The received text.
         text: String,
-        /// What it should be.
+        /// A description of the expected form.
         expected: &'static str,
     },
     /// A number outside of its range, or an enum value that this version does not know.
@@ -60,45 +60,45 @@ pub enum WireError {
     OutOfRange {
         /// Path of the field within the message.
         field: &'static str,
-        /// What it is.
+        /// The received value.
         value: i64,
-        /// What it may be at most.
+        /// The largest valid value.
         limit: i64,
     },
-    /// A text of an authorization policy that is no pattern.
+    /// An invalid pattern in an authorization policy.
     #[error("{field}: {source}")]
     Pattern {
         /// Path of the field within the message.
         field: &'static str,
-        /// What is wrong with it.
+        /// The parse error.
         source: PatternError,
     },
-    /// A value of a traffic policy that makes no sense.
+    /// A value of a traffic policy is out of bounds.
     #[error("services.traffic.{0}: check the peer's version")]
     Traffic(#[from] OutOfBounds),
-    /// A value that cannot be in a route.
+    /// An invalid value in a route.
     #[error("{field}: {source}: check the peer's version")]
     Route {
         /// Path of the field within the message.
         field: &'static str,
-        /// What is wrong with it.
+        /// The validation error.
         source: Invalid,
     },
     /// More routes than a service can have.
     #[error("services.routes: {0}: check the peer's version")]
     Routes(#[from] TooLarge),
-    /// Something that a message has to have is missing.
+    /// A required field is missing.
     #[error("{field} is missing: check the peer's version")]
     Missing {
         /// Path of the field within the message.
         field: &'static str,
     },
-    /// Something that has to be unique comes twice.
+    /// A value that must be unique occurs twice.
     #[error("{field} has {value} twice: check the peer's version")]
     Duplicate {
         /// Path of the field within the message.
         field: &'static str,
-        /// What comes twice.
+        /// The duplicate value.
         value: String,
     },
     /// A service has a backend in a cluster that the view does not have.

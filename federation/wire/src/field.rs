@@ -1,4 +1,5 @@
-//! Single fields of messages: every text is bounded before it is parsed, every number before it is cast.
+//! Validation of single fields. Each text's length is checked before it is parsed, and each number's range before it is
+//! cast.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -11,7 +12,7 @@ use crate::error::WireError;
 /// characters and a slash; an IPv6 address with scope and port stays below 80.
 pub(crate) const TEXT_LEN_MAX: usize = 128;
 
-/// A text of a bounded length.
+/// Checks a text's length.
 pub(crate) fn text<'a>(field: &'static str, text: &'a str) -> Result<&'a str, WireError> {
     if text.len() <= TEXT_LEN_MAX {
         Ok(text)
@@ -20,30 +21,30 @@ pub(crate) fn text<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Wi
     }
 }
 
-/// A name of any kind.
+/// Parses a name of any kind.
 pub(crate) fn name<T: FromStr<Err = NameError>>(field: &'static str, value: &str) -> Result<T, WireError> {
     text(field, value)?.parse().map_err(|source| WireError::Name { field, source })
 }
 
-/// An IP address.
+/// Parses an IP address.
 pub(crate) fn address(field: &'static str, value: &str) -> Result<IpAddr, WireError> {
     let bad = |_| WireError::Address { field, text: value.to_owned(), expected: "an IP address" };
     text(field, value)?.parse().map_err(bad)
 }
 
-/// An IP address with a port.
+/// Parses an IP address with a port.
 pub(crate) fn socket_address(field: &'static str, value: &str) -> Result<SocketAddr, WireError> {
     let bad = |_| WireError::Address { field, text: value.to_owned(), expected: "an IP address with a port" };
     text(field, value)?.parse().map_err(bad)
 }
 
-/// A port number.
+/// Converts a port number to 16 bits.
 pub(crate) fn port(field: &'static str, value: u32) -> Result<u16, WireError> {
     let bad = |_| WireError::OutOfRange { field, value: value.into(), limit: u16::MAX.into() };
     u16::try_from(value).map_err(bad)
 }
 
-/// A number of entries.
+/// Checks a number of entries against its limit.
 pub(crate) fn count(field: &'static str, count: usize, limit: usize) -> Result<(), WireError> {
     if count <= limit { Ok(()) } else { Err(WireError::TooMany { field, count, limit }) }
 }

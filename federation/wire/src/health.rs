@@ -1,9 +1,8 @@
-//! The health stream's messages: which of a cluster's exports can take how much.
+//! The messages of the health stream, which carry the capacity of each service that a cluster exports.
 //!
-//! A stream starts with [`whole`] and goes on with [`changes`]; the receiver keeps one table per stream and
-//! hands each message to [`apply`]. [`heartbeat`] says that nothing changed and the sender is alive. A
-//! receiver that missed a message has lost the stream with it (HTTP/2 is reliable), so there are no
-//! sequence numbers.
+//! A stream starts with [`whole`] and continues with [`changes`]. The receiver keeps one table per stream and passes
+//! each message to [`apply`]. A [`heartbeat`] shows that the sender is alive when nothing changed. There are no
+//! sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,13 +27,13 @@ use crate::{field, instances, peer, sidecars};
 /// [`SIDECARS_PER_CLUSTER_MAX`] sidecars of at most 160. For gRPC's decoding limit, whose default of 4 MiB is too small.
 pub const HEALTH_UPDATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// What a cluster can take, by service.
+/// A cluster's capacity, by service.
 pub type Capacities = OrdMap<ServiceName, Capacity>;
 
-/// What a cluster offers at the moment.
+/// The current state of a cluster's exported services.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Offered {
-    /// How much it can take.
+    /// The capacity of each service.
     pub services: Capacities,
     /// The instances of headless services: [`INSTANCES_PER_CLUSTER_MAX`] at most.
     pub instances: OrdMap<ServiceName, Instances>,
@@ -50,7 +49,8 @@ pub fn whole(offered: &Offered) -> HealthUpdate {
     changes(&Offered::default(), offered).unwrap_or_else(heartbeat)
 }
 
-/// The message that turns `from` into `to`; `None` when they are the same. What both share is not looked at.
+/// Returns the message that turns `from` into `to`; `None` when they are equal. Parts that they share in memory are
+/// skipped.
 #[must_use]
 pub fn changes(from: &Offered, to: &Offered) -> Option<HealthUpdate> {
     let mut update = heartbeat();
@@ -97,10 +97,10 @@ pub fn heartbeat() -> HealthUpdate {
     HealthUpdate::default()
 }
 
-/// Takes a message over into `offered`.
+/// Applies a message to `offered`.
 ///
 /// # Errors
-/// The message is invalid. It changes nothing in `offered`.
+/// When the message is invalid; `offered` is then unchanged.
 pub fn apply(offered: &mut Offered, update: &HealthUpdate) -> Result<(), WireError> {
     let instances = apply_instances(&offered.instances, &update.instances)?;
     let variants = apply_variants(&offered.variants, &update.variants)?;
@@ -243,7 +243,7 @@ mod tests {
             ports: BTreeMap::from([(5432, 5432), (80, 8080)]),
             addressable: false,
         };
-        // Without any, a service is not listed.
+        // A service without instances is not listed.
         let instances = (1..4_u8).prop_map(move |count| (0..count).map(instance).collect::<Instances>());
         let name = (0..12_u8).prop_map(|number| format!("shop/s{number}").parse().expect("valid"));
         let instances = prop::collection::btree_map(name, instances, 0..4).prop_map(OrdMap::from);
@@ -269,33 +269,35 @@ mod tests {
     proptest! {
         #[test]
         fn a_stream_of_changes_rebuilds_the_table(states in prop::collection::vec(offered(), 1..6)) {
-            let mut heard = Offered::default();
-            apply(&mut heard, &whole(&states[0])).expect("own message");
+            let mut received = Offered::default();
+            apply(&mut received, &whole(&states[0])).expect("own message");
             for pair in states.windows(2) {
                 let update = changes(&pair[0], &pair[1]);
                 prop_assert_eq!(update.is_none(), pair[0] == pair[1]);
-                apply(&mut heard, &update.unwrap_or_else(heartbeat)).expect("own message");
-                prop_assert_eq!(&heard, &pair[1]);
+                apply(&mut received, &update.unwrap_or_else(heartbeat)).expect("own message");
+                prop_assert_eq!(&received, &pair[1]);
             }
         }
     }
 
-    fn told(service: &str, ready: u32, total: u32) -> HealthUpdate {
+    fn capacity_update(service: &str, ready: u32, total: u32) -> HealthUpdate {
         let record = ServiceCapacity { service: service.to_owned(), ready, total };
         HealthUpdate { services: vec![record], ..heartbeat() }
     }
 
     #[test]
     fn a_bad_message_changes_nothing() {
-        let mut heard = Offered::default();
-        apply(&mut heard, &told("shop/reviews", 1, 2)).expect("valid");
-        let before = heard.clone();
-        let mut removing = told("Shop/Reviews", 0, 0);
+        let mut received = Offered::default();
+        apply(&mut received, &capacity_update("shop/reviews", 1, 2)).expect("valid");
+        let before = received.clone();
+        let mut removing = capacity_update("Shop/Reviews", 0, 0);
         removing.removed.push("shop/reviews".to_owned());
         let flood = HealthUpdate { removed: vec![String::new(); EXPORTS_PER_CLUSTER_MAX + 1], ..heartbeat() };
-        for bad in [removing, told("shop/reviews", 3, 2), told("shop/reviews", 0, u32::MAX), flood] {
-            assert!(apply(&mut heard, &bad).is_err());
-            assert_eq!(heard, before);
+        for bad in
+            [removing, capacity_update("shop/reviews", 3, 2), capacity_update("shop/reviews", 0, u32::MAX), flood]
+        {
+            assert!(apply(&mut received, &bad).is_err());
+            assert_eq!(received, before);
         }
     }
 
@@ -303,13 +305,13 @@ mod tests {
     fn many_small_messages_cannot_grow_the_table_past_its_bound() {
         let services = (0..EXPORTS_PER_CLUSTER_MAX).map(|n| format!("shop/s{n}").parse().expect("valid"));
         let services = services.map(|name| (name, Capacity::default())).collect();
-        let mut heard = Offered { services, ..Offered::default() };
+        let mut received = Offered { services, ..Offered::default() };
         let limit = EXPORTS_PER_CLUSTER_MAX;
         let refused = WireError::TooMany { field: "health.services", count: limit + 1, limit };
-        assert_eq!(apply(&mut heard, &told("shop/more", 1, 1)), Err(refused));
-        let mut swap = told("shop/more", 1, 1);
+        assert_eq!(apply(&mut received, &capacity_update("shop/more", 1, 1)), Err(refused));
+        let mut swap = capacity_update("shop/more", 1, 1);
         swap.removed.push("shop/s0".to_owned());
-        assert_eq!(apply(&mut heard, &swap), Ok(()));
+        assert_eq!(apply(&mut received, &swap), Ok(()));
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! What goes over the wire between gateways and to sidecars, and its fallible conversion to the model.
+//! The protobuf messages between gateways and to sidecars, and their fallible conversion to the model.
 //!
-//! [`peer`] and [`control`] are generated from `proto/`; everything that a peer sends passes through a
-//! conversion of this crate before any other code sees it: [`view`] for what a sidecar is told, [`health`]
-//! for what gateways tell each other, [`quota`] for the limits that all share,
-//! and [`telemetry`] for what data planes see. [`error`] says which field of a message was bad. [`workload`], [`probe`],
-//! [`otlp`], [`ext_authz`] and [`ext_proc`] are others' protocols.
+//! [`peer`] and [`control`] are generated from `proto/`. Everything that a peer sends passes through a conversion of
+//! this crate before other code sees it: [`view`] for a sidecar's configuration, [`health`] for the health stream
+//! between gateways, [`quota`] for federation-wide rate limits, and [`telemetry`] for the telemetry of data planes. An
+//! [`error`] names the invalid field. [`workload`], [`probe`], [`otlp`], [`ext_authz`] and [`ext_proc`] are third-party
+//! protocols.
 
 pub mod error;
 mod field;
@@ -29,36 +29,36 @@ pub mod control {
     tonic::include_proto!("isthmus.control.v1");
 }
 
-/// What data planes see of their traffic.
+/// Telemetry of data planes, and the gateways' service for querying it.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod observe {
     tonic::include_proto!("isthmus.observe.v1");
 }
 
-/// Questions to services that decide about requests, and their answers: Envoy's protocol.
+/// Envoy's external authorization protocol.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod ext_authz {
     tonic::include_proto!("envoy.service.auth.v3");
 }
 
-/// Messages to services that change requests and responses, and their answers: Envoy's protocol.
+/// Envoy's external processing protocol.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod ext_proc {
     tonic::include_proto!("envoy.service.ext_proc.v3");
 }
 
-/// What collectors of spans get: OpenTelemetry's protocol.
+/// OpenTelemetry's protocol for exporting spans to a collector.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod otlp {
     tonic::include_proto!("opentelemetry.proto.trace.v1");
 }
 
-/// Between a data plane and the process that runs a plug-in for it.
+/// Messages between a data plane and the process that runs a plug-in for it.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod plugin {
     tonic::include_proto!("isthmus.plugin.v1");
 
-    /// The most memory that the process can be given, in bytes. Compiling takes 30 times a program's length, or more.
+    /// The highest memory limit of a plug-in's process, in bytes. Compiling takes 30 times the module's size, or more.
     pub const MEMORY_MAX: u64 = 2 << 30;
 }
 
@@ -71,6 +71,6 @@ pub mod probe {
 /// The SPIFFE Workload API, X.509 profile: messages and service between a sidecar and its application.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod workload {
-    // The standard's service is in no package; prost calls the file of that `_`.
+    // The standard's service has no package, and prost names the generated file `_`.
     tonic::include_proto!("_");
 }

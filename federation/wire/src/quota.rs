@@ -1,4 +1,4 @@
-//! What gateways and sidecars tell each other about limits for the whole federation.
+//! The messages that gateways and sidecars exchange about federation-wide rate limits.
 
 use isthmus_model::quota::{Part, Quota, Usage};
 
@@ -7,17 +7,17 @@ use crate::error::WireError;
 use crate::field;
 use crate::peer::LimitUsage;
 
-/// Limits that one sidecar tells of.
+/// The most limits that one sidecar reports.
 pub const LIMITS_PER_SIDECAR_MAX: usize = 1_000;
-/// Limits that one gateway tells of.
+/// The most limits that one gateway reports.
 pub const LIMITS_PER_GATEWAY_MAX: usize = 10_000;
 
 /// The longest period, in milliseconds: limits are for a day at most.
 const PERIOD_MAX: u32 = 24 * 60 * 60 * 1_000;
-/// The most that one can want: a hundred million requests a second.
+/// The highest demand, in millionths of a request per second: a hundred million requests a second.
 const WANTED_MAX: u64 = 100_000_000 * 1_000_000;
 
-/// Usages by the limit's number.
+/// Encodes usages, each paired with its limit's id.
 #[must_use]
 pub fn encode(usages: &[(u64, Usage)]) -> Vec<LimitUsage> {
     let usage = |(limit, usage): &(u64, Usage)| LimitUsage {
@@ -31,10 +31,10 @@ pub fn encode(usages: &[(u64, Usage)]) -> Vec<LimitUsage> {
     usages.iter().map(usage).collect()
 }
 
-/// Reads them. Numbers that no data plane can have counted are lowered, so that sums do not overflow.
+/// Decodes usages. Impossibly large counts are clamped, so that sums do not overflow.
 ///
 /// # Errors
-/// There are more than `limit`, or a period is 0 or longer than a day.
+/// When there are more than `limit` records, or a period is 0 or longer than a day.
 pub fn decode(records: &[LimitUsage], limit: usize) -> Result<Vec<(u64, Usage)>, WireError> {
     field::count("limits", records.len(), limit)?;
     let usage = |record: &LimitUsage| {
@@ -55,7 +55,7 @@ pub fn decode(records: &[LimitUsage], limit: usize) -> Result<Vec<(u64, Usage)>,
     records.iter().map(usage).collect()
 }
 
-/// Parts by the limit's number.
+/// Encodes shares, each paired with its limit's id.
 #[must_use]
 pub fn encode_parts(parts: &[(u64, Part)]) -> Vec<LimitPart> {
     let part = |(limit, part): &(u64, Part)| {
@@ -65,7 +65,7 @@ pub fn encode_parts(parts: &[(u64, Part)]) -> Vec<LimitPart> {
     parts.iter().map(part).collect()
 }
 
-/// Reads them.
+/// Decodes shares, each paired with its limit's id.
 #[must_use]
 pub fn decode_parts(records: &[LimitPart]) -> Vec<(u64, Part)> {
     let part = |record: &LimitPart| {

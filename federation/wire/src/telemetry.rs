@@ -1,4 +1,4 @@
-//! What data planes log, and what they and gateways tell of calls.
+//! Conversion of telemetry settings, and of the call statistics that data planes and gateways report.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use crate::observe::{
     Tracing as TracingMessage,
 };
 
-/// Callers and destinations in one report: as many pairs as a sidecar counts.
+/// The most pairs of caller and destination in one report: as many as a sidecar counts.
 pub const CALLS_PER_REPORT_MAX: usize = 1_000;
-/// What one gateway tells another.
+/// The most such pairs that one gateway sends to another.
 pub const CALLS_PER_GATEWAY_MAX: usize = 10_000;
 
-/// Settings as a message.
+/// Encodes telemetry settings.
 #[must_use]
 pub fn encode_settings(settings: &Settings) -> SettingsMessage {
     let Settings { logged, format, with_query, tracing, measured } = settings;
@@ -88,10 +88,10 @@ fn decode_tracing(message: TracingMessage) -> Option<Tracing> {
     })
 }
 
-/// Reads them.
+/// Decodes telemetry settings.
 ///
 /// # Errors
-/// An expression that this version does not understand.
+/// When a log filter is an expression that this version does not understand.
 pub fn decode_settings(message: SettingsMessage) -> Result<Settings, ExpressionError> {
     let filter = |text: &str| -> Result<LogFilter, ExpressionError> { text.parse() };
     let rules = |rules: Vec<MetricMessage>| rules.into_iter().take(METRICS.len()).map(decode_rule).collect();
@@ -104,7 +104,7 @@ pub fn decode_settings(message: SettingsMessage) -> Result<Settings, ExpressionE
     })
 }
 
-/// Calls as a message.
+/// Encodes the statistics of one pair of caller and destination.
 #[must_use]
 pub fn encode_calls(edge: &Edge, tally: &Tally) -> Calls {
     let Edge { source, source_cluster, service, cluster, version, is_tcp } = edge;
@@ -123,10 +123,10 @@ pub fn encode_calls(edge: &Edge, tally: &Tally) -> Calls {
     }
 }
 
-/// Reads them.
+/// Decodes the statistics of one pair of caller and destination.
 ///
 /// # Errors
-/// A text or list is too long, or a cluster has no valid name.
+/// When a text or list is too long, or a cluster name is invalid.
 pub fn decode_calls(message: &Calls) -> Result<(Edge, Tally), WireError> {
     // An external host can be longer than a service's name.
     const HOST_LEN_MAX: usize = 253;

@@ -1,21 +1,19 @@
 //! The part of a view that a sidecar gets, and the messages that keep it current.
 //!
-//! The gateway holds, per sidecar, the view that the sidecar has and what it [`Asked`]. [`difference`]
-//! makes the next view and the one message that leads there; [`apply`], on the other side, makes the same
-//! view out of the message. Both are pure, so the whole protocol is one property:
-//! `apply(from, difference(from, full)) == to`.
+//! For each sidecar, the gateway holds the sidecar's current view and its subscriptions ([`Asked`]). [`difference`]
+//! computes the next view and the update that leads to it; on the sidecar, [`apply`] builds the same view from that
+//! update. Both are pure, so the whole protocol is one property: `apply(from, difference(from, full)) == to`.
 //!
-//! A view always has the site, the roots, all clusters, and the services that have an instance on the
-//! sidecar's own address, because requests for those come in unasked. A service that came into a view stays
-//! in it as long as it exists, and as absent afterwards: there is no message to forget one. A view
-//! therefore only grows within a stream; it starts empty with each stream, and the bounds here end a
-//! stream that outgrew them.
+//! A view always has the site, the roots, all clusters, and the services with an instance at the sidecar's own address,
+//! because requests for those arrive without a subscription. A service stays in a view as long as it exists, and is
+//! listed as absent afterwards: there is no way to unsubscribe. A view therefore only grows within a stream. It starts
+//! empty with each stream, and a stream that exceeds the bounds here is ended.
 //!
-//! Authorization policies come with the services at that address in one message, so that no workload is ever open for want of them. A
-//! sidecar that would not understand them is told of no instance there instead.
+//! Authorization policies arrive in the same message as the services at that address, so a workload is never
+//! unprotected while it waits for them. A sidecar too old to understand them gets no instance at its address instead.
 //!
-//! Remotes name their cluster; the receiver links them to the clusters that it has. So a gateway that
-//! goes down costs one list of clusters on the wire, and no service.
+//! Remote backends refer to their cluster by name, and the receiver links them to its own list of clusters. When a
+//! gateway goes down, only that list is sent again, not the services.
 
 mod apply;
 mod authentication;
@@ -46,52 +44,53 @@ pub use authorization::is_overtaxed;
 pub use difference::difference;
 pub use plugins::FORM as PLUGINS_FORM;
 
-/// Questions that a sidecar keeps, the newest; also the most that it asks in one stream's beginning. A
-/// workload that talks to more services than this is a proxy itself.
+/// The most subscriptions that a sidecar keeps (the newest), and so the most that it sends at the start of a stream. A
+/// workload that calls more services than this is itself a proxy.
 pub const QUESTIONS_PER_SIDECAR_MAX: usize = 10_000;
-/// Questions that a gateway answers in one stream. Twice of what a sidecar keeps: a sidecar that forgets
-/// old questions cannot say so, so its stream ends here and the next one begins with what it still wants,
-/// once per ten thousand new questions at most.
+/// The most subscriptions that a gateway serves in one stream: twice the number that a sidecar keeps. A sidecar cannot
+/// unsubscribe, so its stream ends at this limit and the next one starts with the subscriptions that it kept. That
+/// happens at most once per ten thousand new subscriptions.
 pub const QUESTIONS_PER_STREAM_MAX: usize = 2 * QUESTIONS_PER_SIDECAR_MAX;
-/// Services in a view, and likewise absent names and absent addresses: all questions of a stream answered,
-/// and as much again for what lives at the sidecar's own address.
+/// The most services in a view, and likewise absent names: one for each subscription of a stream, and as many again for
+/// the services at the sidecar's own address.
 pub const SERVICES_PER_VIEW_MAX: usize = 2 * QUESTIONS_PER_STREAM_MAX;
 /// ClusterIPs of a service: one for each family of addresses.
 pub const CLUSTER_IPS_MAX: usize = 2;
-/// Federated roots: one, two while they rotate, and as many as a trust bundle takes at most.
+/// The most federated roots, as in a trust bundle. Normally there is one, and two during a rotation.
 pub const ROOTS_MAX: usize = 8;
-/// The largest root certificate, DER; ours are below 1 KiB, an RSA-4096 one of an operator below 3.
+/// The largest root certificate, in bytes of DER. Ours are below 1 KiB, and an operator's RSA-4096 root is below 3 KiB.
 pub const ROOT_BYTES_MAX: usize = 8 * 1024;
 /// The largest encoded [`control::Update`], for gRPC's decoding limit, whose default of 4 MiB is too small
 /// for the first update after a reconnect: ten thousand services of a few KiB.
 pub const UPDATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Authorization policies about one workload, and likewise policies for tokens. Each request that it gets may be compared with all of them.
+/// The most authorization policies for one workload, and likewise JWT policies. Each inbound request may be checked
+/// against all of them.
 pub const AUTHORIZATIONS_MAX: usize = 1_024;
 
-/// What a sidecar wants to know.
+/// A sidecar's subscriptions, and the facts about it that determine its view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Asked {
     /// Services by name.
     pub services: HashSet<ServiceName>,
     /// Services by virtual address.
     pub addresses: HashSet<IpAddr>,
-    /// The address that the workload is known by: services with an instance there need no question.
+    /// The workload's address. Services with an instance there need no subscription.
     pub own_address: Option<IpAddr>,
-    /// Who the workload is: policies may be about it by name.
+    /// The workload's name, by which policies may select it.
     pub workload: Option<WorkloadName>,
-    /// The latest form of rules that the sidecar understands.
+    /// The latest version of the rule format that the sidecar understands.
     pub rules_form: u32,
-    /// Whether it needs the hosts outside the federation.
+    /// Whether the sidecar needs the list of external hosts.
     pub external_hosts: bool,
 }
 
 impl Asked {
-    /// Adds a sidecar's further questions. Says whether any was new.
+    /// Adds subscriptions. Returns whether any was new.
     ///
     /// # Errors
-    /// What is wrong with the message, or [`WireError::TooMany`] past [`QUESTIONS_PER_STREAM_MAX`]; the
-    /// stream should end then. Nothing was added.
+    /// When the message is invalid, or [`WireError::TooMany`] beyond [`QUESTIONS_PER_STREAM_MAX`]. Nothing is added,
+    /// and the caller should end the stream.
     pub fn add(&mut self, ask: &control::Ask) -> Result<bool, WireError> {
         let limit = QUESTIONS_PER_STREAM_MAX;
         field::count("ask", ask.services.len() + ask.addresses.len(), limit)?;

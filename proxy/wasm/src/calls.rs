@@ -1,6 +1,6 @@
-//! The functions that plug-ins call: proxy-wasm's, version 0.2.1 of the interface, and a few of WASI.
+//! The host functions that plug-ins call: proxy-wasm ABI 0.2.1, and a small part of WASI.
 //!
-//! Results and meanings are those of Envoy, also where the specification leaves them open.
+//! Results and semantics follow Envoy, including where the specification leaves them open.
 
 mod http;
 pub(crate) mod metrics;
@@ -13,7 +13,7 @@ use wasmtime::{Caller, Engine, Linker, Trap};
 
 use crate::host::Host;
 
-/// Why a call gives nothing. The numbers are the interface's.
+/// The error status of a host call, numbered as in the proxy-wasm ABI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
     NotFound = 1,
@@ -23,17 +23,17 @@ pub(crate) enum Status {
     InternalFailure = 10,
 }
 
-/// How a call ends that does not succeed.
+/// The outcome of a failed host call.
 pub(crate) enum Failure {
     /// The host function returns this status.
-    Told(Status),
+    Status(Status),
     /// The instance traps.
     Fatal(wasmtime::Error),
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self::Told(status)
+        Self::Status(status)
     }
 }
 
@@ -45,11 +45,11 @@ impl From<wasmtime::Error> for Failure {
 
 type Done = Result<(), Failure>;
 
-/// What the plug-in gets as the result.
-fn told(done: Done) -> wasmtime::Result<i32> {
+/// Converts a host call's result to the status code that the plug-in gets, or to a trap.
+fn to_status(done: Done) -> wasmtime::Result<i32> {
     match done {
         Ok(()) => Ok(0),
-        Err(Failure::Told(status)) => Ok(status as i32),
+        Err(Failure::Status(status)) => Ok(status as i32),
         Err(Failure::Fatal(error)) => Err(error),
     }
 }
@@ -57,14 +57,14 @@ fn told(done: Done) -> wasmtime::Result<i32> {
 /// A piece of the plug-in's memory: address and length.
 type Piece = (i32, i32);
 
-/// Bytes that the plug-in's processor time counts as one instruction when they are copied for it.
+/// Bytes copied for the plug-in per unit of fuel (one instruction).
 const BYTES_PER_FUEL: usize = 8;
-/// What each call counts as, in instructions.
+/// The fuel charged for each host call, in instructions.
 const CALL_FUEL: usize = 100;
-/// The same for one that the data plane has to answer.
-pub(crate) const QUESTION_FUEL: usize = 50_000;
+/// The additional fuel for a property lookup, which the data plane may have to answer.
+pub(crate) const PROPERTY_FUEL: usize = 50_000;
 
-/// A call, and access to the memory of who makes it.
+/// A host call in progress, with access to the calling instance's memory.
 struct Call<'a>(Caller<'a, Host>);
 
 impl<'a> Call<'a> {
@@ -80,13 +80,13 @@ impl Call<'_> {
         self.0.data_mut()
     }
 
-    /// The plug-in's memory, beside the host's state.
+    /// Returns the plug-in's memory together with the host's state.
     fn memory(&mut self) -> Result<(&mut [u8], &mut Host), Failure> {
         let memory = self.0.data().memory.ok_or(Status::InternalFailure)?;
         Ok(memory.data_and_store_mut(&mut self.0))
     }
 
-    /// Works on a piece of memory.
+    /// Runs `work` on a range of the plug-in's memory, and charges fuel for its length.
     fn with<T>(&mut self, piece: Piece, work: impl FnOnce(&[u8], &mut Host) -> T) -> Result<T, Failure> {
         self.charge_for(piece.1.cast_unsigned() as usize)?;
         let (memory, host) = self.memory()?;
@@ -109,7 +109,8 @@ impl Call<'_> {
         self.write(at, &number.to_le_bytes())
     }
 
-    /// Gives bytes to the plug-in, in memory that it provides. It learns their address and length at `at`.
+    /// Copies bytes into memory allocated by the plug-in, and writes their address and length to the two addresses in
+    /// `at`.
     fn give(&mut self, bytes: &[u8], at: Piece) -> Done {
         let length = i32::try_from(bytes.len()).map_err(|_| Status::InternalFailure)?;
         self.charge_for(bytes.len())?;
@@ -123,12 +124,12 @@ impl Call<'_> {
         self.write(at.1, &length.to_le_bytes())
     }
 
-    /// Counts the work for so many bytes as the plug-in's.
+    /// Charges the plug-in for copying `bytes` bytes.
     fn charge_for(&mut self, bytes: usize) -> wasmtime::Result<()> {
         self.charge(bytes / BYTES_PER_FUEL)
     }
 
-    /// Counts so many instructions as the plug-in's. It ends if it has not so many left.
+    /// Charges the plug-in `fuel` instructions. Traps if it has fewer left.
     fn charge(&mut self, fuel: usize) -> wasmtime::Result<()> {
         let left = self.0.get_fuel()?.checked_sub(fuel as u64).ok_or(Trap::OutOfFuel)?;
         self.0.set_fuel(left)
@@ -138,10 +139,10 @@ impl Call<'_> {
 fn slice(memory: &[u8], (start, length): Piece) -> Result<&[u8], Failure> {
     let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
     let piece = memory.get(start..).and_then(|rest| rest.get(..length));
-    piece.ok_or(Failure::Told(Status::BadArgument))
+    piece.ok_or(Failure::Status(Status::BadArgument))
 }
 
-/// All functions that there are for plug-ins.
+/// Returns a linker with all host functions.
 pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<Host>> {
     let mut linker = Linker::new(engine);
     http::link(&mut linker)?;

@@ -1,16 +1,16 @@
-//! Headers as plug-ins know them: pairs in one piece of memory.
+//! Header maps, and their proxy-wasm serialization as one block of memory.
 
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 use isthmus_wire::plugin::{Change, Kind};
 
-/// The most headers of a message. Data planes take 100 of a client.
+/// The most headers of a message. Data planes accept 100 from a client.
 const PAIRS_MAX: usize = 1_000;
-/// What changes may take, from one time that they are taken to the next.
+/// The most bytes of changes between two calls of `take_changes`.
 const CHANGES_LEN_MAX: usize = 1024 * 1024;
 
-/// Headers or trailers, and what the plug-in has changed of them since they were taken last.
+/// Headers or trailers, with the plug-in's changes since the last `take_changes`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     pairs: Vec<(Bytes, Bytes)>,
@@ -23,7 +23,8 @@ pub(crate) struct Headers {
 pub(crate) struct Full;
 
 impl Headers {
-    /// Reads pairs: their number, the lengths of all names and values, and these, each before a zero byte. `None` if it is malformed.
+    /// Parses a header map: the number of pairs, the lengths of all names and values, then the names and values, each
+    /// followed by a zero byte. `None` if it is malformed.
     pub(crate) fn read(serialized: &Bytes) -> Option<Self> {
         let number = |index: usize| -> Option<usize> {
             let start = index.checked_mul(4)?;
@@ -48,7 +49,7 @@ impl Headers {
         Some(Self { pairs, ..Self::default() })
     }
 
-    /// The length of what [`write`](Self::write) gives.
+    /// The length of the output of [`write`](Self::write).
     pub(crate) fn written_len(&self) -> usize {
         4 + self.pairs.iter().map(|(name, value)| name.len() + value.len() + 10).sum::<usize>()
     }
@@ -91,7 +92,7 @@ impl Headers {
         Ok(())
     }
 
-    /// Takes over other headers in place of all that there are.
+    /// Replaces all headers with those of `other`.
     pub(crate) fn replace(&mut self, other: Self) -> Result<(), Full> {
         let lower = |(name, value): (Bytes, Bytes)| (Bytes::from(name.to_ascii_lowercase()), value);
         let pairs: Vec<(Bytes, Bytes)> = other.pairs.into_iter().map(lower).collect();
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_what_is_cut_off_is_not() {
+    fn headers_round_trip_and_truncated_input_is_refused() {
         let written = Bytes::from(headers(&[(":path", "/a"), ("x-empty", "")]).write());
         let read = Headers::read(&written).expect("own form");
         assert_eq!(read.pairs, headers(&[(":path", "/a"), ("x-empty", "")]).pairs);
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_once_and_seen_at_once() {
+    fn changes_are_visible_at_once_and_reported_once() {
         let mut headers = headers(&[("a", "1"), ("b", "2"), ("a", "3")]);
         assert_eq!(headers.change(Kind::Set, b"B", b"4"), Ok(()));
         assert_eq!(headers.change(Kind::Add, b"c", b"5"), Ok(()));
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_headers_and_their_changes() {
+    fn headers_and_their_changes_are_bounded() {
         let mut headers = Headers::default();
         let added = (0..).take_while(|_| headers.change(Kind::Add, b"a", b"b").is_ok()).count();
         assert_eq!((added, headers.len()), (PAIRS_MAX, PAIRS_MAX));

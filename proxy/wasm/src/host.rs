@@ -1,4 +1,4 @@
-//! What the plug-in's calls to its host work on.
+//! The state that host functions operate on.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -14,37 +14,37 @@ use crate::headers::Headers;
 use crate::link::Link;
 use crate::stream::Stream;
 
-/// What WebAssembly may have in memory.
+/// The most bytes of an instance's linear memory.
 const MEMORY_LEN_MAX: usize = 32 * 1024 * 1024;
-/// Functions that it can call indirectly. Large programs have 20,000.
+/// The most entries in a table of indirectly called functions. Large modules have 20,000.
 const TABLE_LEN_MAX: usize = 200_000;
 
 const TABLES_MAX: usize = 4;
 
-/// The context of the plug-in itself. Those of requests follow.
+/// The id of the root context, which belongs to the plug-in itself. Request contexts have higher ids.
 pub(crate) const ROOT: i32 = 1;
 
-/// The state beside the instance. It outlives the instance if that fails.
+/// The host's state for an instance. It is passed on to the next instance after a failure.
 pub(crate) struct Host {
     pub(crate) link: Link,
     pub(crate) start: Start,
     pub(crate) memory: Option<Memory>,
-    /// Gives out memory of the instance.
+    /// The instance's exported allocator.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
-    /// By their contexts.
+    /// The active requests, by context id.
     pub(crate) streams: HashMap<i32, Stream>,
-    /// For whom the plug-in acts.
+    /// The id of the effective context.
     pub(crate) context: i32,
-    /// Calls of the plug-in that have no answer yet.
+    /// The plug-in's pending outbound calls, by id.
     pub(crate) calls: HashMap<u32, Sent>,
     pub(crate) next_call: u32,
     pub(crate) answered: Option<Answered>,
     pub(crate) tick: Option<Duration>,
     /// Requests (`false`) and responses (`true`) that the plug-in has resumed since the last callback, by context.
     pub(crate) resumed: BTreeSet<(i32, bool)>,
-    /// The queues to which it has added something, once for each time.
+    /// The ids of queues with a pending notification, once per enqueued item.
     pub(crate) queued: VecDeque<i32>,
-    /// Whether the callback is for the log of a request.
+    /// Whether the running callback is `proxy_on_log`.
     pub(crate) is_logging: bool,
     /// Lines that this callback may still write.
     pub(crate) lines_left: u32,
@@ -52,15 +52,16 @@ pub(crate) struct Host {
     pub(crate) metrics: Metrics,
 }
 
-/// A call without an answer.
+/// A pending outbound call.
 pub(crate) struct Sent {
-    /// For whom it is. `None`: nobody wants the answer any more, and the data plane still has the call.
+    /// The context that made the call. `None`: the response is not wanted, but the call is still pending in the data
+    /// plane.
     pub(crate) context: Option<i32>,
     pub(crate) is_grpc: bool,
     pub(crate) length: usize,
 }
 
-/// What a call gave, while the plug-in looks at it.
+/// The response to an outbound call, held during the plug-in's callback for it.
 #[derive(Default)]
 pub(crate) struct Answered {
     pub(crate) headers: Headers,
@@ -74,11 +75,11 @@ impl Answered {
         Self { headers: read(&answer.headers), body: answer.body.clone(), trailers: read(&answer.trailers) }
     }
 
-    /// The status of a call by gRPC, and its message.
+    /// Returns a gRPC call's status code and message.
     pub(crate) fn grpc_status(&self) -> (u32, &[u8]) {
         let field = |name: &[u8]| self.trailers.get(name).or_else(|| self.headers.get(name));
         let status = field(b"grpc-status").and_then(|status| std::str::from_utf8(status).ok()?.parse().ok());
-        // Without one, nobody answered: UNAVAILABLE.
+        // A missing status means that no server answered: UNAVAILABLE.
         (status.unwrap_or(14), field(b"grpc-message").map_or(&[], |message| message))
     }
 }
@@ -105,12 +106,12 @@ impl Host {
         }
     }
 
-    /// The number by which the data plane knows the request of a context.
+    /// Returns the data plane's stream id for a context.
     pub(crate) fn number(context: i32) -> u32 {
         u32::try_from(context - ROOT).unwrap_or_default()
     }
 
-    /// Forgets the instance that has failed, and the request that it failed at.
+    /// Clears the state of a failed instance, and removes the request that it failed on.
     pub(crate) fn reset(&mut self, context: i32) {
         self.streams.remove(&context);
         (self.memory, self.allocate, self.answered, self.tick) = (None, None, None, None);
@@ -119,7 +120,8 @@ impl Host {
         self.queued.clear();
     }
 
-    /// The length of a body that the plug-in can read now. What it has written to is kept here as a whole.
+    /// Returns the length of the body that the plug-in can read. A body that it has written to is fetched and kept here
+    /// in full.
     pub(crate) fn length(&mut self, context: i32, is_response: bool) -> wasmtime::Result<usize> {
         self.context = context;
         let Some(stream) = self.streams.get_mut(&context) else { return Ok(0) };
@@ -129,27 +131,27 @@ impl Host {
         }
         match self.content(is_response) {
             Ok(content) => Ok(content.len()),
-            Err(Failure::Told(_)) => Ok(0),
+            Err(Failure::Status(_)) => Ok(0),
             Err(Failure::Fatal(error)) => Err(error),
         }
     }
 
-    /// How much there is of the bodies of all requests.
+    /// Returns the body bytes buffered here for all requests.
     pub(crate) fn bodies_len(&self) -> usize {
         self.streams.values().map(|stream| stream.request.content.len() + stream.response.content.len()).sum()
     }
 
-    /// The bytes of a body that have come and not gone on.
+    /// Returns the body bytes that have arrived but not been forwarded, fetching any missing ones from the data plane.
     pub(crate) fn content(&mut self, is_response: bool) -> Result<&mut Vec<u8>, Failure> {
         let (number, link) = (Self::number(self.context), &mut self.link);
         let stream = self.streams.get_mut(&self.context).ok_or(Status::NotFound)?;
         let message = stream.message(is_response);
         if message.covered < message.held {
             let given = link.ask(number, wanted::What::BodyOfResponse(is_response)).map_err(wasmtime::Error::from)?;
-            // More may have come meanwhile, which the plug-in is shown later.
+            // More bytes may have arrived meanwhile; the plug-in sees them in a later callback.
             let given = given.as_ref().and_then(|given| given.get(message.covered..message.held));
-            let news = given.unwrap_or_default();
-            message.content.extend_from_slice(news);
+            let fetched = given.unwrap_or_default();
+            message.content.extend_from_slice(fetched);
             message.covered = message.held;
         }
         Ok(&mut message.content)

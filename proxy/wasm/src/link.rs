@@ -11,32 +11,33 @@ use isthmus_wire::plugin::to_plugin::Message as In;
 use isthmus_wire::plugin::{FromPlugin, Given, ToPlugin, Wanted, wanted};
 use prost::Message;
 
-/// How much is read at once.
+/// The most bytes per read.
 const READ_LEN: usize = 64 * 1024;
-/// How much waits at most to be sent.
+/// The output buffer is flushed when it exceeds this many bytes.
 const OUTPUT_LEN_MAX: usize = 1024 * 1024;
-/// What precedes each message.
+/// Bytes of the length prefix of each message.
 const LENGTH_LEN: usize = 4;
 
-/// The link to the data plane. What is sent waits for [`flush`](Self::flush), so that the answers to all that came at once take one system call.
+/// The link to the data plane. Output is buffered until [`flush`](Self::flush), so that the answers to a batch of
+/// messages take one system call.
 pub(crate) struct Link {
     socket: UnixStream,
-    /// How long the socket waits for input.
-    patience: Option<Duration>,
+    /// The socket's current read timeout.
+    timeout: Option<Duration>,
     buffer: Box<[u8]>,
     input: BytesMut,
     output: BytesMut,
-    /// Messages that came while the plug-in stood still.
+    /// Messages that arrived while the plug-in was blocked in `ask`.
     set_aside: VecDeque<ToPlugin>,
 }
 
 impl Link {
     pub(crate) fn new(socket: UnixStream) -> Self {
         let (buffer, [input, output]) = (vec![0; READ_LEN].into(), Default::default());
-        Self { socket, patience: None, buffer, input, output, set_aside: VecDeque::new() }
+        Self { socket, timeout: None, buffer, input, output, set_aside: VecDeque::new() }
     }
 
-    /// The next message that has come, without waiting.
+    /// Returns the next buffered message, without blocking.
     pub(crate) fn next(&mut self) -> io::Result<Option<ToPlugin>> {
         match self.set_aside.pop_front() {
             Some(message) => Ok(Some(message)),
@@ -55,12 +56,12 @@ impl Link {
         ToPlugin::decode(message).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
     }
 
-    /// Waits for more input, at most so long. False: nothing came.
-    pub(crate) fn wait(&mut self, patience: Option<Duration>) -> io::Result<bool> {
+    /// Flushes the output, then waits at most `timeout` for more input. Returns whether any arrived.
+    pub(crate) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
         self.flush()?;
-        if self.patience != patience {
-            self.socket.set_read_timeout(patience)?;
-            self.patience = patience;
+        if self.timeout != timeout {
+            self.socket.set_read_timeout(timeout)?;
+            self.timeout = timeout;
         }
         match self.socket.read(&mut self.buffer) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),

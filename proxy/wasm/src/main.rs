@@ -1,5 +1,5 @@
-//! Runs one plug-in for a data plane, which speaks with this program over its standard input, a socket. In its `sandbox`, a
-//! plug-in that fails or breaks out of the engine harms nobody else. Read `plugin` first.
+//! Runs one plug-in for a data plane, which communicates with this process over a socket on standard input. The
+//! `sandbox` contains a plug-in that fails or escapes the engine. Read `plugin` first.
 
 mod calls;
 mod headers;

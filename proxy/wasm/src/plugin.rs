@@ -12,21 +12,21 @@ use crate::calls::other::LINES_MAX;
 use crate::host::{Answered, Host, ROOT, Sent};
 use crate::stream::{Due, Message, Stage, Stream};
 
-/// What one callback may execute, in instructions of WebAssembly: about 10 ms.
+/// The fuel of one callback, in WebAssembly instructions: about 10 ms.
 const CALLBACK_FUEL: u64 = 30_000_000;
-/// The same for the start, which reads the configuration: about a second.
+/// The fuel for starting an instance, which includes reading the configuration: about a second.
 const START_FUEL: u64 = 100 * CALLBACK_FUEL;
-/// Requests in a row that may make the plug-in fail while a new instance takes over.
-const REVIVALS_MAX: usize = 8;
-/// Versions of the interface, as plug-ins say which one they are for.
+/// The most consecutive restarts when new instances fail while replaying the active requests.
+const RESTARTS_MAX: usize = 8;
+/// The exports by which a plug-in declares a supported ABI version.
 const VERSIONS: [&str; 2] = ["proxy_abi_version_0_2_1", "proxy_abi_version_0_2_0"];
 
 type Callback<P, R> = Option<TypedFunc<P, R>>;
 
-/// The functions of an instance. One that a plug-in lacks does nothing.
+/// The callbacks that an instance exports. A missing one does nothing.
 struct Callbacks {
     create: Callback<(i32, i32), ()>,
-    /// Of requests and responses.
+    /// Index 0 is for requests, index 1 for responses.
     headers: [Callback<(i32, i32, i32), i32>; 2],
     body: [Callback<(i32, i32, i32), i32>; 2],
     trailers: [Callback<(i32, i32), i32>; 2],
@@ -74,7 +74,7 @@ impl Running {
         let allocate = allocate.or_else(|| export(&instance, store, "malloc"));
         let host = store.data_mut();
         (host.memory, host.allocate) = (memory, allocate);
-        // A library for WASI, or a program for it.
+        // A WASI reactor exports `_initialize`, a WASI command `_start`.
         if let Some(initialize) = export::<(), ()>(&instance, store, "_initialize") {
             initialize.call(&mut *store, ())?;
             if let Some(main) = export::<(i32, i32), i32>(&instance, store, "main") {
@@ -131,7 +131,7 @@ impl Running {
         self.store.data_mut().streams.get_mut(&context).map(|stream| stream.message(is_response))
     }
 
-    /// Shows the plug-in what has come of a message, and passes on what it lets go.
+    /// Runs the callbacks that are due for a message, and reports the released parts to the data plane.
     fn advance(&mut self, context: i32, is_response: bool) -> wasmtime::Result<()> {
         let side = usize::from(is_response);
         while let Some(due) = self.message(context, is_response).and_then(Message::due) {
@@ -150,15 +150,15 @@ impl Running {
                     Self::call(store, context, &callbacks.trailers[side], (context, i32::try_from(count)?))?
                 }
             };
-            // 2 lets headers go on without a body, which is the plug-in's own affair to remove.
+            // Status 2 continues the headers without a body; removing the body is left to the plug-in.
             let is_of_headers = matches!(due, Due::Headers { .. });
             let pauses = answer.is_some_and(|answer| answer != 0 && !(answer == 2 && is_of_headers));
             self.message(context, is_response).into_iter().for_each(|message| message.answered(pauses));
         }
-        self.pass_on(context, is_response)
+        self.send_passed(context, is_response)
     }
 
-    fn pass_on(&mut self, context: i32, is_response: bool) -> wasmtime::Result<()> {
+    fn send_passed(&mut self, context: i32, is_response: bool) -> wasmtime::Result<()> {
         let Some(message) = self.message(context, is_response) else { return Ok(()) };
         let (passed, is_over) = (message.passed(), message.stage == Stage::Over);
         if let Some(passed) = passed {
@@ -183,7 +183,7 @@ impl Running {
         Ok(())
     }
 
-    /// Begins a request that the instance does not know.
+    /// Creates a request's context in the instance.
     fn create(&mut self, context: i32) -> wasmtime::Result<()> {
         Self::call(&mut self.store, context, &self.callbacks.create, (context, ROOT))?;
         Ok(())
@@ -199,7 +199,7 @@ impl Running {
                     body: true,
                     length: part.length,
                     trailers: part.trailers.is_some(),
-                    // It is after all that was shown before.
+                    // This part comes after all that the plug-in has seen.
                     parts: u32::MAX,
                     is_over: part.is_last,
                     ..Passed::default()
@@ -242,7 +242,7 @@ impl Running {
 }
 
 impl Running {
-    /// Passes on what a callback let go that was for another request, or for none. Fails with the request at fault.
+    /// Advances the messages that a callback of another context has resumed. An error includes the context that failed.
     fn pass_resumed(&mut self) -> Result<(), (i32, wasmtime::Error)> {
         while let Some((context, is_response)) = self.store.data_mut().resumed.pop_first() {
             self.advance(context, is_response).map_err(|error| (context, error))?;
@@ -250,12 +250,12 @@ impl Running {
         Ok(())
     }
 
-    /// Shows a new instance what a request had come to when the last one failed.
-    fn revive(&mut self, context: i32) -> wasmtime::Result<()> {
+    /// Replays a request to a new instance, up to the point where the previous instance failed.
+    fn replay(&mut self, context: i32) -> wasmtime::Result<()> {
         self.create(context)?;
         for is_response in [false, true] {
             let Some(message) = self.message(context, is_response) else { return Ok(()) };
-            let (count, has_passed) = (message.headers.len(), message.begin_again());
+            let (count, has_passed) = (message.headers.len(), message.reset_for_replay());
             if has_passed {
                 let (Self { store, callbacks }, count) = (&mut *self, i32::try_from(count)?);
                 Self::call(store, context, &callbacks.headers[usize::from(is_response)], (context, count, 0))?;
@@ -266,9 +266,9 @@ impl Running {
         Ok(())
     }
 
-    fn revive_all(&mut self) -> Result<(), (i32, wasmtime::Error)> {
+    fn replay_all(&mut self) -> Result<(), (i32, wasmtime::Error)> {
         let contexts: Vec<i32> = self.store.data().streams.keys().copied().collect();
-        contexts.into_iter().try_for_each(|context| self.revive(context).map_err(|error| (context, error)))?;
+        contexts.into_iter().try_for_each(|context| self.replay(context).map_err(|error| (context, error)))?;
         self.pass_resumed()
     }
 }
@@ -278,7 +278,7 @@ impl Plugin {
     pub(crate) fn start(module: &[u8], host: Host) -> wasmtime::Result<Self> {
         let mut config = Config::new();
         config.consume_fuel(true);
-        // It would keep the initial memory in a file.
+        // Copy-on-write would keep the initial memory in a file.
         config.memory_init_cow(false);
         let engine = Engine::new(&config)?;
         let module = Module::new(&engine, module)?;
@@ -286,7 +286,7 @@ impl Plugin {
             bail!("it is no plug-in for proxy-wasm 0.2: it exports none of {}", VERSIONS.join(", "));
         }
         let mut linker = linker(&engine)?;
-        // Most are never called: languages bring them along.
+        // Language runtimes import many functions that are never called.
         linker.define_unknown_imports_as_traps(&module)?;
         let module = linker.instantiate_pre(&module)?;
         let running = Some(Running::start(&engine, &module, host)?);
@@ -301,14 +301,14 @@ impl Plugin {
         self.running().store.data_mut()
     }
 
-    /// Does what the data plane says.
+    /// Handles a message from the data plane.
     pub(crate) fn take(&mut self, message: ToPlugin) -> wasmtime::Result<()> {
         let context = ROOT + message.stream.cast_signed();
         match message.message {
             Some(In::Part(part)) => self.work(context, |running| running.take(context, part)),
             Some(In::Answer(answer)) => self.work(context, |running| running.answer(&answer)),
             Some(In::Gone(_)) => self.work(context, |running| running.finish(context)),
-            // It came too late, or is of a later version.
+            // The message is late, or from a later version.
             Some(In::Start(_) | In::Given(_)) | None => Ok(()),
         }
     }
@@ -320,10 +320,10 @@ impl Plugin {
         })
     }
 
-    /// Tells the plug-in of what it has added to queues until now.
+    /// Calls `proxy_on_queue_ready` for each item enqueued so far.
     pub(crate) fn deliver_queued(&mut self) -> wasmtime::Result<()> {
         for _ in 0..self.host().queued.len() {
-            // A failure forgets them.
+            // A failure of the instance clears the list.
             let Some(queue) = self.host().queued.pop_front() else { break };
             self.work(ROOT, |running| {
                 let Running { store, callbacks } = running;
@@ -333,12 +333,12 @@ impl Plugin {
         Ok(())
     }
 
-    /// Does some work for a context. If the plug-in fails, a new instance goes on without that request.
+    /// Runs `work` for a context. If the plug-in fails, a new instance continues without that request.
     fn work(&mut self, context: i32, work: impl FnOnce(&mut Running) -> wasmtime::Result<()>) -> wasmtime::Result<()> {
         let running = self.running();
         let done = work(running).map_err(|error| (context, error)).and_then(|()| running.pass_resumed());
         let Err(mut failed) = done else { return Ok(()) };
-        for _ in 0..REVIVALS_MAX {
+        for _ in 0..RESTARTS_MAX {
             let (context, error) = failed;
             // The data plane is gone.
             if error.is::<std::io::Error>() {
@@ -349,7 +349,7 @@ impl Plugin {
             host.link.send(Host::number(context), Out::Failed(reason(&error)));
             host.reset(context);
             let running = self.running.insert(Running::start(&self.engine, &self.module, host)?);
-            match running.revive_all() {
+            match running.replay_all() {
                 Ok(()) => return Ok(()),
                 Err(next) => failed = next,
             }
@@ -358,7 +358,7 @@ impl Plugin {
     }
 }
 
-/// What a person can make of a failure.
+/// Returns a human-readable reason for a failure.
 pub(crate) fn reason(error: &wasmtime::Error) -> String {
     match error.downcast_ref::<Trap>() {
         Some(Trap::OutOfFuel) => "it worked for longer than it may at once".to_owned(),

@@ -1,7 +1,8 @@
-//! The limits of this process. They hold before it reads a plug-in, which could take the process over through a bug in the compiler or the engine.
+//! The sandbox of this process. It is entered before a plug-in is read, because a plug-in could take over the process
+//! through a bug in the compiler or the engine.
 //!
-//! Afterwards it can compute, and use the socket that it has. The filter for system calls alone keeps it from files, the network and other processes.
-//! Landlock is a second barrier, where the kernel has it.
+//! Inside, the process can only compute and use its existing socket. The seccomp filter alone blocks access to files,
+//! the network and other processes. Landlock is a second barrier, where the kernel has it.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -20,7 +21,7 @@ use seccompiler::{
 /// The latest version of Landlock that is used. Older kernels enforce the part that they know.
 const LANDLOCK: ABI = ABI::V6;
 
-/// System calls that succeed. None of them creates a file descriptor or a process, or names a file or another process.
+/// The allowed system calls. None of them creates a file descriptor or a process, or names a file or another process.
 const SYSTEM_CALLS: &[libc::c_long] = &[
     // The socket, and its timeout.
     libc::SYS_recvfrom,
@@ -58,14 +59,14 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Restricts this process for good. It must have one thread. It ends as soon as the data plane closes the `socket`, also while it compiles:
-    /// a data plane cannot kill a process of another unit.
+    /// Restricts this process irreversibly. The process must be single-threaded. It exits as soon as the data plane
+    /// closes `socket`, even during compilation, because a data plane cannot kill a process of another unit.
     pub(crate) fn enter(socket: UnixStream) -> wasmtime::Result<Self> {
-        // Not every container has the file. Out of memory, the kernel ends this process before the data plane.
+        // Makes the OOM killer choose this process before the data plane. Not every container has the file.
         let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
         // Only threads that start later inherit Landlock's rules.
         let has_landlock = forbid_files()?;
-        end_with(socket)?;
+        exit_on_close(socket)?;
         limit_resources()?;
         filter_system_calls()?;
         Ok(Self { has_landlock })
@@ -77,7 +78,7 @@ impl Sandbox {
     }
 }
 
-fn end_with(socket: UnixStream) -> std::io::Result<()> {
+fn exit_on_close(socket: UnixStream) -> std::io::Result<()> {
     let running = Arc::new(Barrier::new(2));
     let started = running.clone();
     std::thread::Builder::new().spawn(move || {
@@ -91,12 +92,12 @@ fn end_with(socket: UnixStream) -> std::io::Result<()> {
 }
 
 fn limit_resources() -> wasmtime::Result<()> {
-    // `Data` counts writable memory, and not the gigabytes of addresses that the engine reserves.
+    // `Data` counts writable memory, not the gigabytes of address space that the engine reserves.
     limit(Resource::Data, MEMORY_MAX)?;
     [Resource::Core, Resource::Nproc, Resource::Memlock].into_iter().try_for_each(|resource| limit(resource, 0))
 }
 
-/// Sets a limit for good, unless the process was started with a lower one.
+/// Sets a hard limit, unless the process was started with a lower one.
 fn limit(resource: Resource, most: u64) -> wasmtime::Result<()> {
     let most = Some(getrlimit(resource).maximum.map_or(most, |given| given.min(most)));
     Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
@@ -111,10 +112,11 @@ fn forbid_files() -> wasmtime::Result<bool> {
     Ok(rules.create()?.restrict_self()?.ruleset != RulesetStatus::NotEnforced)
 }
 
-/// Other calls fail, and do not kill the process: C libraries try some that they can do without.
+/// Installs the seccomp filter. Other calls fail with `EPERM` instead of killing the process, because C libraries try
+/// some that they can do without.
 fn filter_system_calls() -> wasmtime::Result<()> {
     let mut allowed: BTreeMap<i64, _> = SYSTEM_CALLS.iter().map(|call| (*call, Vec::new())).collect();
-    // Its own limits only: those of process 0.
+    // `prlimit64` is allowed only for pid 0, the process itself.
     let is_own = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0)?;
     allowed.insert(libc::SYS_prlimit64, vec![SeccompRule::new(vec![is_own])?]);
     let refused = SeccompAction::Errno(libc::EPERM.cast_unsigned());
@@ -133,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    /// Set in the process that enters the sandbox, which is for good.
+    /// The environment variable that marks the child process. The test needs one, because a sandbox cannot be left.
     const INSIDE: &str = "ISTHMUS_TEST_INSIDE_SANDBOX";
 
     #[test]
@@ -163,7 +165,7 @@ mod tests {
         let (socket, other) = UnixStream::pair().expect("a pair");
         Sandbox::enter(socket).expect("the kernel has seccomp").limit_memory(256 << 20).expect("lowered");
         assert!(attempts().iter().all(|(_, succeeds)| !succeeds), "inside: {:?}", attempts());
-        // The process would end with it, before the harness reports.
+        // Closing this end would make the process exit before the test harness reports.
         std::mem::forget(other);
     }
 }

@@ -1,4 +1,4 @@
-//! The one loop: messages as they come, and ticks.
+//! The main loop, which handles incoming messages and ticks.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
@@ -14,14 +14,14 @@ use crate::link::Link;
 use crate::plugin::{Plugin, reason};
 use crate::sandbox::Sandbox;
 
-/// The shortest time that a socket can be waited for.
+/// The shortest read timeout on the socket.
 const SOON: Duration = Duration::from_millis(1);
 
-/// Serves the data plane at standard input until that closes it.
+/// Serves the data plane on standard input until it closes the socket.
 pub(crate) fn serve() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let link = Link::new(socket.try_clone()?);
-    // Standard input may be something else.
+    // Fails if standard input is not a socket.
     socket.peer_addr()?;
     let Err(error) = run(link, socket.try_clone()?) else { return Ok(()) };
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof) {
@@ -64,14 +64,14 @@ fn run(mut link: Link, socket: UnixStream) -> wasmtime::Result<()> {
             plugin.tick()?;
             ticked = Instant::now();
         }
-        // Some may have come while the plug-in waited for a body.
+        // Messages may have arrived while the plug-in waited for a body.
         if let Some(message) = plugin.host().link.next()? {
             plugin.take(message)?;
             continue;
         }
         let left = plugin.host().tick.map(|tick| tick.saturating_sub(ticked.elapsed()));
         let left = if plugin.host().queued.is_empty() { left } else { Some(SOON) };
-        // Messages are read in any case, however much the plug-in does by itself.
+        // The socket is read on every iteration, even if ticks and queues keep the plug-in busy.
         plugin.host().link.wait(left.map(|left| left.max(SOON)))?;
     }
 }

@@ -1,4 +1,5 @@
-//! How far a request and its response have come in the plug-in: which callback is due, and what may go on. Without I/O.
+//! The progress of a request and its response through the plug-in: which callback is due, and which parts may be
+//! forwarded. No I/O.
 
 use std::mem::take;
 
@@ -20,16 +21,16 @@ impl Stream {
     }
 }
 
-/// The part of a message that has not gone on.
+/// The part of a message that is next to be forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Nothing has come yet.
+    /// Nothing has arrived yet.
     #[default]
     Awaited,
     Headers,
     Body,
     Trailers,
-    /// Everything has gone on, or never will.
+    /// Everything has been forwarded, or never will be.
     Over,
 }
 
@@ -41,33 +42,33 @@ pub(crate) enum Due {
     Trailers { count: usize },
 }
 
-/// One of both.
+/// A request or a response.
 #[derive(Default)]
 pub(crate) struct Message {
     pub(crate) stage: Stage,
-    /// The headers as they came.
+    /// The headers as received, before any changes.
     pub(crate) original: Bytes,
     pub(crate) headers: Headers,
-    /// Bytes of the body that have come and not gone on.
+    /// The number of body bytes that have arrived but not been forwarded.
     pub(crate) held: usize,
-    /// What the plug-in has read or written of them, in place of the first `covered` ones.
+    /// The local copy of the first `covered` of those bytes, including the plug-in's changes.
     pub(crate) content: Vec<u8>,
     pub(crate) covered: usize,
     pub(crate) is_written: bool,
     pub(crate) trailers: Option<Headers>,
     is_last: bool,
     parts: u32,
-    /// Whether there is more of the body than the plug-in has seen, or its end.
-    has_news: bool,
-    /// Whether the plug-in holds the message back.
+    /// Whether more of the body, or its end, has arrived since the last body callback.
+    has_unseen_body: bool,
+    /// Whether the plug-in has paused the message.
     is_paused: bool,
-    /// Whether it has let it go on since.
+    /// Whether the plug-in has asked to resume the message.
     pub(crate) is_resumed: bool,
     passed: Passed,
 }
 
 impl Message {
-    /// Takes in what came. False if it is malformed.
+    /// Adds a received part. Returns false if its headers or trailers are malformed.
     pub(crate) fn take(&mut self, part: Part) -> bool {
         if let Some(headers) = part.headers {
             let Some(read) = Headers::read(&headers) else { return false };
@@ -80,7 +81,7 @@ impl Message {
         self.parts = self.parts.wrapping_add(1);
         self.held += part.length as usize;
         self.is_last = part.is_last;
-        self.has_news |= part.length > 0 || part.is_last;
+        self.has_unseen_body |= part.length > 0 || part.is_last;
         true
     }
 
@@ -91,19 +92,19 @@ impl Message {
 
     /// The callback that is due.
     pub(crate) fn due(&mut self) -> Option<Due> {
-        // What was let go on already says nothing about what comes next.
+        // The flag is always cleared, so that resuming an unpaused message does not cancel a later pause.
         let is_resumed = take(&mut self.is_resumed);
         if self.is_paused && is_resumed {
             self.is_paused = false;
-            self.let_go();
+            self.release_stage();
         }
         let count = |headers: Option<&Headers>| headers.map_or(0, Headers::len);
         match self.stage {
             Stage::Headers if !self.is_paused => {
                 Some(Due::Headers { count: self.headers.len(), is_end: self.is_bare() })
             }
-            // A plug-in that holds the body back sees how it grows.
-            Stage::Body if take(&mut self.has_news) => {
+            // A plug-in that has paused the body is still called for each new chunk.
+            Stage::Body if take(&mut self.has_unseen_body) => {
                 Some(Due::Body { is_end: self.is_last && self.trailers.is_none() })
             }
             Stage::Trailers if !self.is_paused => Some(Due::Trailers { count: count(self.trailers.as_ref()) }),
@@ -111,36 +112,36 @@ impl Message {
         }
     }
 
-    /// Takes the plug-in's answer to what was due.
+    /// Records the result of the callback that was due.
     pub(crate) fn answered(&mut self, pauses: bool) {
         self.is_paused = pauses && !take(&mut self.is_resumed);
-        // Trailers are shown also while the body is held back, and then decide about both.
+        // The trailers callback runs even while the body is paused, and its result applies to both.
         if self.is_paused && self.stage == Stage::Body && self.is_last && self.trailers.is_some() {
             (self.stage, self.is_paused) = (Stage::Trailers, false);
         } else if !self.is_paused {
-            self.let_go();
+            self.release_stage();
         }
     }
 
-    /// Prepares for an instance that has not seen what has not gone on. Says whether the headers have.
-    pub(crate) fn begin_again(&mut self) -> bool {
+    /// Resets the unforwarded parts for a new instance. Returns whether the headers were already forwarded.
+    pub(crate) fn reset_for_replay(&mut self) -> bool {
         if self.stage == Stage::Headers {
             self.headers = Headers::read(&self.original).unwrap_or_default();
         }
         self.content.clear();
         (self.covered, self.is_written) = (0, false);
-        self.has_news |= self.is_paused;
+        self.has_unseen_body |= self.is_paused;
         (self.is_paused, self.is_resumed) = (false, false);
         !matches!(self.stage, Stage::Awaited | Stage::Headers)
     }
 
-    /// Drops changes of headers that have gone on.
+    /// Discards changes to headers that were already forwarded.
     pub(crate) fn forget_changes(&mut self) {
         self.headers.take_changes();
         self.is_resumed = false;
     }
 
-    /// What may go on since this was last asked.
+    /// Returns the parts released since the last call.
     pub(crate) fn passed(&mut self) -> Option<Passed> {
         self.passed.wants_more = self.stage == Stage::Body && self.is_paused && !self.is_last;
         let passed = Some(take(&mut self.passed)).filter(|passed| *passed != Passed::default())?;
@@ -151,7 +152,7 @@ impl Message {
         self.is_last && self.held == 0 && self.trailers.is_none()
     }
 
-    fn let_go(&mut self) {
+    fn release_stage(&mut self) {
         match self.stage {
             Stage::Headers => {
                 (self.passed.headers, self.passed.changes) = (true, self.headers.take_changes());
@@ -175,7 +176,7 @@ impl Message {
         }
     }
 
-    /// Lets the body go on, as far as it has come. If the plug-in has written to it, `content` covers all of it.
+    /// Releases the body received so far. If the plug-in has written to it, `content` covers all of it.
     fn release(&mut self) {
         let content = take(&mut self.content);
         (self.passed.body, self.passed.length) = (true, u32::try_from(self.held).unwrap_or(u32::MAX));
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_held_back_goes_on_with_what_came() {
+    fn an_unpaused_message_is_forwarded_whole() {
         let mut message = Message::default();
         assert!(message.take(part(true, 3, None, true)));
         assert_eq!(message.due(), Some(Due::Headers { count: 0, is_end: false }));
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn letting_a_message_go_on_twice_leaves_the_next_pause() {
+    fn resuming_twice_does_not_cancel_the_next_pause() {
         let mut message = Message::default();
         message.take(part(true, 0, None, false));
         message.due();

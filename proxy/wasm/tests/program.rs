@@ -1,4 +1,4 @@
-//! The program as a data plane sees it: messages over its standard input.
+//! Tests of the binary from a data plane's side, with messages over its standard input.
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -6,13 +6,13 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use isthmus_wire::plugin::from_plugin::Message as Told;
-use isthmus_wire::plugin::to_plugin::Message as Said;
+use isthmus_wire::plugin::from_plugin::Message as FromMessage;
+use isthmus_wire::plugin::to_plugin::Message as ToMessage;
 use isthmus_wire::plugin::{FromPlugin, Part, Passed, Start, ToPlugin, Variable};
 use prost::Message;
 
-/// Longer than anything takes that is expected to happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A read timeout longer than any expected wait.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Program {
     process: Child,
@@ -20,10 +20,10 @@ struct Program {
 }
 
 impl Program {
-    /// Starts the program with a plug-in that is written as text.
+    /// Starts the binary with a plug-in in WebAssembly text format.
     fn start(plugin: &str) -> Self {
         let (socket, other) = UnixStream::pair().expect("a pair");
-        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        socket.set_read_timeout(Some(READ_TIMEOUT)).expect("set");
         let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus-wasm"));
         let process = command.stdin(Stdio::from(OwnedFd::from(other))).spawn().expect("it runs");
         let mut program = Self { process, socket };
@@ -34,17 +34,17 @@ impl Program {
             environment: vec![Variable { name: "LEVEL".to_owned(), value: "7".to_owned() }],
             memory_max: 128 << 20,
         };
-        program.say(0, Said::Start(start));
+        program.send(0, ToMessage::Start(start));
         program
     }
 
-    fn say(&mut self, stream: u32, message: Said) {
+    fn send(&mut self, stream: u32, message: ToMessage) {
         let message = ToPlugin { stream, message: Some(message) }.encode_to_vec();
         let length = u32::try_from(message.len()).expect("short").to_le_bytes();
         self.socket.write_all(&[&length, &message[..]].concat()).expect("it reads");
     }
 
-    fn hear(&mut self) -> (u32, Told) {
+    fn receive(&mut self) -> (u32, FromMessage) {
         let mut length = [0; 4];
         self.socket.read_exact(&mut length).expect("a message");
         let mut message = vec![0; u32::from_le_bytes(length) as usize];
@@ -61,7 +61,7 @@ impl Drop for Program {
     }
 }
 
-/// The least that makes a plug-in, and `more`.
+/// Returns a minimal plug-in with `more` added.
 fn plugin(more: &str) -> String {
     format!("(module (memory (export \"memory\") 1) (func (export \"proxy_abi_version_0_2_1\")) {more})")
 }
@@ -80,9 +80,9 @@ fn a_program_for_wasi_finds_its_environment_and_writes_lines() {
                 (i32.store (i32.const 12) (i32.const 7))
                 (drop (call $write (i32.const 2) (i32.const 8) (i32.const 1) (i32.const 16)))))"#,
     );
-    let (_, Told::Line(line)) = program.hear() else { unreachable!("it writes a line first") };
+    let (_, FromMessage::Line(line)) = program.receive() else { unreachable!("it writes a line first") };
     assert_eq!((line.level, line.text.as_str()), (4, "LEVEL=7"));
-    assert!(matches!(program.hear(), (0, Told::Started(_))));
+    assert!(matches!(program.receive(), (0, FromMessage::Started(_))));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn the_process_is_restricted_before_it_reads_a_plugin() {
     let (socket, other) = UnixStream::pair().expect("a pair");
     let process = Command::new(env!("CARGO_BIN_EXE_isthmus-wasm")).stdin(Stdio::from(OwnedFd::from(other))).spawn();
     let mut program = Program { process: process.expect("it runs"), socket };
-    // More than the socket holds, of a message that never ends: the process has begun to read.
+    // The start of a huge message, larger than the socket's buffer: once it is written, the process has begun to read.
     program.socket.write_all(&[0x7f; 4 << 20]).expect("it reads");
     let read = |file: &str| std::fs::read_to_string(format!("/proc/{}/{file}", program.process.id())).expect("it runs");
     let status = read("status");
@@ -103,7 +103,7 @@ fn the_process_is_restricted_before_it_reads_a_plugin() {
 fn the_process_ends_with_its_socket_while_it_compiles() {
     let functions = "(func (param i32) (result i32) (loop (br_if 0 (local.get 0))) (local.get 0))".repeat(20_000);
     let mut program = Program::start(&plugin(&functions));
-    // It still could answer.
+    // Only the write half is closed, so the process could still answer.
     program.socket.shutdown(std::net::Shutdown::Write).expect("open");
     let mut answer = Vec::new();
     let _ = program.socket.read_to_end(&mut answer);
@@ -121,14 +121,14 @@ fn a_plugin_gets_random_bytes() {
                 (drop (call $random (i32.const 0) (i32.const 1000)))
                 (if (i64.eqz (i64.load (i32.const 992))) (then (unreachable)))))"#,
     );
-    assert!(matches!(program.hear(), (0, Told::Started(_))));
+    assert!(matches!(program.receive(), (0, FromMessage::Started(_))));
 }
 
 #[test]
-fn what_is_no_plugin_or_refuses_to_start_says_why() {
+fn a_module_that_cannot_start_reports_the_reason() {
     for (text, reason) in [
         ("(module)".to_owned(), "proxy-wasm"),
-        // One that is not called does no harm.
+        // An unknown import only fails when it is called.
         (
             "(module (import \"env\" \"proxy_magic\" (func $magic)) (func (export \"proxy_abi_version_0_2_1\")) \
              (func (export \"_start\") (call $magic)))"
@@ -139,32 +139,33 @@ fn what_is_no_plugin_or_refuses_to_start_says_why() {
         (plugin("(func (export \"_start\") (loop (br 0)))"), "longer than"),
         (plugin("(func (export \"_start\") (drop (memory.grow (i32.const 10000))))"), "32 MiB"),
     ] {
-        let told = Program::start(&text).hear();
-        assert!(matches!(&told, (0, Told::Failed(why)) if why.contains(reason)), "{text}: {told:?}");
+        let received = Program::start(&text).receive();
+        assert!(matches!(&received, (0, FromMessage::Failed(why)) if why.contains(reason)), "{text}: {received:?}");
     }
 }
 
 #[test]
 fn a_request_that_makes_the_plugin_fail_ends_and_the_others_go_on() {
-    // It traps at requests without a single header.
+    // The plug-in traps on requests without headers.
     let mut program = Program::start(&plugin(
         r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
             (if (i32.eqz (local.get 1)) (then (unreachable))) (i32.const 0))"#,
     ));
-    assert!(matches!(program.hear(), (0, Told::Started(_))));
+    assert!(matches!(program.receive(), (0, FromMessage::Started(_))));
     let headers = |count: u8| match count {
         0 => vec![0, 0, 0, 0],
         _ => vec![1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, b'a', 0, b'b', 0],
     };
-    let part = |count| Said::Part(Part { headers: Some(headers(count).into()), is_last: true, ..Part::default() });
-    let passed =
-        |is_response| Told::Passed(Passed { is_response, headers: true, parts: 1, is_over: true, ..Passed::default() });
-    program.say(1, part(1));
-    assert_eq!(program.hear(), (1, passed(false)));
-    program.say(2, part(0));
-    assert!(matches!(program.hear(), (2, Told::Failed(why)) if why.contains("aborted")));
-    // The first one's response comes to a new instance.
-    let Said::Part(response) = part(1) else { unreachable!("it is a part") };
-    program.say(1, Said::Part(Part { is_response: true, ..response }));
-    assert_eq!(program.hear(), (1, passed(true)));
+    let part = |count| ToMessage::Part(Part { headers: Some(headers(count).into()), is_last: true, ..Part::default() });
+    let passed = |is_response| {
+        FromMessage::Passed(Passed { is_response, headers: true, parts: 1, is_over: true, ..Passed::default() })
+    };
+    program.send(1, part(1));
+    assert_eq!(program.receive(), (1, passed(false)));
+    program.send(2, part(0));
+    assert!(matches!(program.receive(), (2, FromMessage::Failed(why)) if why.contains("aborted")));
+    // The first request's response is handled by a new instance.
+    let ToMessage::Part(response) = part(1) else { unreachable!("it is a part") };
+    program.send(1, ToMessage::Part(Part { is_response: true, ..response }));
+    assert_eq!(program.receive(), (1, passed(true)));
 }

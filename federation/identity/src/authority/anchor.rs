@@ -1,5 +1,5 @@
-//! The certificate of a root whose key is elsewhere, or comes from an operator: checked before a federation begins
-//! under it.
+//! Validation of a root certificate before a federation is founded under it. The root's key is kept elsewhere or
+//! supplied by an operator.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -13,11 +13,11 @@ use crate::certificate::{self, Window};
 use crate::error::IdentityError;
 use crate::file;
 
-/// How long a root has to be valid yet when a federation is founded under it: the life of two intermediates. With
-/// less, the first renewals would be cut short while the operator is still to learn how roots are changed.
+/// The minimum remaining validity of a root when a federation is founded: two intermediate lifetimes. With less, the
+/// first renewals would be shortened before the operator has learned to rotate roots.
 pub const ROOT_VALIDITY_LEFT_MIN: Duration = INTERMEDIATE_LIFETIME.saturating_mul(2);
 
-/// A root's certificate that a federation may begin under.
+/// A root certificate under which a federation may be founded.
 #[derive(Clone, Debug)]
 pub struct RootCertificate {
     der: Vec<u8>,
@@ -25,11 +25,11 @@ pub struct RootCertificate {
 }
 
 impl RootCertificate {
-    /// Checks a certificate, DER: an authority over authorities, without name constraints, with a key on P-256, valid
-    /// now and for [`ROOT_VALIDITY_LEFT_MIN`], and not made for another federation.
+    /// Checks a DER certificate. It must be a CA that may sign intermediates, have a P-256 key and no name constraints,
+    /// be valid from `now` for [`ROOT_VALIDITY_LEFT_MIN`], and not be made for another federation.
     ///
     /// # Errors
-    /// [`IdentityError::Certificate`] with the first thing that is wrong.
+    /// [`IdentityError::Certificate`] with the first check that failed.
     pub fn new(der: Vec<u8>, federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
         let key = {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_root_of_isthmus_says_whose_it_is() {
+    fn only_a_generated_root_names_its_federation() {
         let (now, other) = (SystemTime::now(), "other.mesh".parse().expect("valid"));
         let made = RootAuthority::create(&federation_domain(), now).expect("made");
         assert!(!made.is_made_for_another());

@@ -1,4 +1,4 @@
-//! A cluster's own authority: the intermediate that signs its workloads, also while the rest of the federation is out of reach.
+//! A cluster's intermediate CA. It signs the cluster's workloads, even while the rest of the federation is unreachable.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
@@ -24,10 +24,10 @@ pub struct ClusterAuthority {
 }
 
 impl ClusterAuthority {
-    /// Puts a key and its certificate (DER) together. The trust domain is read from the certificate.
+    /// Pairs a key with its certificate (DER). The trust domain is read from the certificate.
     ///
     /// # Errors
-    /// When the certificate is not a cluster's signing certificate, or not of this key.
+    /// When the certificate is not a cluster's intermediate, or does not match the key.
     pub fn new(key: PrivateKey, certificate: Vec<u8>) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "cluster", reason: reason.to_owned() };
         let certificate = CertificateDer::from(certificate);
@@ -45,7 +45,7 @@ impl ClusterAuthority {
         &self.key
     }
 
-    /// The trust domain that it may sign for.
+    /// The trust domain that this authority may sign for.
     #[must_use]
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
@@ -57,24 +57,26 @@ impl ClusterAuthority {
         &self.certificate
     }
 
-    /// From when to when its certificate is valid.
+    /// The start and end of the certificate's validity.
     #[must_use]
     pub fn lifetime(&self) -> (SystemTime, SystemTime) {
         (self.window.not_before, self.window.not_after)
     }
 
-    /// SHA-256 of its public key (SPKI): how the registry knows it.
+    /// SHA-256 of the public key (SPKI), which identifies this authority in the registry.
     #[must_use]
     pub fn key_digest(&self) -> Digest {
         self.key.digest()
     }
 
-    /// Issues a workload's X.509-SVID over the key in `csr`, valid from [`CLOCK_SKEW`](super::CLOCK_SKEW) before
-    /// `now` until `lifetime` after it, or until this authority's own certificate ends, whichever comes
-    /// first. It tells the token that vouched for the workload, if one did. Returns the leaf and the intermediate, DER.
+    /// Issues a workload's X.509-SVID for the key in `csr`. It is valid from [`CLOCK_SKEW`](super::CLOCK_SKEW) before
+    /// `now` until `lifetime` after it, or until this authority's certificate expires, whichever comes first. Its
+    /// subject names `voucher`, the token that authorized the workload, if any. Returns the leaf and the intermediate,
+    /// DER.
     ///
     /// # Errors
-    /// When the ID is outside the trust domain or a gateway's, the request is refused, or this authority is not valid at `now`.
+    /// When the ID is outside the trust domain or is a gateway's, the CSR is refused, or this authority is not valid at
+    /// `now`.
     pub fn sign(
         &self,
         csr: &[u8],
@@ -99,7 +101,7 @@ impl ClusterAuthority {
     }
 }
 
-/// The cluster's authority of this process, replaceable at any time. Clones share it.
+/// This process's cluster authority, replaceable at any time. Clones share it.
 #[derive(Clone, Debug)]
 pub struct LiveAuthority(Arc<RwLock<Arc<ClusterAuthority>>>);
 
@@ -110,13 +112,13 @@ impl LiveAuthority {
         Self(Arc::new(RwLock::new(Arc::new(authority))))
     }
 
-    /// The authority that signs at present.
+    /// Returns the current authority.
     #[must_use]
     pub fn current(&self) -> Arc<ClusterAuthority> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Lets another one sign from now on.
+    /// Replaces the authority for subsequent signatures.
     pub fn replace(&self, authority: ClusterAuthority) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(authority);
     }

@@ -47,11 +47,11 @@ impl RootAuthority {
         Self::new(federation.clone(), key, certificate.der().to_vec())
     }
 
-    /// Takes over an existing root of `federation`: one that was kept offline or sealed, or an operator's own.
-    /// It need not be self-signed: a certificate authority below another one is trusted as it is.
+    /// Uses an existing root of `federation`: one that was kept offline or sealed, or an operator's own CA. The
+    /// certificate need not be self-signed: a subordinate CA is used as the trust anchor.
     ///
     /// # Errors
-    /// When the certificate is not one of an authority over authorities, or not of this key.
+    /// When the certificate is not a CA that may sign intermediates, or does not match the key.
     pub fn new(federation: FederationDomain, key: PrivateKey, certificate: Vec<u8>) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
         let certificate = CertificateDer::from(certificate);
@@ -75,7 +75,7 @@ impl RootAuthority {
         Self::new(federation, key, file::read_certificate(&dir.join(CERTIFICATE_FILE))?.to_vec())
     }
 
-    /// Takes over an operator's own root, or an authority below it, for a federation that is about to be founded.
+    /// Loads an operator's own root or subordinate CA for a federation that is about to be founded.
     ///
     /// # Errors
     /// As [`RootCertificate::load`], [`PrivateKey::load`] and [`Self::new`].
@@ -89,7 +89,7 @@ impl RootAuthority {
         Self::new(federation, PrivateKey::load(key)?, certificate.der().to_vec())
     }
 
-    /// Whether a directory has a root already, or a part of one.
+    /// Whether `dir` contains a root's key or certificate.
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
         dir.join(KEY_FILE).exists() || dir.join(CERTIFICATE_FILE).exists()
@@ -103,10 +103,10 @@ impl RootAuthority {
         seal(to, self.key.pkcs8(), context(&self.federation, &self.digest(), node).as_bytes())
     }
 
-    /// Opens the key that was sealed to gateway `node`, and checks that it is the root's.
+    /// Decrypts the key that was sealed to gateway `node`, and checks that it matches the root certificate.
     ///
     /// # Errors
-    /// When there is no such envelope, it does not open, or holds something else.
+    /// When there is no envelope for `node`, or it cannot be decrypted, or it holds another key.
     pub fn unseal(
         federation: &FederationDomain,
         root: &Root,
@@ -122,20 +122,20 @@ impl RootAuthority {
     /// Writes `root.key` (mode 0600) and `root.crt` into a directory, which is created if need be.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file operation fails.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         file::create_dir(dir)?;
         self.key.save(&dir.join(KEY_FILE))?;
         file::write_certificate(&dir.join(CERTIFICATE_FILE), &self.certificate)
     }
 
-    /// The federation that it is the root of.
+    /// The federation of this root.
     #[must_use]
     pub fn federation(&self) -> &FederationDomain {
         &self.federation
     }
 
-    /// Whether its certificate says that it was made for another federation. That of an operator's own says nothing.
+    /// Whether the certificate's subject names another federation. The subject of an operator's own CA names none.
     #[must_use]
     pub fn is_made_for_another(&self) -> bool {
         let parsed = certificate::parse(&self.certificate);
@@ -143,7 +143,7 @@ impl RootAuthority {
         made_for.is_some_and(|made_for| made_for != self.federation)
     }
 
-    /// When its certificate ends.
+    /// The certificate's expiry time.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.window.not_after
@@ -155,18 +155,18 @@ impl RootAuthority {
         &self.certificate
     }
 
-    /// SHA-256 of its public key (SPKI): what a join token pins.
+    /// SHA-256 of the public key (SPKI). Join tokens pin this digest.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.key.digest()
     }
 
-    /// Answers a gateway's requests: its own certificate and its cluster's intermediate, both valid for `lifetime` at
-    /// most.
+    /// Signs a gateway's two CSRs: its own certificate and its cluster's intermediate, both valid for at most
+    /// `lifetime`.
     ///
     /// # Errors
-    /// When a request is refused or not of the key that it names, the domain is of another federation, or the root
-    /// is not valid at `now`.
+    /// When a CSR is refused or does not match the key digest sent with it, the trust domain belongs to another
+    /// federation, or the root is not valid at `now`.
     pub fn certify(
         &self,
         requests: &Requests,
@@ -188,10 +188,10 @@ impl RootAuthority {
         Ok(Certificates { gateway, intermediate, root: self.digest(), not_after: not_after.into() })
     }
 
-    /// Signs a gateway's own certificate over the key in `csr`.
+    /// Signs a gateway's own certificate for the key in `csr`.
     ///
     /// # Errors
-    /// As [`certify`](Self::certify); also for an identity that is no gateway's.
+    /// As [`certify`](Self::certify); also when `id` is not a gateway's.
     pub fn sign_gateway(
         &self,
         csr: &[u8],
@@ -259,7 +259,7 @@ fn common_name_of(federation: &FederationDomain) -> String {
     format!("{federation} root")
 }
 
-/// What an envelope is for. The same key sealed to the same gateway for another root or federation does not open.
+/// The associated data of an envelope, which binds it to one federation, root and gateway.
 fn context(federation: &FederationDomain, root: &Digest, node: NodeId) -> String {
     format!("root of {federation}, key {root}, for gateway {node}")
 }

@@ -57,7 +57,7 @@ fn an_intermediate_is_bound_to_its_trust_domain() {
 }
 
 #[test]
-fn a_leaf_tells_the_token_that_vouched_for_it_and_only_in_one_form() {
+fn a_leaf_records_its_token_in_exactly_one_form() {
     let federation = Federation::found();
     let (east, token) = (federation.cluster("us-east"), TokenId::from_random([0xab; 8]));
     let key = PrivateKey::generate().expect("generated");
@@ -169,7 +169,7 @@ fn a_root_survives_on_disk_and_keeps_its_key_private() {
     let dir = tempfile::tempdir().expect("a directory");
     let data = dir.path().join("data");
     federation.root.save(&data).expect("saved");
-    // Saving again replaces, also over what a crash left behind.
+    // Saving again replaces the files, including a temporary file left by a crash.
     fs::write(data.join("root.key.new"), "half").expect("written");
     federation.root.save(&data).expect("saved again");
     let root = RootAuthority::load(&data, federation_domain()).expect("loaded");
@@ -218,7 +218,7 @@ fn a_gateways_credentials_are_replaced_whole_and_a_crash_in_between_is_made_good
     second.install(&next, &current).expect("installed");
     assert_eq!((load().chain(), fs::read_dir(dir.path()).expect("readable").count()), (second.chain(), 1));
 
-    // A crash after the old ones were set aside, with the new ones complete.
+    // A crash after the old credentials were moved aside, with the new ones complete.
     let old = current.with_extension("old");
     fs::rename(&current, &old).expect("moved");
     first.install(&dir.path().join("elsewhere"), &next).expect("complete");
@@ -304,7 +304,7 @@ fn debug_shows_no_private_key() {
     assert_eq!(format!("{key:?}"), format!("PrivateKey {{ public: {}, .. }}", key.digest()));
 }
 
-// ---- Requests of strangers ----
+// ---- Untrusted CSRs ----
 
 fn request(key: &KeyPair, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
     let mut params = CertificateParams::default();

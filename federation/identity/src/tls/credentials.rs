@@ -1,4 +1,4 @@
-//! What this process shows of itself in a handshake.
+//! The certificates and key that this process presents in a handshake.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use crate::verify::TrustBundle;
 pub(super) struct Credentials {
     pub(super) id: SpiffeId,
     pub(super) window: Window,
-    /// Leaf and intermediate, if there is one, with the key: as a client shows them.
+    /// The leaf, the intermediate if any, and the key, as a client presents them.
     pub(super) certified: Arc<CertifiedKey>,
-    /// The key again, for [`ExportedSvid`](super::ExportedSvid): what signs for rustls cannot be read back.
+    /// The same key, for [`ExportedSvid`](super::ExportedSvid): it cannot be read back from rustls's signer.
     pub(super) key: PrivateKey,
 }
 
@@ -51,7 +51,7 @@ impl Credentials {
         Ok(Self { id, window, certified: Arc::new(CertifiedKey::new(chain, signer)), key: key.clone() })
     }
 
-    /// Adds the root that issued the last of them, when it is known.
+    /// Returns the chain with its issuing root appended, if `trust` contains that root.
     pub(super) fn with_root(&self, trust: Option<&TrustBundle>) -> Arc<CertifiedKey> {
         let issued = |root: &&[u8]| {
             let Some(last) = self.certified.cert.last() else { return false };
@@ -66,18 +66,18 @@ impl Credentials {
     }
 }
 
-/// Shows whatever credentials the cell holds at the time.
+/// A certificate resolver that presents the cell's current credentials.
 #[derive(Debug)]
 pub(super) struct LiveCredentials(pub(super) LiveIdentity);
 
 impl ResolvesServerCert for LiveCredentials {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let state = self.0.state();
-        let is_meant = |_: &Arc<CertifiedKey>| {
+        let is_requested = |_: &Arc<CertifiedKey>| {
             let own = state.credentials.as_ref().map(|own| own.id.trust_domain.former_gateway_sni());
             own.is_some() && own.as_deref() == hello.server_name()
         };
-        state.former.clone().filter(is_meant).or_else(|| state.server.clone())
+        state.former.clone().filter(is_requested).or_else(|| state.server.clone())
     }
 }
 

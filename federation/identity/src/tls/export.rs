@@ -1,7 +1,7 @@
-//! Handing the own certificate and its private key to the workload that they were issued for.
+//! Export of this process's certificate and private key to the workload that they were issued for.
 //!
-//! Besides [`PrivateKey::save`](crate::PrivateKey::save), which writes to a file of the own user's, this is the
-//! only way in which a private key leaves the process. Whoever calls it decides who may have the key.
+//! Apart from files that only their owner can read, such as that of [`PrivateKey::save`](crate::PrivateKey::save), this
+//! is the only way for a private key to leave the process. The caller is responsible for authorizing the recipient.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use zeroize::Zeroizing;
 use super::LiveIdentity;
 use super::credentials::Credentials;
 
-/// The certificate and private key that an identity had at one moment: they belong together, whatever is
-/// renewed meanwhile. `Debug` does not show the key.
+/// A snapshot of a certificate and its matching private key, unaffected by later renewals. `Debug` does not show the
+/// key.
 #[derive(Clone)]
 pub struct ExportedSvid(Credentials);
 
@@ -28,7 +28,7 @@ impl LiveIdentity {
 }
 
 impl ExportedSvid {
-    /// Whose it is.
+    /// The certificate's SPIFFE ID.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
         &self.0.id
@@ -39,19 +39,20 @@ impl ExportedSvid {
         self.0.certified.cert.iter().map(AsRef::as_ref)
     }
 
-    /// A copy of the private key, PKCS#8 in DER, unencrypted. Wiped when dropped; copies of it are the caller's.
+    /// Returns a copy of the private key: unencrypted PKCS#8 in DER, zeroized on drop. The caller must wipe any further
+    /// copies.
     #[must_use]
     pub fn private_key(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(self.0.key.pkcs8().to_vec())
     }
 
-    /// When the certificate ends.
+    /// The certificate's expiry time.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.0.window.not_after
     }
 
-    /// Whether both are of one issuance.
+    /// Whether both snapshots are of the same issued certificate.
     #[must_use]
     pub fn is_same_as(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0.certified, &other.0.certified)

@@ -1,7 +1,7 @@
-//! The identity of a workload whose certificate has expired, or was signed under a root that was replaced since.
+//! The identity of a workload whose certificate has expired, or was signed under a root that has been replaced.
 //!
-//! A sidecar that was switched off for long has no valid certificate. The TLS handshake still proves that it holds the private key.
-//! Whether the former certificate is worth a new one is for the gateway of its own cluster to decide.
+//! A sidecar that was down for a long time has no valid certificate, but the TLS handshake still proves that it holds
+//! the private key. Its cluster's gateway decides whether that entitles it to a new certificate.
 
 use isthmus_model::registry::token::{Digest, TokenId};
 use isthmus_model::spiffe::{Principal, SpiffeId};
@@ -14,7 +14,7 @@ use crate::certificate::{self, Window};
 use crate::error::VerifyError;
 use crate::verify::{PeerUsage, bounded, check_leaf};
 
-/// A workload's identity by a certificate that is no longer valid. Only possession of the private key is verified.
+/// The identity in a workload certificate that may be invalid. Only possession of the private key is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormerIdentity {
     id: SpiffeId,

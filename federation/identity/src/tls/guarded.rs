@@ -1,7 +1,7 @@
-//! A stream that breaks when something ends, such as trust in its peer.
+//! A stream whose reads fail once a future completes, for example when its peer loses trust.
 //!
-//! The error goes in at the bottom, so that everything above ends with it: HTTP/2 connections, which their library
-//! keeps alive for open streams whatever becomes of the handle, and tunnels that were upgraded from them.
+//! The error is injected at the transport, so that every layer above ends too: HTTP/2 connections, which their library
+//! keeps alive for open streams even after the handle is dropped, and the tunnels upgraded from them.
 
 use std::fmt;
 use std::io;
@@ -10,21 +10,21 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream with an end of its own.
+/// A stream that is aborted when a future completes.
 pub struct Guarded<S> {
     stream: S,
-    /// `None` for one without an end.
+    /// The future that aborts the stream; `None` if there is none or it has completed.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     ended: bool,
 }
 
 impl<S> Guarded<S> {
-    /// Breaks `stream` when `end` is there.
+    /// Wraps `stream` so that reads fail once `end` completes.
     pub fn new(stream: S, end: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { stream, end: Some(Box::pin(end)), ended: false }
     }
 
-    /// Leaves `stream` as it is.
+    /// Wraps `stream` without ever aborting it.
     pub fn endless(stream: S) -> Self {
         Self { stream, end: None, ended: false }
     }

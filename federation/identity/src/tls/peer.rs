@@ -1,4 +1,4 @@
-//! Who is at the other end of an established connection, for as long as it lasts.
+//! The peer's identity during the life of an established connection.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +14,7 @@ use crate::authority::CLOCK_SKEW;
 use crate::error::VerifyError;
 use crate::verify::{PeerUsage, TrustBundle, Verified};
 
-/// The peer of a connection, judged again whenever the roots or the denylist change.
+/// The peer of a connection, verified again whenever the roots or the denylist change.
 pub struct Peer {
     chain: Vec<CertificateDer<'static>>,
     trust: watch::Receiver<Option<Arc<TrustBundle>>>,
@@ -22,14 +22,15 @@ pub struct Peer {
     judged: Mutex<Judged>,
 }
 
-/// The last verdict, and by which bundle.
+/// The last verification result, and the bundle that produced it.
 struct Judged {
     by: Arc<TrustBundle>,
     verdict: Result<Verified, VerifyError>,
 }
 
 impl LiveIdentity {
-    /// The peer of an established connection. `None` when it showed no certificate, or would now be refused.
+    /// Returns the peer of an established connection; `None` if it presented no certificate or fails verification under
+    /// the current bundle.
     #[must_use]
     pub fn peer(&self, tls: &CommonState) -> Option<Peer> {
         let trust = self.trust_changes();
@@ -41,8 +42,8 @@ impl LiveIdentity {
     }
 }
 
-/// The handshake has bound the certificate to its end of the connection, which rustls does not tell here; either
-/// usage will do for the rest.
+/// Verifies the chain for either usage. The handshake has already checked the usage for the peer's role, which rustls
+/// does not expose here.
 fn judge(trust: &TrustBundle, chain: &[CertificateDer<'_>]) -> Result<Verified, VerifyError> {
     let now = SystemTime::now();
     let verify = |usage| trust.verify(chain, usage, now);
@@ -50,13 +51,13 @@ fn judge(trust: &TrustBundle, chain: &[CertificateDer<'_>]) -> Result<Verified, 
 }
 
 impl Peer {
-    /// Who it is, whether or not it is trusted still.
+    /// The peer's SPIFFE ID, whether or not it is still trusted.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
         self.first.id()
     }
 
-    /// When its certificate ends.
+    /// The expiry time of the peer's certificate.
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
         self.first.not_after()
@@ -77,19 +78,19 @@ impl Peer {
         judged.verdict.clone()
     }
 
-    /// Returns when the roots or the denylist changed so that the peer is not trusted any more. The end of its
-    /// certificate is not waited for.
+    /// Completes when a change of the roots or the denylist makes the peer untrusted. The certificate's expiry alone
+    /// does not wake it.
     pub async fn distrusted(&self) {
-        self.comes_to(|verdict| verdict.is_err()).await;
+        self.wait_for_verdict(|verdict| verdict.is_err()).await;
     }
 
-    /// Returns when the peer's key was denied: what goes on with it must end now. Other reasons to distrust it,
-    /// such as a retired root, leave time to finish.
+    /// Completes when the peer's key is put on the denylist; its traffic must then end immediately. Other losses of
+    /// trust, such as a retired root, leave time to drain.
     pub async fn revoked(&self) {
-        self.comes_to(|verdict| matches!(verdict, Err(VerifyError::Revoked))).await;
+        self.wait_for_verdict(|verdict| matches!(verdict, Err(VerifyError::Revoked))).await;
     }
 
-    async fn comes_to(&self, end: impl Fn(&Result<Verified, VerifyError>) -> bool) {
+    async fn wait_for_verdict(&self, end: impl Fn(&Result<Verified, VerifyError>) -> bool) {
         let mut trust = self.trust.clone();
         loop {
             trust.mark_unchanged();
@@ -97,7 +98,7 @@ impl Peer {
                 return;
             }
             if trust.changed().await.is_err() {
-                // The identity is gone, and with it everyone who could change it.
+                // The `LiveIdentity` was dropped, so the bundle cannot change again.
                 std::future::pending::<()>().await;
             }
         }

@@ -1,6 +1,6 @@
-//! First contact: a joining gateway or sidecar knows nothing of the federation but the digest of its
-//! root key, from a token. The server shows its root along with its chain; if the digest fits, that
-//! root is trusted for this connection, and the chain is verified in the ordinary way.
+//! First contact: a joining gateway or sidecar knows only the digest of the federation's root key, from a token. The
+//! server presents its root with its chain. If the digest matches, that root is trusted for this connection, and the
+//! chain is verified as usual.
 
 use std::sync::Arc;
 
@@ -9,16 +9,15 @@ use isthmus_model::registry::token::Digest;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::verifier::{JudgesServer, meant, presented, system_time};
+use super::verifier::{JudgesServer, check_expected, presented, system_time};
 use super::{Expected, LiveIdentity, client_config};
 use crate::certificate;
 use crate::error::VerifyError;
 use crate::verify::{CHAIN_LEN_MAX, PeerUsage, TrustBundle};
 
-/// A client configuration for first contact. The connection fails before anything is sent unless the
-/// server's chain ends in the root of that digest, belongs to `federation`, and names an identity for
-/// which `expected` holds; [`VerifyError::find_in`] tells which. Credentials of `client`, if there are
-/// any, are shown when the server asks.
+/// Returns a client configuration for first contact. The handshake fails, before any data is sent, unless the server's
+/// chain ends in the pinned `root`, belongs to `federation`, and has an identity that satisfies `expected`.
+/// [`VerifyError::find_in`] extracts the reason. The credentials of `client`, if any, are presented on request.
 #[must_use]
 pub fn pinned_client_config(
     root: Digest,
@@ -51,9 +50,9 @@ impl JudgesServer for PinnedServer {
             certificate::parse(presented).is_ok_and(|parsed| certificate::key_digest(&parsed).same_as(&self.root))
         });
         let root = pinned.ok_or(VerifyError::RootMismatch)?;
-        // Refuses anything but an authority over authorities, such as an intermediate of the same key.
+        // Refuses a certificate that cannot be a root, such as an intermediate with the same key.
         let trust =
             TrustBundle::new(self.federation.clone(), vec![root.to_vec()]).map_err(|_| VerifyError::RootMismatch)?;
-        meant(&trust.verify(&chain, PeerUsage::Server, system_time(now))?, &self.expected)
+        check_expected(&trust.verify(&chain, PeerUsage::Server, system_time(now))?, &self.expected)
     }
 }

@@ -1,10 +1,11 @@
-//! Certificates for clients from outside: the operator's, from files or Secrets, and not of the federation.
+//! Server certificates for external clients. The operator supplies them in files or Secrets; the federation does not
+//! issue them.
 //!
-//! A client is shown the first certificate that is valid for the name that it asks for, and none for any other name: what is
-//! served under a name is what its certificate says. TLS 1.3 only, here too.
+//! A client gets the first certificate that is valid for its SNI, and the handshake fails if there is none, so only
+//! names in a certificate are served. TLS 1.3 only, as within the federation.
 //!
-//! Files are read, and what is in them is taken apart, when they have changed; a handshake only looks a name up. A file that cannot be
-//! used keeps nobody else's certificate from being renewed: its own last good one stays.
+//! Files are read and parsed when they change; a handshake only looks up a name. An unusable file does not block the
+//! renewal of other certificates, and its last good version stays in use.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -24,40 +25,40 @@ use super::{PROVIDER, protocols};
 use crate::error::IdentityError;
 use crate::file::{Secrecy, read_pem};
 
-/// Certificates of one chain; public authorities use two or three.
+/// The most certificates in a chain; public CAs use two or three.
 const CHAIN_LEN_MAX: usize = 8;
 
 /// The certificates, replaceable at any time. Clones share them.
 #[derive(Clone, Default)]
-pub struct PublicCertificates(Arc<RwLock<Arc<[Shown]>>>);
+pub struct PublicCertificates(Arc<RwLock<Arc<[ServerCertificate]>>>);
 
 #[derive(Clone)]
-struct Shown {
+struct ServerCertificate {
     file: PathBuf,
     key: Arc<CertifiedKey>,
-    /// What it is valid for, in lower case; `*.` stands for one label (RFC 9525 §6.3). Addresses are not among them: no server name
-    /// is one (RFC 6066 §3). By these one of our own is chosen: to judge whether it is valid is for the client who is shown it.
+    /// The certificate's DNS names, in lower case; `*.` matches one label (RFC 9525 §6.3). IP addresses are left out,
+    /// because SNI cannot carry them (RFC 6066 §3). The names only select a certificate; the client validates it.
     names: Arc<HashSet<String>>,
-    /// The only hosts that it is shown for; none means all.
+    /// The hosts that the certificate is restricted to; empty means no restriction.
     hosts: Vec<HostPattern>,
 }
 
 /// A certificate that is not in a file.
 pub struct Certificate<'a> {
-    /// What errors call it.
+    /// The certificate's name in error messages.
     pub name: PathBuf,
     /// The chain, PEM.
     pub chain: &'a [u8],
     /// The key, PEM.
     pub key: &'a [u8],
-    /// The only hosts that it is shown for; none means all.
+    /// The hosts that the certificate is restricted to; empty means no restriction.
     pub hosts: Vec<HostPattern>,
 }
 
-impl Shown {
-    /// Whether it is valid for a name in lower case.
+impl ServerCertificate {
+    /// Whether the certificate is valid for `name`, which must be in lower case.
     fn is_valid_for(&self, name: &str) -> bool {
-        // Nor is `*.example.com`, which a certificate may have, a host's name.
+        // A certificate may contain `*.example.com`, but that is not a host name and must not match.
         DnsName::try_from(name).is_ok()
             && (self.hosts.is_empty() || self.hosts.iter().any(|host| host.matches(name)))
             && (self.names.contains(name)
@@ -65,23 +66,24 @@ impl Shown {
     }
 }
 
-/// What came of reading a directory.
+/// The result of loading certificates.
 #[derive(Debug)]
 pub struct Reading {
-    /// How many certificates are shown now.
+    /// The number of certificates in use.
     pub shown: usize,
-    /// Files that cannot be used. The last good one of each is still shown, if there was one.
+    /// The errors of unusable files. The last good version of each, if any, stays in use.
     pub failed: Vec<IdentityError>,
 }
 
 impl PublicCertificates {
-    /// How many are shown at most.
+    /// The most certificates in use at once.
     pub const MAX: usize = 256;
 
-    /// Reads every `NAME.crt` of a directory with its `NAME.key`, in the order of names, in place of what was read before.
+    /// Replaces the certificates with every `NAME.crt` and `NAME.key` pair of a directory, in the order of their names.
     ///
     /// # Errors
-    /// When the directory cannot be read, or holds too few or too many; what was read before stays.
+    /// When the directory cannot be read, or has no certificates or more than [`Self::MAX`]. The previous ones are
+    /// kept.
     pub fn read(&self, directory: &Path) -> Result<Reading, IdentityError> {
         let failed = |source| IdentityError::File { action: "read", path: directory.to_owned(), source };
         let entries = fs::read_dir(directory).map_err(failed)?;
@@ -104,15 +106,15 @@ impl PublicCertificates {
         Ok(self.replace(read))
     }
 
-    /// Shows these in place of what was shown before.
+    /// Replaces the certificates with the first [`Self::MAX`] of `all`.
     pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> Reading {
         self.replace(all.into_iter().take(Self::MAX).map(|Certificate { name, chain, key, hosts }| {
-            let read = parse(&name, chain, (&name, key)).map(|read| Shown { hosts, ..read });
+            let read = parse(&name, chain, (&name, key)).map(|read| ServerCertificate { hosts, ..read });
             (name, read)
         }))
     }
 
-    fn replace(&self, all: impl Iterator<Item = (PathBuf, Result<Shown, IdentityError>)>) -> Reading {
+    fn replace(&self, all: impl Iterator<Item = (PathBuf, Result<ServerCertificate, IdentityError>)>) -> Reading {
         let before = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
         let (mut failed, mut shown) = (Vec::new(), Vec::new());
         for (file, read) in all {
@@ -129,7 +131,7 @@ impl PublicCertificates {
         Reading { shown: count, failed }
     }
 
-    /// A server configuration that shows them.
+    /// Returns a server configuration that presents these certificates.
     #[must_use]
     pub fn server_config(&self, alpn: &[&[u8]]) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(PROVIDER.clone())
@@ -140,13 +142,13 @@ impl PublicCertificates {
         Arc::new(config)
     }
 
-    /// Whether a client that asked for `name` was shown a certificate that is valid for `host` too.
+    /// Whether the certificate selected for the SNI `name` is also valid for `host`.
     #[must_use]
     pub fn covers(&self, name: &str, host: &str) -> bool {
         self.choose(name, |shown| shown.is_valid_for(host)).unwrap_or(false)
     }
 
-    fn choose<T>(&self, name: &str, use_it: impl Fn(&Shown) -> T) -> Option<T> {
+    fn choose<T>(&self, name: &str, use_it: impl Fn(&ServerCertificate) -> T) -> Option<T> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
         all.iter().find(|shown| shown.is_valid_for(name)).map(use_it)
     }
@@ -165,13 +167,13 @@ impl fmt::Debug for PublicCertificates {
     }
 }
 
-fn read_one(file: &Path) -> Result<Shown, IdentityError> {
+fn read_one(file: &Path) -> Result<ServerCertificate, IdentityError> {
     let key_file = file.with_extension("key");
     let (chain, key) = (read_pem(file, Secrecy::World)?, read_pem(&key_file, Secrecy::World)?);
     parse(file, &chain, (&key_file, &key))
 }
 
-fn parse(file: &Path, chain: &[u8], (key_file, key): (&Path, &[u8])) -> Result<Shown, IdentityError> {
+fn parse(file: &Path, chain: &[u8], (key_file, key): (&Path, &[u8])) -> Result<ServerCertificate, IdentityError> {
     let content = |path: &Path, expected| IdentityError::FileContent { path: path.to_owned(), expected };
     let chain: Result<Vec<CertificateDer<'static>>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.ok().filter(|chain| (1..=CHAIN_LEN_MAX).contains(&chain.len()));
@@ -185,11 +187,11 @@ fn parse(file: &Path, chain: &[u8], (key_file, key): (&Path, &[u8])) -> Result<S
         .load_private_key(key)
         .map_err(|_| content(key_file, "a key of a kind that TLS 1.3 uses"))?;
     let key = CertifiedKey::new(chain, key);
-    // One whose public key cannot be told is compared by the first handshake.
+    // If the key's public half cannot be derived, a mismatch only shows at the first handshake.
     if key.keys_match().is_err_and(|error| matches!(error, rustls::Error::InconsistentKeys(reason) if reason == rustls::InconsistentKeys::KeyMismatch)) {
         return Err(content(key_file, "the key of the certificate beside it"));
     }
-    Ok(Shown { file: file.to_owned(), key: Arc::new(key), names, hosts: Vec::new() })
+    Ok(ServerCertificate { file: file.to_owned(), key: Arc::new(key), names, hosts: Vec::new() })
 }
 
 #[cfg(test)]
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_shown_what_is_valid_for_its_name_or_nothing() {
+    fn a_client_gets_a_certificate_valid_for_its_sni_or_none() {
         let directory = tempfile::tempdir().expect("a directory");
         let certificates = PublicCertificates::default();
         assert!(certificates.read(directory.path()).expect_err("empty").to_string().contains("1 to 256 certificates"));
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_told_and_keeps_nothing_else_from_being_renewed() {
+    fn an_unusable_file_is_reported_and_blocks_no_other_renewal() {
         let directory = tempfile::tempdir().expect("a directory");
         let certificates = PublicCertificates::default();
         let own = write(directory.path(), "a", &["example.com"]);
@@ -274,7 +276,7 @@ mod tests {
         let Reading { shown, failed } = certificates.read(directory.path()).expect("read");
         let error = failed.iter().map(ToString::to_string).collect::<String>();
         assert!(shown == 2 && error.contains("c.crt") && error.contains("a chain of PEM certificates"), "{error}");
-        // What is taken away is no longer shown.
+        // A removed certificate is not served.
         fs::remove_file(directory.path().join("a.crt")).expect("removed");
         certificates.read(directory.path()).expect("read");
         assert!(!certificates.covers("example.com", "example.com"));

@@ -21,10 +21,10 @@ pub struct SelfSigned {
 }
 
 impl SelfSigned {
-    /// Makes one for a host name.
+    /// Creates a certificate and key for a host name.
     ///
     /// # Errors
-    /// When the name cannot be in a certificate, or the system has no randomness.
+    /// When the name is not valid in a certificate, or the system has no randomness.
     pub fn create(host: &str, lifetime: Duration, now: SystemTime) -> Result<Self, IdentityError> {
         let failed = |_| IdentityError::Crypto("making a server certificate");
         let key = KeyPair::generate().map_err(failed)?;
@@ -36,10 +36,10 @@ impl SelfSigned {
         Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_der() })
     }
 
-    /// A server configuration that shows it.
+    /// Returns a server configuration that presents the certificate.
     ///
     /// # Errors
-    /// When certificate and key do not belong together.
+    /// When the certificate and the key do not match.
     pub fn server_config(&self) -> Result<Arc<ServerConfig>, IdentityError> {
         let builder = ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&version::TLS13])

@@ -1,4 +1,4 @@
-//! Whole handshakes in memory, each side as the processes of a federation have it.
+//! Complete handshakes in memory, with both sides configured as in a federation.
 
 use std::io;
 
@@ -14,7 +14,7 @@ const EAST: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
 const WEST: &str = "spiffe://us-west.acme.mesh/gateway/gw-1";
 const H2: &[&[u8]] = &[b"h2"];
 
-/// What became of a handshake: both connections, or the first error on either side.
+/// The first error on each side of a failed handshake.
 #[derive(Debug)]
 struct Failed {
     client: Option<rustls::Error>,
@@ -97,7 +97,7 @@ fn a_peer_of_another_root_is_refused_by_either_side() {
     let failed = handshake(stranger.client_config(anyone(), H2), east.server_config(ClientAuth::Required, H2));
     assert_eq!(verdict(failed.expect_err("refused").client.as_ref()), unknown);
 
-    // A client that trusts both still has to show credentials that the server trusts.
+    // A client that trusts the server must still present credentials that the server trusts.
     stranger.set_trust(ours.bundle());
     for client_auth in [ClientAuth::Required, ClientAuth::Optional] {
         let failed = handshake(stranger.client_config(anyone(), H2), east.server_config(client_auth, H2));
@@ -143,7 +143,7 @@ fn an_invalid_client_certificate_passes_only_where_former_identities_are_allowed
     let (_, server) = taken.expect("a handshake");
     assert!(gateway.peer(&server).is_none(), "it is not authenticated");
     assert_eq!(LiveIdentity::former(&server).map(|former| former.id().clone()), Some(id(EAST)));
-    // Only workloads may come back this way.
+    // Only workloads may use a former identity.
     let stranger = federation.live(WEST);
     stranger.set_trust(later.bundle());
     handshake(stranger.client_config(anyone(), H2), gateway.server_config(ClientAuth::AllowFormer, H2))
@@ -191,19 +191,19 @@ fn credentials_and_roots_are_swapped_under_living_configurations() {
     let client = west.client_config(anyone(), H2);
     let (before_client, before_server) = handshake(client.clone(), server.clone()).expect("genuine");
 
-    // The server moves to another identity: the next handshake shows it.
+    // The server switches to another identity, which the next handshake presents.
     renew(&east, &old, "spiffe://us-east.acme.mesh/ns/shop/sa/ratings");
     let (after, _) = handshake(client.clone(), server.clone()).expect("genuine");
     assert_eq!(west.peer(&after).expect("verified").id().to_string(), "spiffe://us-east.acme.mesh/ns/shop/sa/ratings");
 
-    // The server's side gives up the old root: nothing that hangs on it is admitted any more, no
-    // session is resumed around the decision, and connections that stand lose their identity.
+    // The server drops the old root. Certificates under it are refused, resumption cannot bypass that, and established
+    // connections lose their peer identity.
     east.set_trust(new.bundle());
     assert!(handshake(client.clone(), server.clone()).is_err());
     assert!(east.peer(&before_server).is_none());
     assert_eq!(west.peer(&before_client).expect("west still trusts it").id(), &id(EAST));
 
-    // Both arrive at the new root, with the configurations of the beginning.
+    // Both move to the new root, and the original configurations still work.
     renew(&east, &new, EAST);
     renew(&west, &new, WEST);
     west.set_trust(new.bundle());
@@ -319,7 +319,7 @@ fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() 
     assert!(exported.is_same_as(&live.export_svid().expect("credentials")));
     assert!(!format!("{exported:?}").contains("key"));
 
-    // What was exported serves another process as it served this one.
+    // The exported credentials work in another process.
     let key = PrivateKey::from_pkcs8(&exported.private_key()).expect("a key");
     let elsewhere = LiveIdentity::new();
     elsewhere.set_trust(federation.bundle());
@@ -327,7 +327,7 @@ fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() 
     let (server, client) = (live.server_config(ClientAuth::Required, H2), elsewhere.client_config(only(EAST), H2));
     handshake(client, server).expect("genuine");
 
-    // Another issuance for the same identity is not the same.
+    // A renewed certificate for the same identity is a different SVID.
     let (cluster, key) = (federation.cluster("us-east"), PrivateKey::generate().expect("generated"));
     let chain = cluster.sign(&key.csr().expect("requested"), &id(EAST), None, HOUR, now).expect("signed");
     live.set_credentials(chain, key).expect("credentials");

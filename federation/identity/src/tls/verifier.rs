@@ -1,6 +1,5 @@
-//! rustls's verifier traits over [`TrustBundle::verify`], with whatever roots hold at the time.
-//!
-//! [`TrustBundle::verify`]: crate::verify::TrustBundle::verify
+//! Implementations of rustls's verifier traits that call [`TrustBundle::verify`](crate::verify::TrustBundle::verify)
+//! with the current roots.
 
 use std::fmt;
 use std::sync::Arc;
@@ -82,11 +81,11 @@ impl JudgesServer for LiveServerVerifier {
         now: UnixTime,
     ) -> Result<(), VerifyError> {
         let verified = verify(&self.identity, leaf, issuers, PeerUsage::Server, now)?;
-        meant(&verified, &self.expected)
+        check_expected(&verified, &self.expected)
     }
 }
 
-/// How a server is known: by the current roots, or at first contact by a token.
+/// Verification of a server's chain: against the current roots or, at first contact, against a token's root digest.
 pub(super) trait JudgesServer: Send + Sync {
     fn judge(
         &self,
@@ -96,7 +95,7 @@ pub(super) trait JudgesServer: Send + Sync {
     ) -> Result<(), VerifyError>;
 }
 
-/// The rest of a rustls server verifier.
+/// Adapts a `JudgesServer` to rustls's `ServerCertVerifier`.
 pub(super) struct ServerVerifier(pub(super) Arc<dyn JudgesServer>);
 
 impl fmt::Debug for ServerVerifier {
@@ -152,7 +151,7 @@ fn verify(
     trust.verify(&presented(leaf, issuers), usage, system_time(now))
 }
 
-pub(super) fn meant(verified: &Verified, expected: &Expected) -> Result<(), VerifyError> {
+pub(super) fn check_expected(verified: &Verified, expected: &Expected) -> Result<(), VerifyError> {
     if expected(verified.id()) { Ok(()) } else { Err(VerifyError::Unexpected(verified.id().clone())) }
 }
 

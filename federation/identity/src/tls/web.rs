@@ -1,4 +1,5 @@
-//! Clients of servers that are not of the federation: their certificates are of others' authorities, and valid for names.
+//! TLS clients for servers outside the federation, whose certificates come from other CAs and are verified by host
+//! name.
 
 use std::sync::Arc;
 
@@ -11,18 +12,18 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 
 use super::{PROVIDER, protocols};
 
-/// Why an application cannot be called over TLS.
+/// The reason why an application cannot be called over TLS.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerTlsError {
-    /// There is nobody whom its certificate could be of.
+    /// There is no trusted CA to verify its certificate against.
     #[error("no certificate authority is known for the application, which speaks TLS: see `isthmus problems`")]
     NoRoots,
-    /// A name that no certificate is for.
+    /// The name is neither a DNS name nor an IP address.
     #[error("{0:?} is no name that a certificate can be for")]
     Name(String),
 }
 
-/// A client configuration for servers whose certificates have to be of one of these roots.
+/// Returns a client configuration that trusts `roots`.
 #[must_use]
 pub fn web_client_config(roots: impl IntoIterator<Item = CertificateDer<'static>>) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
@@ -30,10 +31,11 @@ pub fn web_client_config(roots: impl IntoIterator<Item = CertificateDer<'static>
     Arc::new(builder().with_root_certificates(store).with_no_client_auth())
 }
 
-/// The same for an application that speaks TLS itself. `roots` are those that the machine trusts.
+/// Returns a client configuration for an application that terminates TLS itself. `roots` are the machine's trusted
+/// roots, used unless `tls` has its own.
 ///
 /// # Errors
-/// When no certificate could be right.
+/// When there is no usable root, or a name in `tls` is invalid.
 pub fn server_tls_config(
     tls: &ServerTls,
     roots: &[CertificateDer<'static>],
@@ -51,10 +53,10 @@ pub fn server_tls_config(
     Ok(config)
 }
 
-/// The host, if a certificate can be for it.
+/// Parses `host` as a TLS server name.
 ///
 /// # Errors
-/// When it cannot.
+/// When it is neither a DNS name nor an IP address.
 pub fn server_name(host: &str) -> Result<ServerName<'static>, ServerTlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| ServerTlsError::Name(host.to_owned()))
 }
@@ -64,7 +66,7 @@ fn builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
     builder.expect("the provider has suites for each version")
 }
 
-/// Accepts a certificate for one of some names; if there are none, for the name that the server was asked for.
+/// A verifier that accepts a certificate for any of `names` or, if that is empty, for the requested server name.
 #[derive(Debug)]
 struct AnyName {
     names: Vec<ServerName<'static>>,

@@ -1,4 +1,4 @@
-//! Chains that our authorities make, and those that hostile ones would.
+//! Tests of genuine chains and of chains that a hostile authority could make.
 
 mod bounds;
 mod bundle;
@@ -23,7 +23,7 @@ use crate::key::PrivateKey;
 const REVIEWS: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-// ---- Hostile chains, under a root that an attacker is not supposed to have, to single out each rule ----
+// ---- Forged chains, signed under a trusted root so that each rule is tested alone ----
 
 type Issuing = CertifiedIssuer<'static, KeyPair>;
 
@@ -91,7 +91,7 @@ impl Forger {
         bundle.verify(chain, PeerUsage::Server, now)
     }
 
-    /// The verdict on a leaf that the cluster of us-east issues.
+    /// Verifies a leaf issued by the intermediate of us-east.
     fn verdict(&self, leaf: &CertificateParams) -> Result<Verified, VerifyError> {
         self.verify(&[self.issue(leaf, &self.east), self.east.der().clone()])
     }

@@ -1,4 +1,4 @@
-//! The sidecar's side: the next view, out of the one that it has and a message.
+//! The sidecar's side: builds the next view from the current one and an update.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -17,11 +17,11 @@ use crate::field;
 
 type Services = OrdMap<ServiceName, Arc<Service>>;
 
-/// The view that a sidecar has after `update`. How near clusters are is computed from the view's own site.
+/// Returns the view after `update`. The proximity of clusters is computed from the view's own site.
 ///
 /// # Errors
-/// What is wrong with the message. The sidecar's stream should start anew then, from an empty view, for
-/// the gateway takes the message for delivered.
+/// When the update is invalid. The sidecar should then restart its stream with an empty view, because the gateway
+/// assumes that the update was applied.
 pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
     field::count("services", update.services.len(), SERVICES_PER_VIEW_MAX)?;
     field::count("absent", update.absent.len(), SERVICES_PER_VIEW_MAX)?;
@@ -69,18 +69,22 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         clusters,
         services,
         vips,
-        control_ports: told(update.control_ports.as_ref(), decode::control_ports, &view.control_ports)?,
-        authorizations: told(update.authorizations.as_ref(), authorization::decode, &view.authorizations)?,
-        authentications: told(update.authentications.as_ref(), authentication::decode, &view.authentications)?,
-        outside: told(update.external_hosts.as_ref(), external::decode, &view.outside)?,
-        plugins: told(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
-        agreement: told(update.agreement.as_ref(), decode::agreement, &view.agreement)?,
+        control_ports: decode_or_keep(update.control_ports.as_ref(), decode::control_ports, &view.control_ports)?,
+        authorizations: decode_or_keep(update.authorizations.as_ref(), authorization::decode, &view.authorizations)?,
+        authentications: decode_or_keep(
+            update.authentications.as_ref(),
+            authentication::decode,
+            &view.authentications,
+        )?,
+        outside: decode_or_keep(update.external_hosts.as_ref(), external::decode, &view.outside)?,
+        plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
+        agreement: decode_or_keep(update.agreement.as_ref(), decode::agreement, &view.agreement)?,
         ..View::empty(Site::clone(&view.site), coverage)
     })
 }
 
-/// What a message says, or what is known if it is not there.
-fn told<M, T: Clone>(
+/// Decodes `message` if it is present; otherwise returns a clone of `known`.
+fn decode_or_keep<M, T: Clone>(
     message: Option<&M>,
     decode: impl FnOnce(&M) -> Result<T, WireError>,
     known: &T,
@@ -110,7 +114,7 @@ fn link(services: &mut Services, clusters: &Clusters) -> Result<(), WireError> {
     Ok(())
 }
 
-/// The index by virtual address, which no two services share.
+/// Builds the index of services by virtual address. Fails if two services share an address.
 fn vips(services: &Services) -> Result<OrdMap<IpAddr, ServiceName>, WireError> {
     let mut vips = OrdMap::new();
     for service in services.values() {

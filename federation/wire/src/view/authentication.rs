@@ -1,4 +1,4 @@
-//! The rules for tokens that are about a sidecar's workload.
+//! Conversion of the JWT authentication policies of a sidecar's workload.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ use crate::control::{self, KeyType, token_place};
 use crate::error::WireError;
 use crate::field;
 
-/// The first form of rules that has policies for tokens.
+/// The first version of the rule format with JWT policies.
 pub const FORM: u32 = 3;
 
 /// Policies by name.
 pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 
 /// The policies that a sidecar receives. Those past the limit are left out: the sidecar would refuse the whole message.
-pub(super) fn told(full: &View, asked: &Asked) -> Authentications {
+pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authentications {
     let Some(own) = asked.own_address else { return Authentications::new() };
     let about = full.tokens_about(PolicyTarget::Workload(asked.workload.as_ref(), own));
     let policy = |rules: &Arc<[JwtRule]>| RequestAuthentication { selects: vec![Selector::All], rules: rules.clone() };
@@ -131,7 +131,7 @@ fn text(field: &'static str, text: &str) -> Result<String, WireError> {
     bounded(field, text, TEXT_BYTES_MAX).map(str::to_owned)
 }
 
-/// The names that lead to a claim, or another short list.
+/// Decodes a claim's path, or another short list of texts.
 pub(super) fn claim(field: &'static str, names: &[String]) -> Result<Vec<String>, WireError> {
     field::count(field, names.len(), LIST_MAX)?;
     names.iter().map(|name| text(field, name)).collect()

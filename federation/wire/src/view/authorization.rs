@@ -1,4 +1,5 @@
-//! The policies that are about a sidecar's workload, whole: a part of them would be other ones.
+//! Conversion of the authorization policies of a sidecar's workload. They are always sent together, because a subset
+//! would have another meaning.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -28,29 +29,29 @@ use crate::field;
 /// Policies by name.
 pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 
-/// Whether policies are about a sidecar's workload that the sidecar is too old to understand. It is not told that the workload
-/// is where it is, then, and lets no peer in. One that takes clients in the clear goes on doing so.
+/// Whether the sidecar is too old to understand a policy that applies to its workload. Its view then omits the
+/// workload's own endpoints, so it admits no peer. A sidecar that accepts plaintext clients continues to accept them.
 #[must_use]
 pub fn is_overtaxed(full: &View, asked: &Asked) -> bool {
     asked.own_address.is_some_and(|own| {
         about(full, asked, own).any(|(_, says)| says.form() > asked.rules_form)
-            || asked.rules_form < authentication::FORM && !authentication::told(full, asked).is_empty()
-            || asked.rules_form < plugins::FORM && plugins::has_indispensable(full, asked)
+            || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
+            || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
     })
 }
 
-/// What a sidecar is told: what is about its workload.
-pub(super) fn told(full: &View, asked: &Asked) -> Authorizations {
+/// Returns the policies that apply to the sidecar's workload, or a single deny-all policy if there are too many.
+pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     let about = asked.own_address.into_iter().flat_map(|own| about(full, asked, own));
     let policy = |says| AuthorizationPolicy { selects: vec![Selector::All], says };
-    let mut told: Authorizations = about.map(|(name, says)| (name.clone(), policy(says))).collect();
-    if told.len() > AUTHORIZATIONS_MAX {
+    let mut policies: Authorizations = about.map(|(name, says)| (name.clone(), policy(says))).collect();
+    if policies.len() > AUTHORIZATIONS_MAX {
         // The sidecar would refuse the whole message, and later denials with it.
-        let nobody = AccessRules { action: Action::Deny, rules: vec![Rule::default()] };
-        let first = told.keys().next().cloned();
-        told = first.into_iter().map(|name| (name, policy(Arc::new(nobody.clone())))).collect();
+        let deny_all = AccessRules { action: Action::Deny, rules: vec![Rule::default()] };
+        let first = policies.keys().next().cloned();
+        policies = first.into_iter().map(|name| (name, policy(Arc::new(deny_all.clone())))).collect();
     }
-    told
+    policies
 }
 
 fn about<'a>(
@@ -59,7 +60,7 @@ fn about<'a>(
     own: IpAddr,
 ) -> impl Iterator<Item = (&'a NamespacedName, Arc<AccessRules>)> {
     let about = full.rules_about(PolicyTarget::Workload(asked.workload.as_ref(), own));
-    // One that only logs protects nothing: a sidecar that does not know it needs no other treatment.
+    // An audit policy only logs, so it can be omitted for a sidecar that does not understand it.
     let is_known = |says: &AccessRules| says.action != Action::Audit || asked.rules_form >= AUDIT_FORM;
     about.filter(move |(_, says)| is_known(says)).map(|(name, says)| (name, says.clone()))
 }
@@ -179,7 +180,7 @@ pub(super) fn decode(message: &control::Authorizations) -> Result<Authorizations
 /// The longest RFC 1123 subdomain.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The name of a policy.
+/// Decodes a policy's namespace and name.
 pub(super) fn name(field: &'static str, namespace: &str, name: &str) -> Result<NamespacedName, WireError> {
     let name = bounded(field, name, NAME_BYTES_MAX)?.to_owned();
     Ok(NamespacedName { namespace: field::name(field, namespace)?, name })

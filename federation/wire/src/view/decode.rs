@@ -28,7 +28,7 @@ use crate::{control, field, instances, sidecars};
 /// The members of a federation as a view holds them.
 pub(super) type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
-/// Roots and denied keys, and the state that they are of.
+/// Roots and denied keys, with the registry version that they come from.
 pub(super) type Trust = (Arc<[Vec<u8>]>, Arc<BTreeSet<Digest>>, Epoch);
 
 pub(super) fn roots(roots: &control::Roots) -> Result<Trust, WireError> {
@@ -58,8 +58,8 @@ pub(super) fn agreement(agreement: &control::Agreement) -> Result<Agreement, Wir
     })
 }
 
-/// Reads the whole list of clusters. Those that are as in `known` keep their place in memory, so that what
-/// is linked to them need not be linked again.
+/// Decodes the full list of clusters. Unchanged clusters keep their `Arc` from `known`, so that their services need not
+/// be linked again.
 pub(super) fn clusters(message: &control::Clusters, site: &Site, known: &Clusters) -> Result<Clusters, WireError> {
     field::count("clusters", message.clusters.len(), NODES_MAX)?;
     let mut clusters = Clusters::new();
@@ -134,7 +134,7 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         headless: record.headless.as_ref().map(headless).transpose()?,
         keeps_clients: record.keeps_clients,
         preference: match control::Preference::try_from(record.preference) {
-            // One of a later release may be ignored.
+            // An unknown preference from a later release is safe to ignore.
             Ok(control::Preference::None) | Err(_) => Preference::None,
             Ok(control::Preference::Zone) => Preference::Zone,
             Ok(control::Preference::Node) => Preference::Node,

@@ -1,4 +1,4 @@
-//! The gateway's side: the next view of a sidecar, and the message that leads there.
+//! The gateway's side: computes a sidecar's next view and the update that leads to it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -15,28 +15,29 @@ use isthmus_model::view::{Coverage, RemoteBackend, Service, Site, View};
 use super::{Asked, authentication, authorization, encode, external, plugins};
 use crate::control;
 
-/// What a sidecar that has `from` and wants to know `asked` should have now, given the gateway's `full`
-/// view, and the message that leads there; no message when the sidecar has it all.
+/// Returns the next view of a sidecar that has `from` and subscribes to `asked`, given the gateway's `full` view, and
+/// the update that leads to it. The update is `None` if the sidecar is up to date.
 ///
-/// `from` starts as [`View::empty`] with partial coverage and the site of `full`, which is fixed for a
-/// stream; then it is what this returned last. Services that did not change since then are recognised by their place in memory
-/// first; which policies are about the workload is asked of all of them each time.
+/// `from` starts as [`View::empty`] with partial coverage and the site of `full`, which is fixed for a stream; after
+/// that it is the previous result. Unchanged services are recognised by pointer equality first. Every call checks all
+/// policies for whether they apply to the workload.
 #[must_use]
 pub fn difference(from: &View, full: &View, asked: &Asked) -> (View, Option<control::Update>) {
     let mut to = part(from, full, asked);
-    if !tells_roots(from, &to) {
-        // The sidecar does not hear how late they are, either.
+    if !roots_changed(from, &to) {
+        // The epoch is only sent with the roots, so the sidecar keeps its old one.
         to.epoch = from.epoch;
     }
     let update = message(from, &to);
     if update.is_none() {
-        // The sidecar does not hear of the new generation, so its view is not of it.
+        // Without an update, the sidecar keeps its old generation.
         to.generation = from.generation;
     }
     (to, update)
 }
 
-/// The part of `full` for a sidecar: what it asked, what it has already, and what lives at its address.
+/// Returns a sidecar's part of `full`: its subscriptions, the services that it already has, and those at its own
+/// address.
 fn part(from: &View, full: &View, asked: &Asked) -> View {
     let (from_absent, from_absent_addresses) = absent(from);
     let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
@@ -53,7 +54,8 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     for address in from_absent_addresses.into_iter().flatten().chain(&asked.addresses) {
         match full.vips.get(address).and_then(|name| full.services.get(name)) {
             Some(service) => drop(services.insert(service.name.clone(), service.clone())),
-            // It may be an instance's, whose services tell how to reach it. Earlier sidecars hear only that it is no service's.
+            // The address may be an instance's, whose services say how to reach it. Older sidecars only learn that it
+            // is not a service's address.
             None => {
                 absent_addresses.insert(*address);
                 let there = with_instance_at(*address, full, asked);
@@ -61,13 +63,14 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             }
         }
     }
-    let overtaxed = authorization::is_overtaxed(full, asked);
+    let too_old = authorization::is_overtaxed(full, asked);
     if let Some(own_address) = asked.own_address {
         for service in full.at(own_address) {
             let is_own = service.owns(own_address, namespace);
             if is_own || services.contains_key(&service.name) {
-                let told = if is_own && !overtaxed { service.clone() } else { away_from(own_address, service) };
-                services.insert(service.name.clone(), told);
+                let visible =
+                    if is_own && !too_old { service.clone() } else { without_endpoints_at(own_address, service) };
+                services.insert(service.name.clone(), visible);
             }
         }
     }
@@ -80,8 +83,8 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     };
     let selected: Vec<_> = services.values().filter_map(own_routes).collect();
     services.extend(selected.into_iter().map(|service| (service.name.clone(), service)));
-    let too_late = |service: &&Arc<Service>| service.routes.form() > asked.rules_form;
-    let unrouted: Vec<_> = services.values().filter(too_late).map(|service| without_routes(service)).collect();
+    let too_new = |service: &&Arc<Service>| service.routes.form() > asked.rules_form;
+    let unrouted: Vec<_> = services.values().filter(too_new).map(|service| without_routes(service)).collect();
     services.extend(unrouted.into_iter().map(|service| (service.name.clone(), service)));
     let distinct: Vec<_> = services.values().filter_map(|service| distinct(full, service)).collect();
     services.extend(distinct.into_iter().map(|service| (service.name.clone(), service)));
@@ -100,9 +103,9 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         services,
         vips,
         agreement: full.agreement.clone(),
-        authorizations: if overtaxed { OrdMap::new() } else { authorization::told(full, asked) },
-        authentications: if overtaxed { OrdMap::new() } else { authentication::told(full, asked) },
-        plugins: if overtaxed { OrdMap::new() } else { plugins::told(full, asked) },
+        authorizations: if too_old { OrdMap::new() } else { authorization::for_sidecar(full, asked) },
+        authentications: if too_old { OrdMap::new() } else { authentication::for_sidecar(full, asked) },
+        plugins: if too_old { OrdMap::new() } else { plugins::for_sidecar(full, asked) },
         outside: if asked.external_hosts { external_hosts(full, namespace) } else { ExternalHosts::default() },
         ..View::empty(Site::clone(&full.site), coverage)
     }
@@ -111,40 +114,42 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
 /// The services that a sidecar has to know for its workload's connections to an instance's `address`.
 fn with_instance_at<'a>(address: IpAddr, full: &'a View, asked: &'a Asked) -> impl Iterator<Item = &'a Arc<Service>> {
     let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
-    let is_told = move |service: &&Arc<Service>| {
+    let is_needed = move |service: &&Arc<Service>| {
         let has_sidecar = |one: &Endpoint| one.address == address && one.sidecar_port.is_some();
-        // A sidecar that restricts external hosts has to know which addresses are none of theirs.
+        // A sidecar that restricts external hosts has to know which addresses are not external.
         if service.endpoints.iter().any(has_sidecar) { service.owns(address, namespace) } else { asked.external_hosts }
     };
-    full.at(address).filter(is_told).chain(full.elsewhere_at(address))
+    full.at(address).filter(is_needed).chain(full.elsewhere_at(address))
 }
 
-/// The hosts outside that clients of a namespace may call.
+/// Returns the external hosts that clients in a namespace may call.
 fn external_hosts(full: &View, namespace: Option<&Label>) -> ExternalHosts {
     let own = namespace.and_then(|namespace| full.outside_by_namespace.get(namespace));
     own.unwrap_or(&full.outside).clone()
 }
 
-/// The service, without an instance at that address.
-fn away_from(address: IpAddr, service: &Service) -> Arc<Service> {
+/// Returns the service without its endpoints at `address`.
+fn without_endpoints_at(address: IpAddr, service: &Service) -> Arc<Service> {
     let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.address != address).cloned().collect();
     let subsets = service.known_subsets();
     Arc::new(Service { endpoints, ..service.clone() }.with_subsets(&subsets))
 }
 
-/// The service for clients of a namespace.
+/// Returns the service with the routes that apply to clients in `namespace`.
 fn with_routes_of(namespace: Option<&Label>, service: &Service) -> Arc<Service> {
     let own = namespace.and_then(|namespace| service.consumer_routes.get(namespace));
     let routes = own.unwrap_or(&service.routes).clone();
     Arc::new(Service { routes, consumer_routes: Arc::default(), ..service.clone() })
 }
 
-/// The service for a sidecar that does not understand its routes: requests go to the service itself, as a part of the routes would be others.
+/// Returns the service without routes, for a sidecar that does not understand them. Requests then go to the service
+/// itself; a subset of the routes would have another meaning.
 fn without_routes(service: &Service) -> Arc<Service> {
     Arc::new(Service { routes: ServiceRoutes::default(), ..service.clone() })
 }
 
-/// The service with instances that can be told from the own cluster's by their addresses. `None` if that are all.
+/// Returns the service without the remote instances whose addresses the local cluster also uses. `None` if there are no
+/// such instances.
 fn distinct(full: &View, service: &Service) -> Option<Arc<Service>> {
     let all = service.instances().count();
     if all == 0 || full.distinct_instances(service).count() == all {
@@ -158,7 +163,7 @@ fn distinct(full: &View, service: &Service) -> Option<Arc<Service>> {
     Some(Arc::new(Service { headless: Some(headless), ..service.clone() }))
 }
 
-/// What a view knows not to exist.
+/// Returns the names and addresses that a view knows do not exist.
 fn absent(view: &View) -> (Option<&HashSet<ServiceName>>, Option<&HashSet<IpAddr>>) {
     match &view.coverage {
         Coverage::Complete => (None, None),
@@ -169,10 +174,10 @@ fn absent(view: &View) -> (Option<&HashSet<ServiceName>>, Option<&HashSet<IpAddr
 fn message(from: &View, to: &View) -> Option<control::Update> {
     let (from_absent, from_absent_addresses) = absent(from);
     let (to_absent, to_absent_addresses) = absent(to);
-    let news = control::Update {
+    let update = control::Update {
         generation: 0,
         clusters: (from.clusters != to.clusters).then(|| encode::clusters(&to.clusters)),
-        roots: tells_roots(from, to).then(|| encode::roots(to)),
+        roots: roots_changed(from, to).then(|| encode::roots(to)),
         services: changed(from, to).into_iter().map(|service| encode::service(service)).collect(),
         absent: added(from_absent, to_absent),
         absent_addresses: added(from_absent_addresses, to_absent_addresses),
@@ -184,14 +189,14 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         external_hosts: (from.outside != to.outside).then(|| external::encode(&to.outside)),
         plugins: (from.plugins != to.plugins).then(|| plugins::encode(&to.plugins)),
     };
-    (news != control::Update::default()).then_some(control::Update { generation: to.generation, ..news })
+    (update != control::Update::default()).then_some(control::Update { generation: to.generation, ..update })
 }
 
-fn tells_roots(from: &View, to: &View) -> bool {
+fn roots_changed(from: &View, to: &View) -> bool {
     from.roots != to.roots || from.denied != to.denied
 }
 
-/// Services that `from` lacks or has otherwise, by name: equal views give equal messages.
+/// Returns the services that are new or changed since `from`, sorted by name so that equal views give equal messages.
 fn changed<'a>(from: &View, to: &'a View) -> Vec<&'a Arc<Service>> {
     let known = |service: &Arc<Service>| {
         from.services.get(&service.name).is_some_and(|known| Arc::ptr_eq(known, service) || same(known, service))
@@ -199,7 +204,7 @@ fn changed<'a>(from: &View, to: &'a View) -> Vec<&'a Arc<Service>> {
     to.services.values().filter(|service| !known(service)).collect()
 }
 
-/// Whether two services read the same on the wire, where backends only name their cluster.
+/// Whether two services have the same encoding, in which backends refer to their cluster only by name.
 fn same(a: &Service, b: &Service) -> bool {
     let same_backend = |(a, b): (&RemoteBackend, &RemoteBackend)| {
         a.cluster.name == b.cluster.name

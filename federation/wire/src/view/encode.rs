@@ -57,7 +57,7 @@ pub(super) fn control_ports(ports: &[SocketAddr]) -> control::ControlPorts {
 pub(super) fn agreement(agreement: &Agreement) -> control::Agreement {
     control::Agreement {
         leader: agreement.leader.as_ref().map(ToString::to_string).unwrap_or_default(),
-        // Zero means "not stale", so the epoch itself is told as the millisecond after it.
+        // Zero means "not stale", so the Unix epoch itself is sent as 1 ms.
         stale_since: agreement.stale_since.map_or(0, |at| at.0.max(1)),
     }
 }

@@ -27,9 +27,9 @@ pub(super) fn encode(hosts: &ExternalHosts) -> control::ExternalHosts {
         ports: entry.ports.iter().map(port).collect(),
         addresses: entry.addresses.iter().map(ToString::to_string).collect(),
     };
-    // An entry of the client's own namespace can be one of those for all, too.
-    let mut told = HashSet::new();
-    let entries = hosts.entries().filter(|(_, entry)| told.insert(Arc::as_ptr(entry)));
+    // An entry of the client's namespace can also be in the layer for all namespaces; it is sent once.
+    let mut seen = HashSet::new();
+    let entries = hosts.entries().filter(|(_, entry)| seen.insert(Arc::as_ptr(entry)));
     control::ExternalHosts { entries: entries.map(entry).collect() }
 }
 

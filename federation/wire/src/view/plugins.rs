@@ -18,7 +18,7 @@ use crate::control;
 use crate::error::WireError;
 use crate::field;
 
-/// The first form of rules that has plug-ins.
+/// The first version of the rule format with plug-ins.
 pub const FORM: u32 = 5;
 
 /// Plug-ins by name.
@@ -29,13 +29,13 @@ fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a A
     own.map(|own| full.plugins_about(PolicyTarget::Workload(asked.workload.as_ref(), own))).unwrap_or_default()
 }
 
-/// Whether requests must not pass without one of the workload's plug-ins.
-pub(super) fn has_indispensable(full: &View, asked: &Asked) -> bool {
+/// Whether any of the workload's plug-ins fails closed.
+pub(super) fn any_fails_closed(full: &View, asked: &Asked) -> bool {
     about(full, asked).iter().any(|(_, plugin)| !plugin.fails_open)
 }
 
 /// The plug-ins that a sidecar runs. Those past the limit are left out, which the gateway reports.
-pub(super) fn told(full: &View, asked: &Asked) -> Plugins {
+pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Plugins {
     if asked.rules_form < FORM {
         return Plugins::new();
     }

@@ -1,4 +1,4 @@
-//! The routes of a service, which its callers' side goes by.
+//! Conversion of a service's routes, which its clients' data planes apply.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -172,9 +172,9 @@ fn redirect_of(redirect: &Redirect) -> control::HttpRedirect {
     }
 }
 
-/// Reads routes, and holds them to what manifests are held to.
+/// Decodes routes, with the same validation as for manifests.
 pub(super) fn decode(records: &[control::HttpRoute]) -> Result<ServiceRoutes, WireError> {
-    // Each has a match at least.
+    // Each route has at least one match.
     field::count("services.routes", records.len(), MATCHES_PER_SERVICE_MAX)?;
     Ok(ServiceRoutes::new(records.iter().map(route).collect::<Result<_, _>>()?)?)
 }
@@ -201,7 +201,7 @@ fn route(record: &control::HttpRoute) -> Result<ServiceRoute, WireError> {
     })
 }
 
-/// A value that was checked, or which field it was.
+/// Adds the field's path to a validation error.
 pub(super) fn checked<T>(field: &'static str, value: Result<T, Invalid>) -> Result<T, WireError> {
     value.map_err(|source| WireError::Route { field, source })
 }
@@ -292,7 +292,7 @@ fn fault(record: &control::HttpFault) -> Result<Fault, WireError> {
     Ok(Fault { delay, abort: (status != 0).then_some((status, record.aborted)) })
 }
 
-/// Milliseconds; none if they are 0.
+/// Decodes a timeout in milliseconds; `None` for 0.
 fn timeout(field: &'static str, millis: u64) -> Result<Option<Duration>, WireError> {
     let timeout = Duration::from_millis(millis);
     checked(field, valid::timeout(timeout))?;

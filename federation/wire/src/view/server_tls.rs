@@ -1,4 +1,4 @@
-//! How applications are called that speak TLS themselves.
+//! Conversion of the TLS settings for applications that terminate TLS themselves.
 
 use std::sync::Arc;
 

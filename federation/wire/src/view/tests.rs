@@ -1,4 +1,4 @@
-//! The protocol as one property over random federations, then its bounds and its economy by example.
+//! A property test of the protocol over random federations, and example tests of its bounds and of minimal updates.
 
 mod policies;
 mod refusals;
@@ -82,7 +82,7 @@ fn clusters() -> impl Strategy<Value = Clusters> {
 
 fn endpoint() -> impl Strategy<Value = Endpoint> {
     let ports = btree_map(80..82_u16, 8080..8083_u16, 0..3);
-    // Only what is ready is probed.
+    // Only ready endpoints are probed.
     let state =
         prop_oneof![Just((false, BTreeSet::new())), btree_set(80..82_u16, 0..3).prop_map(|silent| (true, silent))];
     (1..5_u8, ports, prop::option::of(Just(15006)), state).prop_map(|(host, ports, sidecar_port, (ready, silent))| {
@@ -103,7 +103,7 @@ fn endpoint() -> impl Strategy<Value = Endpoint> {
     })
 }
 
-/// As usual, or not in one part.
+/// The default policy, or one that differs in one part.
 fn traffic() -> impl Strategy<Value = Arc<TrafficPolicy>> {
     (0..11_u8, 1..3_usize).prop_map(|(part, value)| {
         let mut policy = TrafficPolicy::default();
@@ -139,7 +139,7 @@ fn traffic() -> impl Strategy<Value = Arc<TrafficPolicy>> {
     })
 }
 
-/// At addresses that the own cluster does not use.
+/// Headless instances at addresses that the local cluster does not use.
 fn headless() -> impl Strategy<Value = Option<InstancesByCluster>> {
     let instance = |number: u8| NamedInstance {
         hostname: format!("db-{number}").parse().expect("valid"),
@@ -246,10 +246,10 @@ fn full() -> impl Strategy<Value = View> {
     let trust = (vec(vec(any::<u8>(), 0..3), 0..2), vec(0..3_u8, 0..3));
     let ports = vec((1..4_u16).prop_map(|port| SocketAddr::from(([127, 0, 0, 1], port))), 0..3);
     let epoch = (0..2_u64, 0..3_u64);
-    let told = (ports, epoch, authorizations(), authentications());
-    (clusters(), services, trust, agreement, 0..2_u8, any::<u64>(), told).prop_map(
-        |(clusters, offers, (roots, denied), agreement, shift, generation, told)| {
-            let (ports, (restored_at, revision), authorizations, authentications) = told;
+    let sent = (ports, epoch, authorizations(), authentications());
+    (clusters(), services, trust, agreement, 0..2_u8, any::<u64>(), sent).prop_map(
+        |(clusters, offers, (roots, denied), agreement, shift, generation, sent)| {
+            let (ports, (restored_at, revision), authorizations, authentications) = sent;
             let services: Vec<Service> = offers
                 .into_iter()
                 .map(|(number, (service, remotes))| link(service, number, shift, &remotes, &clusters))
@@ -278,7 +278,7 @@ fn asked() -> impl Strategy<Value = Asked> {
     })
 }
 
-/// Every question is answered with what the full view says, and nothing that is told differs from it.
+/// Checks that every subscription is answered, and that everything in the sidecar's view matches the full view.
 fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCaseError> {
     let Coverage::Partial { absent, absent_addresses } = &view.coverage else {
         return Err(TestCaseError::fail("the view of a sidecar is partial"));
@@ -299,12 +299,12 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
         .own_address
         .into_iter()
         .flat_map(|own| full.rules_about(PolicyTarget::Workload(asked.workload.as_ref(), own)));
-    let told = view.rules_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
-    prop_assert_eq!(told.collect::<Vec<_>>(), about.collect::<Vec<_>>());
+    let sent = view.rules_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
+    prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
     let about = asked.own_address.map(|own| PolicyTarget::Workload(asked.workload.as_ref(), own));
     let about = about.into_iter().flat_map(|target| full.tokens_about(target));
-    let told = view.tokens_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
-    prop_assert_eq!(told.collect::<Vec<_>>(), about.collect::<Vec<_>>());
+    let sent = view.tokens_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
+    prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
     for (name, service) in &view.services {
         prop_assert_eq!(full.services.get(name), Some(service));
         for remote in &service.remotes {
@@ -391,7 +391,7 @@ fn a_gateway_that_goes_down_costs_no_service_on_the_wire() {
     assert_eq!(remote.cluster.gateways[&1].reach, Reach::Down);
 }
 
-/// The service, treated by another policy.
+/// Returns the view with a changed traffic policy for one service.
 fn with_traffic(mut full: View, number: u8, change: impl FnOnce(&mut TrafficPolicy)) -> View {
     let mut service = Service::clone(&full.services[&service_name(number)]);
     change(Arc::make_mut(&mut service.traffic));
@@ -400,21 +400,21 @@ fn with_traffic(mut full: View, number: u8, change: impl FnOnce(&mut TrafficPoli
 }
 
 #[test]
-fn how_a_service_is_treated_is_told_when_it_is_not_as_usual() {
+fn a_traffic_policy_is_sent_only_when_it_is_not_the_default() {
     let full = two_services(Reach::Up);
     let (from, update) = difference(&start(), &full, &asking(&[1, 2]));
     assert!(update.expect("news").services.iter().all(|service| service.traffic.is_none()));
     let full = with_traffic(full, 1, |traffic| traffic.limits.requests = 1);
     let (to, update) = difference(&from, &full, &asking(&[1, 2]));
     let update = update.expect("news");
-    let told: Vec<_> = update.services.iter().map(|service| (&*service.name, service.traffic.as_ref())).collect();
+    let sent: Vec<_> = update.services.iter().map(|service| (&*service.name, service.traffic.as_ref())).collect();
     let limits = control::Limits { requests: 1, connections: 16_384, pending: 4_096, retries: 512 };
     let traffic = control::Traffic { limits: Some(limits), ..control::Traffic::default() };
-    assert_eq!(told, [("shop/s1", Some(&traffic))]);
+    assert_eq!(sent, [("shop/s1", Some(&traffic))]);
     let applied = apply(&from, update).expect("own message");
     assert_eq!(applied, to);
     assert_eq!(applied.services[&service_name(1)].traffic.limits.requests, 1);
-    // Back to what is usual takes a message too, which says nothing of it.
+    // Returning to the default policy also takes an update, in which `traffic` is absent.
     let full = with_traffic(full, 1, |traffic| *traffic = TrafficPolicy::default());
     let (to, update) = difference(&to, &full, &asking(&[1, 2]));
     let update = update.expect("news");
@@ -423,7 +423,7 @@ fn how_a_service_is_treated_is_told_when_it_is_not_as_usual() {
 }
 
 #[test]
-fn a_new_generation_with_nothing_new_in_it_is_not_told() {
+fn a_new_generation_without_changes_is_not_sent() {
     let full = two_services(Reach::Up);
     let (from, _) = difference(&start(), &full, &asking(&[1]));
     let (to, update) = difference(&from, &View { generation: 8, ..full }, &asking(&[1]));

@@ -1,4 +1,4 @@
-//! How requests to a service are treated, as far as that is not as usual.
+//! Conversion of a service's traffic policy. Only the parts that differ from the defaults are sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::control::{self, affinity::Of};
 use crate::error::WireError;
 use crate::field;
 
-/// `None` for what most services have.
+/// Returns `None` for the default policy, which most services have.
 pub(super) fn encode(policy: &TrafficPolicy) -> Option<control::Traffic> {
     let traffic = traffic(policy);
     (traffic != control::Traffic::default()).then_some(traffic)
@@ -28,7 +28,7 @@ fn traffic(policy: &TrafficPolicy) -> control::Traffic {
         traffic: Some(traffic(policy)),
     };
     control::Traffic {
-        ejection: unusual(&policy.outliers).map(|ejection| control::Ejection {
+        ejection: non_default(&policy.outliers).map(|ejection| control::Ejection {
             unreachable: ejection.connect_failures,
             broken: ejection.resets,
             unwell: ejection.server_errors,
@@ -36,20 +36,20 @@ fn traffic(policy: &TrafficPolicy) -> control::Traffic {
             longest: millis(ejection.longest),
             share_max_permille: ejection.share_max_permille,
         }),
-        limits: unusual(&policy.limits).map(|limits| control::Limits {
+        limits: non_default(&policy.limits).map(|limits| control::Limits {
             requests: limits.requests as u64,
             connections: limits.connections as u64,
             pending: limits.pending as u64,
             retries: limits.retries as u64,
         }),
-        retries: unusual(&policy.retries).map(|retries| control::Retries {
+        retries: non_default(&policy.retries).map(|retries| control::Retries {
             per_request_permille: retries.per_request_permille,
             per_second: retries.per_second,
             saved_max: retries.saved_max,
             pause: millis(retries.pause),
             pause_max: millis(retries.pause_max),
         }),
-        arrival: unusual(&policy.arrival).map(|arrival| control::Arrival {
+        arrival: non_default(&policy.arrival).map(|arrival| control::Arrival {
             slow_start: millis(arrival.slow_start),
             failback_after: millis(arrival.failback_after),
             failback_within: millis(arrival.failback_within),
@@ -113,7 +113,7 @@ fn affinity(record: &control::Affinity) -> Result<Affinity, WireError> {
     })
 }
 
-/// Reads a policy, and holds it to its bounds.
+/// Decodes a policy and checks its bounds.
 pub(super) fn decode(record: Option<&control::Traffic>) -> Result<Arc<TrafficPolicy>, WireError> {
     let Some(record) = record else { return Ok(TrafficPolicy::usual()) };
     field::count("services.traffic.ports", record.ports.len(), PARTS_MAX)?;
@@ -126,7 +126,7 @@ pub(super) fn decode(record: Option<&control::Traffic>) -> Result<Arc<TrafficPol
     Ok(if policy == TrafficPolicy::default() { TrafficPolicy::usual() } else { Arc::new(policy) })
 }
 
-/// What holds for all ports that have nothing of their own.
+/// Decodes a policy without its per-port overrides.
 fn policy(record: &control::Traffic) -> Result<TrafficPolicy, WireError> {
     let outliers = record.ejection.as_ref().map(|ejection| OutlierDetection {
         connect_failures: ejection.unreachable,
@@ -168,11 +168,11 @@ fn policy(record: &control::Traffic) -> Result<TrafficPolicy, WireError> {
     })
 }
 
-fn unusual<T: Default + PartialEq>(part: &T) -> Option<&T> {
+fn non_default<T: Default + PartialEq>(part: &T) -> Option<&T> {
     (*part != T::default()).then_some(part)
 }
 
-/// What does not fit is beyond its bound too.
+/// Converts to `usize`, saturating: a number that does not fit also fails the bounds check.
 fn count(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

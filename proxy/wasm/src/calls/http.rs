@@ -1,19 +1,19 @@
-//! Headers, bodies and what becomes of a message.
+//! Host functions for headers and bodies, for resuming a message, and for local responses.
 
 use bytes::Bytes;
 use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Kind, Reply};
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Done, Failure, Piece, Status, told};
+use super::{Call, Done, Failure, Piece, Status, to_status};
 use crate::headers::{Full, Headers};
 use crate::host::{Answered, Host};
 use crate::stream::Stage;
 
-/// What plug-ins may have written to the bodies of all requests that they hold back.
+/// The most body bytes that this process buffers for all requests together. Writes beyond it fail.
 const BODIES_LEN_MAX: usize = 64 * 1024 * 1024;
 
-/// The headers or trailers that a number stands for.
+/// Returns the headers or trailers for a proxy-wasm map type.
 fn map(host: &mut Host, kind: i32) -> Result<&mut Headers, Status> {
     let Host { streams, context, answered, is_logging, .. } = host;
     // As in Envoy: while a request is logged, missing headers and trailers are no error.
@@ -23,7 +23,7 @@ fn map(host: &mut Host, kind: i32) -> Result<&mut Headers, Status> {
     let headers = match kind {
         0 => stream.map(|stream| &mut stream.request.headers),
         1 => stream.and_then(|stream| stream.request.trailers.as_mut()),
-        // There are none before the response.
+        // Response headers do not exist before the response arrives.
         2 => stream.filter(|stream| stream.response.stage != Stage::Awaited).map(|stream| &mut stream.response.headers),
         3 => stream.and_then(|stream| stream.response.trailers.as_mut()),
         4 | 6 => answered.map(|Answered { headers, .. }| headers),
@@ -33,7 +33,7 @@ fn map(host: &mut Host, kind: i32) -> Result<&mut Headers, Status> {
     headers.ok_or(absent)
 }
 
-/// All headers, as the plug-in gets them.
+/// Serializes a header map for the plug-in.
 fn pairs(host: &mut Host, kind: i32) -> Result<Vec<u8>, Status> {
     match map(host, kind) {
         Ok(headers) => Ok(headers.write()),
@@ -49,10 +49,10 @@ fn change(mut call: Call<'_>, kind: i32, (name, value): (Piece, Piece), change: 
     let changed = call.with(name, |name, host| {
         map(host, kind)?.change(change, name, &value).map_err(|Full| Status::InternalFailure)
     })?;
-    changed.map_err(Failure::Told)
+    changed.map_err(Failure::Status)
 }
 
-/// Gives the part of a buffer that begins at `start`.
+/// Copies at most `max` bytes of a buffer, from `start`, to the plug-in.
 fn give_part(call: &mut Call<'_>, whole: &[u8], (start, max): (i32, i32), at: Piece) -> Done {
     let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
     let part = whole.get(start..).ok_or(Status::BadArgument)?;
@@ -63,7 +63,7 @@ fn get_buffer(call: &mut Call<'_>, kind: i32, range: (i32, i32), at: Piece) -> D
     let host = call.host();
     let whole = match kind {
         0 | 1 => {
-            // It is put back, so that it has not to be copied.
+            // The buffer is taken and put back to avoid a copy.
             let whole = std::mem::take(host.content(kind == 1)?);
             let given = give_part(call, &whole, range, at);
             *call.host().content(kind == 1)? = whole;
@@ -92,7 +92,7 @@ fn set_buffer(mut call: Call<'_>, kind: i32, (start, length): (i32, i32), bytes:
     let context = host.context;
     let message = host.streams.get_mut(&context).ok_or(Status::BadArgument)?.message(is_response);
     message.is_written = true;
-    // What is replaced as a whole has not to be read.
+    // A body that is replaced entirely need not be fetched from the data plane.
     if start == 0 && length >= message.length() {
         (message.content, message.covered) = (bytes, message.held);
         return Ok(());
@@ -106,7 +106,7 @@ fn set_buffer(mut call: Call<'_>, kind: i32, (start, length): (i32, i32), bytes:
     Ok(())
 }
 
-/// Lets a message go on that was held back.
+/// Resumes a paused request or response.
 fn resume(host: &mut Host, kind: i32) -> Done {
     let context = host.context;
     let stream = host.streams.get_mut(&context).ok_or(Status::BadArgument)?;
@@ -120,7 +120,7 @@ fn resume(host: &mut Host, kind: i32) -> Done {
     Ok(())
 }
 
-/// Responds in place of the application, or breaks the request off with status 0.
+/// Sends a local response in place of the application's. Status 0 aborts the request.
 fn reply(host: &mut Host, reply: Reply) -> Done {
     let context = host.context;
     let stream = host.streams.get_mut(&context).ok_or(Status::BadArgument)?;
@@ -145,19 +145,19 @@ fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     linker.func_wrap(ENV, "proxy_get_header_map_pairs", |caller: C<'_>, kind: i32, at: i32, length_at: i32| {
         let mut call = Call::new(caller)?;
         let pairs = pairs(call.host(), kind);
-        told(pairs.map_err(Failure::Told).and_then(|pairs| call.give(&pairs, (at, length_at))))
+        to_status(pairs.map_err(Failure::Status).and_then(|pairs| call.give(&pairs, (at, length_at))))
     })?;
     linker.func_wrap(ENV, "proxy_get_header_map_size", |caller: C<'_>, kind: i32, at: i32| {
         let mut call = Call::new(caller)?;
         let length = map(call.host(), kind).map(|headers| (headers.len(), headers.written_len()));
-        told(length.map_err(Failure::Told).and_then(|(count, length)| {
+        to_status(length.map_err(Failure::Status).and_then(|(count, length)| {
             call.charge(count)?;
             call.write_number(at, u32::try_from(length).unwrap_or(u32::MAX))
         }))
     })?;
     linker.func_wrap(ENV, "proxy_set_header_map_pairs", |caller: C<'_>, kind: i32, pairs: i32, length: i32| {
         let mut call = Call::new(caller)?;
-        told(call.read((pairs, length)).and_then(|pairs| {
+        to_status(call.read((pairs, length)).and_then(|pairs| {
             let headers = Headers::read(&Bytes::from(pairs)).ok_or(Status::BadArgument)?;
             Ok(map(call.host(), kind)?.replace(headers).map_err(|Full| Status::InternalFailure)?)
         }))
@@ -170,7 +170,7 @@ fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             let value = call.with((name, length), |name, host| {
                 map(host, kind).and_then(|headers| headers.get(name).cloned().ok_or(Status::NotFound))
             });
-            told(value.and_then(|value| call.give(&value?, (at, length_at))))
+            to_status(value.and_then(|value| call.give(&value?, (at, length_at))))
         },
     )?;
     for (function, kind) in [("proxy_replace_header_map_value", Kind::Set), ("proxy_add_header_map_value", Kind::Add)] {
@@ -178,12 +178,12 @@ fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             ENV,
             function,
             move |caller: C<'_>, map: i32, name: i32, name_len: i32, value: i32, value_len: i32| {
-                told(change(Call::new(caller)?, map, ((name, name_len), (value, value_len)), kind))
+                to_status(change(Call::new(caller)?, map, ((name, name_len), (value, value_len)), kind))
             },
         )?;
     }
     linker.func_wrap(ENV, "proxy_remove_header_map_value", |caller: C<'_>, map: i32, name: i32, length: i32| {
-        told(change(Call::new(caller)?, map, ((name, length), (0, 0)), Kind::Remove))
+        to_status(change(Call::new(caller)?, map, ((name, length), (0, 0)), Kind::Remove))
     })?;
     Ok(())
 }
@@ -193,21 +193,21 @@ fn link_messages(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         ENV,
         "proxy_get_buffer_bytes",
         |caller: C<'_>, kind: i32, start: i32, max: i32, at: i32, length_at: i32| {
-            told(get_buffer(&mut Call::new(caller)?, kind, (start, max), (at, length_at)))
+            to_status(get_buffer(&mut Call::new(caller)?, kind, (start, max), (at, length_at)))
         },
     )?;
     linker.func_wrap(
         ENV,
         "proxy_set_buffer_bytes",
         |caller: C<'_>, kind: i32, start: i32, length: i32, bytes: i32, bytes_len: i32| {
-            told(set_buffer(Call::new(caller)?, kind, (start, length), (bytes, bytes_len)))
+            to_status(set_buffer(Call::new(caller)?, kind, (start, length), (bytes, bytes_len)))
         },
     )?;
     linker.func_wrap(ENV, "proxy_continue_stream", |caller: C<'_>, kind: i32| {
-        told(resume(Call::new(caller)?.host(), kind))
+        to_status(resume(Call::new(caller)?.host(), kind))
     })?;
     linker.func_wrap(ENV, "proxy_close_stream", |caller: C<'_>, _kind: i32| {
-        told(reply(Call::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
+        to_status(reply(Call::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
     })?;
     linker.func_wrap(
         ENV,
@@ -222,7 +222,7 @@ fn link_messages(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
          headers_len: i32,
          grpc_status: i32| {
             let mut call = Call::new(caller)?;
-            told(call.read((body, body_len)).and_then(|body| {
+            to_status(call.read((body, body_len)).and_then(|body| {
                 let headers = call.read((headers, headers_len))?.into();
                 let status = status.cast_unsigned();
                 reply(call.host(), Reply { status, headers, body: body.into(), grpc_status, ..Reply::default() })

@@ -1,17 +1,17 @@
-//! Metrics of the plug-in's own. The data plane shows them beside its own.
+//! Metrics defined by the plug-in. The data plane exports them with its own.
 
 use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Metric, MetricType};
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Failure, Status, told};
+use super::{Call, Failure, Status, to_status};
 use crate::host::Host;
 
-/// Metrics of one plug-in. Each combination of labels is one.
+/// The most metrics of one plug-in. Each combination of labels counts as one.
 const METRICS_MAX: usize = 10_000;
 const NAME_LEN_MAX: usize = 1_024;
 
-/// By number, from 1.
+/// Each metric's name, type and value. A metric's id is its index plus 1.
 #[derive(Default)]
 pub(crate) struct Metrics(Vec<(String, MetricType, u64)>);
 
@@ -34,7 +34,7 @@ impl Metrics {
         index.and_then(|index| self.0.get_mut(index)).ok_or(Status::NotFound)
     }
 
-    /// Changes a value, and says what the data plane has to know.
+    /// Updates a value, and returns the message for the data plane.
     fn record(
         &mut self,
         number: i32,
@@ -46,7 +46,7 @@ impl Metrics {
     }
 }
 
-fn tell(host: &mut Host, metric: Result<Metric, Status>) -> Result<(), Failure> {
+fn report(host: &mut Host, metric: Result<Metric, Status>) -> Result<(), Failure> {
     host.link.send(0, Out::Metric(metric?));
     Ok(())
 }
@@ -61,11 +61,11 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         let defined = call.read((name, length)).and_then(|name| {
             let name = String::from_utf8(name).map_err(|_| Status::BadArgument)?;
             let host = call.host();
-            let (number, news) = host.metrics.define(kind, name)?;
-            news.into_iter().for_each(|metric| host.link.send(0, Out::Metric(metric)));
+            let (number, definition) = host.metrics.define(kind, name)?;
+            definition.into_iter().for_each(|metric| host.link.send(0, Out::Metric(metric)));
             Ok(number)
         });
-        told(defined.and_then(|number| call.write_number(at, number)))
+        to_status(defined.and_then(|number| call.write_number(at, number)))
     })?;
     linker.func_wrap(ENV, "proxy_increment_metric", |caller: C<'_>, number: i32, by: i64| {
         let mut call = Call::new(caller)?;
@@ -75,17 +75,17 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             MetricType::Counter | MetricType::Gauge => Ok(value.saturating_add_signed(by)),
             MetricType::Histogram => Err(Status::BadArgument),
         });
-        told(tell(host, changed))
+        to_status(report(host, changed))
     })?;
     linker.func_wrap(ENV, "proxy_record_metric", |caller: C<'_>, number: i32, value: i64| {
         let mut call = Call::new(caller)?;
         let host = call.host();
-        // A counter grows by what is recorded, as in Envoy.
+        // Recording on a counter adds the value, as in Envoy.
         let changed = host.metrics.record(number, |kind, before| match kind {
             MetricType::Counter => Ok(before.saturating_add(value.cast_unsigned())),
             MetricType::Gauge | MetricType::Histogram => Ok(value.cast_unsigned()),
         });
-        told(tell(host, changed))
+        to_status(report(host, changed))
     })?;
     linker.func_wrap(ENV, "proxy_get_metric", |caller: C<'_>, number: i32, at: i32| {
         let mut call = Call::new(caller)?;
@@ -94,7 +94,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             Ok((_, _, value)) => Ok(*value),
             Err(status) => Err(status),
         };
-        told(value.map_err(Failure::Told).and_then(|value| call.write(at, &value.to_le_bytes())))
+        to_status(value.map_err(Failure::Status).and_then(|value| call.write(at, &value.to_le_bytes())))
     })?;
     Ok(())
 }

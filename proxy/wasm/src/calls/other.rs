@@ -1,4 +1,4 @@
-//! The log, the time, properties of requests, and what concerns the plug-in as a whole.
+//! Host functions for logging, time, request properties and contexts.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,7 +7,7 @@ use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Line, wanted};
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Failure, QUESTION_FUEL, Status, told};
+use super::{Call, Failure, PROPERTY_FUEL, Status, to_status};
 use crate::host::{Host, ROOT};
 use crate::stream::Stream;
 
@@ -17,7 +17,7 @@ pub(super) const LINE_LEN_MAX: usize = 8 * 1024;
 pub(crate) const LINES_MAX: u32 = 100;
 /// The shortest time between two ticks.
 const TICK_MIN: Duration = Duration::from_millis(10);
-/// Lines below this level are not logged: information.
+/// The lowest level that is logged: info.
 const LOG_LEVEL: u32 = 2;
 
 pub(super) fn nanoseconds() -> u64 {
@@ -25,7 +25,7 @@ pub(super) fn nanoseconds() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Logs a line, unless nobody wants to know it.
+/// Logs a line, unless its level is too low or the callback has reached `LINES_MAX`.
 pub(super) fn log(host: &mut Host, level: u32, text: &[u8]) {
     if level >= LOG_LEVEL && host.lines_left > 0 {
         host.lines_left -= 1;
@@ -34,7 +34,7 @@ pub(super) fn log(host: &mut Host, level: u32, text: &[u8]) {
     }
 }
 
-/// A property by its names with zero bytes between them.
+/// Returns a property, given as path segments separated by zero bytes.
 fn property(host: &mut Host, path: &[u8]) -> Result<Bytes, Failure> {
     let text = |text: &str| Ok(Bytes::copy_from_slice(text.as_bytes()));
     match path {
@@ -48,10 +48,10 @@ fn property(host: &mut Host, path: &[u8]) -> Result<Bytes, Failure> {
     }
     let wanted = wanted::What::Property(Bytes::copy_from_slice(path));
     let given = host.link.ask(Host::number(host.context), wanted).map_err(wasmtime::Error::from)?;
-    given.ok_or(Failure::Told(Status::NotFound))
+    given.ok_or(Failure::Status(Status::NotFound))
 }
 
-/// A property that the headers of a request or response contain. Numbers are as in Envoy.
+/// Returns a property that is derived from request or response headers. Numbers are encoded as in Envoy.
 fn of_headers(stream: &Stream, path: &[u8]) -> Option<Bytes> {
     let mut names = path.split(|byte| *byte == 0);
     let (message, name, header) = (names.next()?, names.next()?, names.next());
@@ -84,13 +84,13 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     const ENV: &str = "env";
     type C<'a> = Caller<'a, Host>;
     linker.func_wrap(ENV, "proxy_log", |caller: C<'_>, level: i32, text: i32, length: i32| {
-        told(Call::new(caller)?.with((text, length), |text, host| log(host, level.cast_unsigned(), text)))
+        to_status(Call::new(caller)?.with((text, length), |text, host| log(host, level.cast_unsigned(), text)))
     })?;
     linker.func_wrap(ENV, "proxy_get_log_level", |caller: C<'_>, at: i32| {
-        told(Call::new(caller)?.write_number(at, LOG_LEVEL))
+        to_status(Call::new(caller)?.write_number(at, LOG_LEVEL))
     })?;
     linker.func_wrap(ENV, "proxy_get_current_time_nanoseconds", |caller: C<'_>, at: i32| {
-        told(Call::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
+        to_status(Call::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
     })?;
     linker.func_wrap(ENV, "proxy_set_tick_period_milliseconds", |caller: C<'_>, period: i32| {
         let period = Duration::from_millis(u64::from(period.cast_unsigned()));
@@ -99,11 +99,11 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     })?;
     linker.func_wrap(ENV, "proxy_get_property", |caller: C<'_>, path: i32, length: i32, at: i32, length_at: i32| {
         let mut call = Call::new(caller)?;
-        call.charge(QUESTION_FUEL)?;
+        call.charge(PROPERTY_FUEL)?;
         let value = call.read((path, length)).and_then(|path| property(call.host(), &path));
-        told(value.and_then(|value| call.give(&value, (at, length_at))))
+        to_status(value.and_then(|value| call.give(&value, (at, length_at))))
     })?;
-    // Nobody else reads what a plug-in would write there.
+    // Ignored: nothing else would read a property that a plug-in sets.
     linker.func_wrap(ENV, "proxy_set_property", |_: i32, _: i32, _: i32, _: i32| 0)?;
     linker.func_wrap(ENV, "proxy_set_effective_context", |caller: C<'_>, context: i32| {
         let mut call = Call::new(caller)?;
@@ -114,7 +114,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         host.context = context;
         Ok(0)
     })?;
-    // Contexts are done as soon as they may be.
+    // Ignored: a context is deleted as soon as its request ends.
     linker.func_wrap(ENV, "proxy_done", || 0)?;
     linker.func_wrap(ENV, "proxy_call_foreign_function", |_: i32, _: i32, _: i32, _: i32, _: i32, _: i32| {
         Status::NotFound as i32

@@ -4,28 +4,28 @@ use std::collections::{BTreeMap, VecDeque};
 
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Failure, Status, told};
+use super::{Call, Failure, Status, to_status};
 use crate::host::Host;
 
-/// What all values and queues may take together.
+/// The most bytes in all values and queues together.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Additions to queues that the plug-in has not been told of.
+/// The most pending `proxy_on_queue_ready` notifications.
 const QUEUED_MAX: usize = 100_000;
-/// What each entry takes beside its bytes, at least.
+/// The overhead counted for each entry in addition to its bytes.
 const ENTRY_BYTES: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// With the number of its last change.
+    /// Each value with its CAS number.
     values: BTreeMap<Vec<u8>, (Vec<u8>, u32)>,
     changes: u32,
-    /// By number, from 1.
+    /// Each queue's name and items. A queue's id is its index plus 1.
     queues: Vec<(Vec<u8>, VecDeque<Vec<u8>>)>,
     bytes: usize,
 }
 
 impl Shared {
-    /// Makes room for more, in place of what had `before` bytes.
+    /// Accounts for `more` bytes that replace `before` bytes. Fails beyond `BYTES_MAX`.
     fn take(&mut self, more: usize, before: usize) -> Result<(), Status> {
         let bytes = self.bytes.saturating_sub(before) + more;
         if bytes > BYTES_MAX {
@@ -47,7 +47,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The queue of that name, which is made if it is not there.
+    /// Returns the id of the named queue, creating it if necessary.
     fn register(&mut self, name: &[u8]) -> Result<u32, Status> {
         if let Some(number) = self.find(name) {
             return Ok(number);
@@ -90,7 +90,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         |caller: C<'_>, key: i32, key_len: i32, at: i32, length_at: i32, change_at: i32| {
             let mut call = Call::new(caller)?;
             let found = call.with((key, key_len), |key, host| host.shared.values.get(key).cloned());
-            told(found.and_then(|found| {
+            to_status(found.and_then(|found| {
                 let (value, change) = found.ok_or(Status::NotFound)?;
                 call.give(&value, (at, length_at))?;
                 call.write_number(change_at, change)
@@ -102,9 +102,9 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         "proxy_set_shared_data",
         |caller: C<'_>, key: i32, key_len: i32, value: i32, value_len: i32, expected: i32| {
             let mut call = Call::new(caller)?;
-            told(call.read((value, value_len)).and_then(|value| {
+            to_status(call.read((value, value_len)).and_then(|value| {
                 let set = |key: &[u8], host: &mut Host| host.shared.set(key, value, expected.cast_unsigned());
-                call.with((key, key_len), set)?.map_err(Failure::Told)
+                call.with((key, key_len), set)?.map_err(Failure::Status)
             }))
         },
     )?;
@@ -113,7 +113,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         let count = call.host().shared.queues.len();
         call.charge(count)?;
         let number = call.with((name, length), |name, host| host.shared.register(name));
-        told(number.and_then(|number| call.write_number(at, number?)))
+        to_status(number.and_then(|number| call.write_number(at, number?)))
     })?;
     linker.func_wrap(
         ENV,
@@ -123,13 +123,13 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             let count = call.host().shared.queues.len();
             call.charge(count)?;
             let number = call.with((name, length), |name, host| host.shared.find(name).ok_or(Status::NotFound));
-            told(number.and_then(|number| call.write_number(at, number?)))
+            to_status(number.and_then(|number| call.write_number(at, number?)))
         },
     )?;
     linker.func_wrap(ENV, "proxy_enqueue_shared_queue", |caller: C<'_>, queue: i32, value: i32, length: i32| {
         let mut call = Call::new(caller)?;
         let value = call.read((value, length));
-        told(value.and_then(|value| {
+        to_status(value.and_then(|value| {
             let host = call.host();
             if host.queued.len() >= QUEUED_MAX {
                 return Err(Status::InternalFailure.into());
@@ -142,7 +142,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     linker.func_wrap(ENV, "proxy_dequeue_shared_queue", |caller: C<'_>, queue: i32, at: i32, length_at: i32| {
         let mut call = Call::new(caller)?;
         let value = call.host().shared.dequeue(queue);
-        told(value.map_err(Failure::Told).and_then(|value| call.give(&value, (at, length_at))))
+        to_status(value.map_err(Failure::Status).and_then(|value| call.give(&value, (at, length_at))))
     })?;
     Ok(())
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_an_end_to_what_is_kept() {
+    fn shared_data_is_bounded() {
         let mut shared = Shared::default();
         let queue = shared.register(b"a").expect("there is room").cast_signed();
         let full = |shared: &mut Shared| (0..100).find_map(|_| shared.enqueue(queue, vec![0; BYTES_MAX / 10]).err());

@@ -1,21 +1,21 @@
-//! Requests of the plug-in's own, which the data plane sends.
+//! Outbound HTTP and gRPC calls of the plug-in, which the data plane sends for it.
 
 use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Call as Sent, Kind};
 use prost::Message;
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Done, Failure, Status, told};
+use super::{Call, Done, Failure, Status, to_status};
 use crate::headers::{Full, Headers};
 use crate::host::{Host, Sent as Waiting};
 
-/// Calls of one plug-in that wait for an answer, and what they may take together.
+/// The most pending calls of one plug-in, and their total size in bytes.
 const CALLS_MAX: usize = 1_024;
 const CALLS_LEN_MAX: usize = 16 * 1024 * 1024;
-/// Milliseconds that a call may take.
+/// The longest timeout of a call, in milliseconds.
 const TIMEOUT_MAX: u32 = 60_000;
 
-/// Sends a call, whose number the plug-in gets at `at`.
+/// Sends a call, and writes its id to the plug-in's memory at `at`.
 fn send(mut call: Call<'_>, sent: Sent, at: i32) -> Done {
     let count = call.host().calls.len();
     call.charge(count)?;
@@ -71,7 +71,7 @@ fn link_http(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
                     ..Sent::default()
                 })
             };
-            told(sent().and_then(|sent| send(call, sent, at)))
+            to_status(sent().and_then(|sent| send(call, sent, at)))
         },
     )?;
     Ok(())
@@ -111,7 +111,7 @@ fn link_grpc(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
                     ..Sent::default()
                 })
             };
-            told(sent().and_then(|sent| send(call, sent, at)))
+            to_status(sent().and_then(|sent| send(call, sent, at)))
         },
     )?;
     Ok(())
@@ -121,9 +121,9 @@ fn link_streams(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     linker.func_wrap(ENV, "proxy_grpc_cancel", |caller: C<'_>, number: i32| {
         let mut call = Call::new(caller)?;
         let cancelled = call.host().calls.get_mut(&number.cast_unsigned()).and_then(|call| call.context.take());
-        told(cancelled.map(|_| ()).ok_or(Failure::Told(Status::NotFound)))
+        to_status(cancelled.map(|_| ()).ok_or(Failure::Status(Status::NotFound)))
     })?;
-    // Streams of gRPC are not supported: no plug-in gets the number of one.
+    // gRPC streams are not supported, so no plug-in ever has a stream id.
     linker.func_wrap(
         ENV,
         "proxy_grpc_stream",
@@ -140,7 +140,7 @@ fn link_streams(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             }
             None => (0, Vec::new()),
         };
-        told(call.write_number(code_at, code).and_then(|()| call.give(&message, (at, length_at))))
+        to_status(call.write_number(code_at, code).and_then(|()| call.give(&message, (at, length_at))))
     })?;
     Ok(())
 }

@@ -1,23 +1,24 @@
-//! What programs for WASI need of it: the log as output, time, chance and variables. There are no files and no network.
+//! The subset of WASI that plug-ins need: output to the log, clocks, random bytes and environment variables. There are
+//! no files and no network.
 
 use rustix::rand::{GetRandomFlags, getrandom};
 use wasmtime::{Caller, Linker, bail};
 
 use super::other::{LINE_LEN_MAX, log, nanoseconds};
-use super::{Call, Failure, Status, told};
+use super::{Call, Failure, Status, to_status};
 use crate::host::Host;
 
 /// `EBADF`: there is no such file.
 const NO_FILE: i32 = 8;
-/// Pieces of one output.
+/// The most iovecs in one `fd_write`, and the most subscriptions in one `poll_oneoff`.
 const PIECES_MAX: i32 = 1_024;
-/// Levels of what goes to standard output and to standard error.
+/// The log levels of standard output and standard error.
 const INFO: u32 = 2;
 const ERROR: u32 = 4;
 
-/// Errors have other numbers in WASI: `EINVAL`.
+/// Converts a result to a WASI errno. Every error status becomes `EINVAL`.
 fn wasi(done: Result<(), Failure>) -> wasmtime::Result<i32> {
-    told(done).map(|status| if status == 0 { 0 } else { 28 })
+    to_status(done).map(|status| if status == 0 { 0 } else { 28 })
 }
 
 fn number(memory: &[u8]) -> i32 {
@@ -39,7 +40,7 @@ fn write(mut call: Call<'_>, file: i32, (pieces, count): (i32, i32), written_at:
     call.write_number(written_at, u32::try_from(length).unwrap_or(u32::MAX))
 }
 
-/// The variables of the plug-in's environment, each before a zero byte.
+/// Returns the plug-in's environment as zero-terminated `NAME=value` strings.
 fn environment(host: &Host) -> Vec<Vec<u8>> {
     let variables = host.start.environment.iter();
     variables.map(|variable| format!("{}={}\0", variable.name, variable.value).into_bytes()).collect()
@@ -57,8 +58,8 @@ fn random(mut call: Call<'_>, at: i32, length: i32) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Says that all has come that the plug-in waits for: no time passes in a callback. Sizes and places are those of WASI's `subscription` and
-/// `event`.
+/// Reports every subscription as ready at once, because a callback must not sleep. Sizes and offsets are those of
+/// WASI's `subscription` and `event`.
 fn poll(mut call: Call<'_>, awaited: i32, events: i32, count: i32, at: i32) -> Result<(), Failure> {
     let awaited = call.read((awaited, count * 48))?;
     for (awaited, event) in awaited.chunks_exact(48).zip((events..).step_by(32)) {
@@ -119,7 +120,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     linker.func_wrap(WASI, "proc_exit", |code: i32| -> wasmtime::Result<()> {
         bail!("it ended itself with code {code}")
     })?;
-    // Files that there are not.
+    // There are no files, so these fail with `EBADF`.
     linker.func_wrap(WASI, "fd_close", |_: i32| NO_FILE)?;
     linker.func_wrap(WASI, "fd_read", |_: i32, _: i32, _: i32, _: i32| NO_FILE)?;
     linker.func_wrap(WASI, "fd_seek", |_: i32, _: i64, _: i32, _: i32| NO_FILE)?;

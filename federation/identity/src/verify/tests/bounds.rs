@@ -1,4 +1,4 @@
-//! Sizes and garbage.
+//! Size limits and malformed input.
 
 use super::*;
 

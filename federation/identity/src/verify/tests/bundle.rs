@@ -1,4 +1,4 @@
-//! Genuine chains, and what a bundle takes for its roots.
+//! Genuine chains, and the certificates that a bundle accepts as roots.
 
 use super::*;
 
@@ -35,7 +35,7 @@ fn two_roots_are_trusted_while_one_replaces_the_other() {
 }
 
 #[test]
-fn a_bundle_refuses_what_is_no_root() {
+fn a_bundle_refuses_certificates_that_are_not_roots() {
     let federation = Federation::found();
     let root = federation.root.certificate().to_vec();
     let bundle = |roots| TrustBundle::new(federation_domain(), roots);

@@ -1,15 +1,16 @@
-//! The classes of certificates by which X.509 libraries are compared (as in the x509-limbo corpus), generated: a good
-//! chain with one thing changed, and the verdict on it. A case that comes out differently fails, whichever way.
+//! Generated cases in the classes by which X.509 libraries are compared (as in the x509-limbo corpus). Each case
+//! changes one thing in a good chain and states the expected result. Any other result fails the test, whether it
+//! accepts or refuses.
 //!
-//! Where RFC 5280 tells issuers what to do but leaves verifiers free, the verdict here is what webpki does, and the
-//! case says why that is safe: names, keys and signatures decide, and these are ours.
+//! Where RFC 5280 constrains issuers but not verifiers, the expected result is webpki's behaviour, and the case says
+//! why that is safe: trust depends on names, keys and signatures, which the federation controls.
 //!
 //! Classes that do not apply:
-//! - matching of DNS names and IP addresses, wildcards, common names: a peer is known by its SPIFFE ID alone
-//!   ([`names`](super::names) has the constraint on DNS names);
-//! - revocation lists and OCSP: the registry's denylist takes their place;
-//! - the web's own rules (CA/Browser Forum baseline: lifetimes, key sizes, policies, transparency) and RSA's
-//!   parameters: no authority of a federation is the web's, and RSA signs nothing ([`fixtures`](super::fixtures));
+//! - matching of DNS names and IP addresses, wildcards, common names: a peer is identified by its SPIFFE ID alone
+//!   ([`names`](super::names) tests the constraint on DNS names);
+//! - revocation lists and OCSP: the registry's denylist replaces them;
+//! - Web PKI rules (CA/Browser Forum baseline: lifetimes, key sizes, policies, transparency) and RSA parameters: a
+//!   federation's CAs are not public CAs, and RSA signatures are refused ([`fixtures`](super::fixtures));
 //! - certificate policies: none are issued, and an unknown critical extension is refused.
 
 mod issuer;
@@ -19,13 +20,13 @@ mod path;
 use super::forge::{self, Draft, EAST_KEY, NOW, ROOT_KEY};
 use super::*;
 
-/// A root, an intermediate and a leaf, to be changed before they are signed, and what is shown of them.
+/// Drafts of a root, an intermediate and a leaf, which a case changes before they are signed.
 struct Chain {
     root: Draft,
     east: Draft,
     leaf: Draft,
     usage: PeerUsage,
-    /// Seconds from the usual moment.
+    /// The time of verification, in seconds after `NOW`.
     late: i64,
 }
 
@@ -51,7 +52,7 @@ impl Chain {
 }
 
 type Verdict = Result<(), VerifyError>;
-/// What it is, what is changed, and what comes of it.
+/// A description, a change to the good chain, and the expected result.
 type Case = (&'static str, fn(&mut Chain), Verdict);
 
 const fn malformed(why: &'static str) -> Verdict {
@@ -66,7 +67,7 @@ fn unknown_root() -> Verdict {
     Err(VerifyError::UnknownRoot(federation_domain()))
 }
 
-/// Judges every case, and fails with all that deviate.
+/// Runs every case, and fails with a list of all unexpected results.
 fn run(cases: Vec<Case>) {
     let judge = |(what, change, expected): Case| {
         let mut chain = Chain::good();

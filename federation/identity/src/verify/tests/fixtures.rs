@@ -17,7 +17,7 @@ fn verdict(chain: &[&[u8]]) -> Result<(), VerifyError> {
     bundle.verify(&chain, PeerUsage::Client, UNIX_EPOCH + THEN).map(|_| ())
 }
 
-/// The signature algorithm of none of the fixtures but the good one is one that the verifier has.
+/// Whether the chain was refused for an unsupported signature algorithm.
 fn is_unsupported(verdict: &Result<(), VerifyError>) -> bool {
     use webpki::Error::{UnsupportedSignatureAlgorithmContext, UnsupportedSignatureAlgorithmForPublicKeyContext};
     let Err(VerifyError::Chain(error)) = verdict else { return false };

@@ -1,11 +1,11 @@
-//! Certificates written byte by byte (X.690, RFC 5280 §4.1), for what no library would write.
+//! Certificates encoded byte by byte (X.690, RFC 5280 §4.1), for cases that no library would produce.
 
 use std::sync::LazyLock;
 
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use rustls::pki_types::CertificateDer;
 
-/// When they are judged: 2030-01-01T00:00:00Z.
+/// The time of verification: 2030-01-01T00:00:00Z.
 pub(super) const NOW: u64 = 1_893_456_000;
 
 // Object identifiers, without tag and length.
@@ -17,7 +17,7 @@ pub(super) const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
 pub(super) const POLICY_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 36];
 pub(super) const AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 35];
 pub(super) const EXTENDED_USAGE: &[u8] = &[0x55, 0x1d, 37];
-/// An extension that nobody knows.
+/// An extension that no verifier knows.
 pub(super) const UNKNOWN: &[u8] = &[0x2b, 6, 1, 4, 1, 0x86, 0x8d, 0x1f, 1];
 
 // Extension values.
@@ -34,7 +34,7 @@ pub(super) fn tlv(tag: u8, content: &[u8]) -> Vec<u8> {
         Ok(long) => vec![0x81, long],
         Err(_) => [&[0x83][..], &u32::try_from(length).expect("small").to_be_bytes()[1..]].concat(),
     };
-    // The shortest form, as DER wants it.
+    // DER requires the shortest form.
     let length = if length.starts_with(&[0x83, 0]) { [&[0x82], &length[2..]].concat() } else { length };
     [&[tag][..], &length, content].concat()
 }
@@ -49,7 +49,7 @@ pub(super) fn name(text: &str, string: u8) -> Vec<u8> {
     sequence(&[tlv(0x31, &attribute)])
 }
 
-/// From and until, as `YYMMDDhhmmssZ`.
+/// A Validity of two UTCTime values, `YYMMDDhhmmssZ`.
 pub(super) fn validity(from: &str, until: &str) -> Vec<u8> {
     sequence(&[tlv(0x17, from.as_bytes()), tlv(0x17, until.as_bytes())])
 }
@@ -86,7 +86,7 @@ pub(super) struct Extension {
     pub(super) value: Vec<u8>,
 }
 
-/// A certificate to be signed; every field is a whole element.
+/// An unsigned certificate. Its byte fields are complete DER elements.
 #[derive(Clone)]
 pub(super) struct Draft {
     pub(super) version: Vec<u8>,
@@ -99,9 +99,9 @@ pub(super) struct Draft {
     /// issuerUniqueID and subjectUniqueID.
     pub(super) unique_ids: Vec<u8>,
     pub(super) extensions: Vec<Extension>,
-    /// The algorithm outside of what is signed.
+    /// The signatureAlgorithm outside the signed part.
     pub(super) outer_algorithm: Vec<u8>,
-    /// What follows after the signed part and its signature, inside the certificate.
+    /// Extra bytes after the signature, inside the certificate's SEQUENCE.
     pub(super) appendix: Vec<u8>,
 }
 
@@ -129,7 +129,7 @@ impl Draft {
         self
     }
 
-    /// Adds an extension, also one that is there already.
+    /// Adds an extension, even a duplicate.
     pub(super) fn add(&mut self, id: &'static [u8], critical: bool, value: &[u8]) {
         self.extensions.push(Extension { id, critical, value: value.to_vec() });
     }
@@ -145,12 +145,12 @@ impl Draft {
         self.extensions.iter_mut().find(|extension| extension.id == id).expect("it is there")
     }
 
-    /// Gives an extension that is there another value.
+    /// Replaces the value of an existing extension.
     pub(super) fn set(&mut self, id: &[u8], value: &[u8]) {
         self.extension(id).value = value.to_vec();
     }
 
-    /// Makes an extension that is there critical, or not.
+    /// Sets the critical flag of an existing extension.
     pub(super) fn mark(&mut self, id: &[u8], critical: bool) {
         self.extension(id).critical = critical;
     }

@@ -1,4 +1,4 @@
-//! Who issued whom.
+//! Tests of which authority may issue which identity.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn a_cluster_cannot_vouch_for_another() {
     let text = "the peer claims trust domain us-west.acme.mesh, but its certificate was issued by us-east.acme.mesh";
     assert_eq!(refused.to_string(), text);
 
-    // Nor does it help to show the other cluster's genuine intermediate beside it.
+    // Presenting the other cluster's genuine intermediate as well does not help.
     let west_ca = authority("west", Some("us-west.acme.mesh"), Some(0), forger.now);
     let west_ca = Issuing::signed_by(west_ca, key(), &forger.root).expect("signed");
     let leaf = forger.issue(&leaf(&[west], forger.now), &forger.east);
@@ -92,7 +92,7 @@ fn the_issuer_is_a_clusters_intermediate_directly_below_the_root() {
 fn a_gateway_is_the_roots_and_a_workload_its_clusters() {
     let forger = Forger::new();
     let gateway = leaf(&["spiffe://us-east.acme.mesh/gateway/gw-1"], forger.now);
-    // What the root signs is a gateway; what the cluster's intermediate signs is not, not even one of its own.
+    // Only the root may sign a gateway; an intermediate may not, even for its own cluster.
     forger.verify(&[forger.issue(&gateway, &forger.root)]).expect("genuine");
     assert_eq!(forger.verdict(&gateway), Err(VerifyError::WrongIssuer));
     let foreign = leaf(&["spiffe://us-west.acme.mesh/gateway/gw-1"], forger.now);
@@ -120,7 +120,7 @@ fn an_intermediate_of_a_previous_root_is_good_as_long_as_that_root_is() {
 }
 
 #[test]
-fn a_denied_key_ends_what_hangs_on_it_and_nothing_else() {
+fn a_denied_key_revokes_only_the_chains_that_contain_it() {
     let forger = Forger::new();
     let workload = [forger.issue(&leaf(&[REVIEWS], forger.now), &forger.east), forger.east.der().clone()];
     let gateway = [forger.issue(&leaf(&["spiffe://us-east.acme.mesh/gateway/gw-1"], forger.now), &forger.root)];

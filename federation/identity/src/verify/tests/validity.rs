@@ -1,4 +1,4 @@
-//! When a chain is valid.
+//! Tests of validity periods and clock skew.
 
 use super::*;
 

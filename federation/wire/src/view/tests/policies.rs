@@ -1,4 +1,4 @@
-//! AuthorizationPolicy policies: told with the services that they are about, or nobody is let in.
+//! Tests that authorization policies arrive with the services that they apply to, or else no peer is admitted.
 
 use isthmus_model::authentication::{ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace};
 use isthmus_model::authorization::external::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
@@ -11,7 +11,7 @@ use isthmus_model::rules::http::Field;
 
 use super::*;
 
-/// Policies about the workload, about one of its services, or about others.
+/// Policies that select the workload, one of its services, or other workloads.
 pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, AuthorizationPolicy>> {
     let selector = prop_oneof![
         Just(Selector::All),
@@ -97,7 +97,7 @@ fn http_check() -> HttpCheck {
     }
 }
 
-/// Rules for tokens, about the workload or about others.
+/// JWT policies that select the workload or other workloads.
 pub(super) fn authentications() -> impl Strategy<Value = OrdMap<NamespacedName, RequestAuthentication>> {
     let text = |text: &str| text.to_owned();
     let key = |id: Option<&str>, key| Jwk { id: id.map(text), algorithm: id.map(|_| text("RS256")), key };
@@ -155,25 +155,25 @@ fn guarded() -> View {
 fn policies_come_with_the_services_that_they_are_about_or_nobody_is_let_in() {
     let full = guarded();
     let asked = |rules_form| Asked { own_address: Some(OWN_ADDRESS.into()), rules_form, ..asking(&[1]) };
-    let told = |form| {
+    let received = |form| {
         let (to, update) = difference(&start(), &full, &asked(form));
         let applied = apply(&start(), update.expect("news")).expect("own message");
         assert_eq!(applied, to);
         applied
     };
     let instances = |view: &View| view.services[&service_name(1)].endpoints.len();
-    let view = told(FORM);
+    let view = received(FORM);
     assert_eq!((view.authorizations.len(), instances(&view)), (1, 2));
-    let view = told(0);
+    let view = received(0);
     assert_eq!((view.authorizations.len(), instances(&view)), (0, 1), "only the one elsewhere");
     assert!(is_overtaxed(&full, &asked(0)) && !is_overtaxed(&full, &asked(FORM)));
-    // Without policies it is told all; with one that comes later, its own instance is taken back.
+    // Without policies, an old sidecar gets all instances. When a policy appears, its own instance is withdrawn.
     let open = View { authorizations: OrdMap::new(), ..full.clone() };
     let (from, _) = difference(&start(), &open, &asked(0));
     assert_eq!(instances(&from), 2);
     let (to, update) = difference(&from, &full, &asked(0));
     assert_eq!((instances(&to), apply(&from, update.expect("news"))), (1, Ok(to.clone())));
-    // A policy that goes is told too.
+    // The removal of a policy is sent too.
     let (from, _) = difference(&start(), &full, &asked(FORM));
     let (to, update) = difference(&from, &open, &asked(FORM));
     assert_eq!(apply(&from, update.expect("news")), Ok(to.clone()));
@@ -238,14 +238,14 @@ fn a_service_of_another_namespace_cannot_claim_an_address() {
         let workload = Some("shop/reviews".parse().expect("valid"));
         let mut asked = Asked { own_address: Some(own), workload, rules_form: FORM, ..Asked::default() };
         asked.addresses.insert(database);
-        let (told, _) = difference(&start(), &full, &asked);
+        let (received, _) = difference(&start(), &full, &asked);
         assert_eq!(
-            (told.services.contains_key(&name), told.authorizations.len()),
+            (received.services.contains_key(&name), received.authorizations.len()),
             (!unconfirmed, usize::from(!unconfirmed))
         );
         // A workload that calls the service does not become an instance of it.
         asked.services.insert(name.clone());
-        let (told, _) = difference(&start(), &full, &asked);
-        assert_eq!(told.services[&name].endpoints.iter().any(|endpoint| endpoint.address == own), !unconfirmed);
+        let (received, _) = difference(&start(), &full, &asked);
+        assert_eq!(received.services[&name].endpoints.iter().any(|endpoint| endpoint.address == own), !unconfirmed);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The update that leads to two services, with one thing changed for the worse.
+/// Corrupts a valid update of two services, applies it, and returns the error.
 pub(super) fn spoilt(spoil: impl FnOnce(&mut control::Update)) -> Option<WireError> {
     let (_, update) = difference(&start(), &two_services(Reach::Up), &asking(&[1, 2]));
     let mut update = update.expect("news");

@@ -1,4 +1,4 @@
-//! Routes: what a manifest can say comes to a sidecar as it is, and what it cannot is refused.
+//! Tests that every route that a manifest can express reaches a sidecar unchanged, and that other routes are refused.
 
 use isthmus_model::rules::http::valid::Invalid;
 use isthmus_model::rules::http::{
@@ -171,7 +171,7 @@ fn fault() -> impl Strategy<Value = Fault> {
         .prop_map(|(delay, abort)| Fault { delay, abort })
 }
 
-/// What sources could have read.
+/// Routes that a manifest could contain.
 pub(super) fn routes() -> impl Strategy<Value = ServiceRoutes> {
     let ports = prop::collection::btree_set(1..4_u16, 0..3);
     let names = vec(text(&["www.example.com", "*.example.com"]), 0..3);
@@ -216,7 +216,7 @@ fn full_path(path: &str) -> control::PathRewrite {
     control::PathRewrite { to: Some(control::path_rewrite::To::Full(path.to_owned())) }
 }
 
-/// What is wrong with a route that was changed for the worse.
+/// Corrupts a valid route and returns the resulting error.
 fn refused(spoil: impl FnOnce(&mut control::HttpRoute)) -> Option<WireError> {
     let mut route = valid();
     spoil(&mut route);
@@ -242,7 +242,7 @@ fn setting(name: &str, value: &str) -> Option<WireError> {
 }
 
 #[test]
-fn what_a_manifest_cannot_say_a_message_cannot_either() {
+fn values_that_are_invalid_in_a_manifest_are_refused() {
     let invalid = |error: Option<WireError>| match error {
         Some(WireError::Route { source, .. }) => Some(source),
         _ => None,
@@ -274,7 +274,7 @@ fn what_a_manifest_cannot_say_a_message_cannot_either() {
 }
 
 #[test]
-fn what_is_missing_or_too_much_is_refused_with_its_field() {
+fn missing_or_oversized_fields_are_refused_by_name() {
     let rule = || valid().rules.remove(0);
     let many_fields = || std::vec![has("a", "b"); 17];
     for (error, expected) in [
@@ -365,7 +365,7 @@ fn a_sidecar_gets_the_routes_of_its_own_namespace() {
 }
 
 #[test]
-fn a_match_for_some_workloads_is_told_to_these_only() {
+fn a_match_for_some_workloads_is_sent_only_to_them() {
     let [own, other]: [IpAddr; 2] = ["10.9.9.1", "10.9.9.2"].map(|address| address.parse().expect("valid"));
     let callers = Callers { labels: [("app".to_owned(), "web".to_owned())].into(), ..Callers::default() };
     let selecting =
@@ -381,14 +381,15 @@ fn a_match_for_some_workloads_is_told_to_these_only() {
         let asked = Asked { own_address: Some(address), rules_form: FORM, ..asking(&[1]) };
         let (to, update) = difference(&start(), &routed, &asked);
         let routes = to.services[&service_name(1)].routes.routes();
-        let told: Vec<u32> = routes[0].rules.iter().flat_map(Rule::backends).map(|backend| backend.weight).collect();
-        assert_eq!(told, weights, "{address}");
+        let received: Vec<u32> =
+            routes[0].rules.iter().flat_map(Rule::backends).map(|backend| backend.weight).collect();
+        assert_eq!(received, weights, "{address}");
         assert_eq!(apply(&start(), update.expect("news")), Ok(to));
     }
 }
 
 #[test]
-fn a_change_of_routes_alone_is_told() {
+fn a_change_of_routes_alone_is_sent() {
     let full = two_services(Reach::Up);
     let (from, _) = difference(&start(), &full, &asking(&[1, 2]));
     let rules = Arc::from([Rule::new(std::vec![Match::default()], Action::Forward(Vec::new()))]);

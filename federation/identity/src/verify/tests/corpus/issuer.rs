@@ -1,4 +1,4 @@
-//! Cases in the intermediate and the root.
+//! Cases that change the intermediate or the root.
 
 use super::forge::*;
 use super::{Case, Chain, refused, run, unknown_root};
@@ -12,7 +12,7 @@ const fn issuer(why: &'static str) -> super::Verdict {
 #[test]
 fn basic_constraints_of_the_intermediate() {
     let cases: Vec<Case> = vec![
-        // Issuers must mark it (RFC 5280 §4.2.1.9); what it says counts either way.
+        // Issuers must mark the extension critical (RFC 5280 §4.2.1.9), but it applies either way.
         ("not critical", |c| c.east.mark(BASIC_CONSTRAINTS, false), Ok(())),
         ("none", |c| c.east.remove(BASIC_CONSTRAINTS), refused(webpki::Error::EndEntityUsedAsCa)),
         ("no authority", |c| c.east.set(BASIC_CONSTRAINTS, NO_CA), refused(webpki::Error::EndEntityUsedAsCa)),
@@ -50,7 +50,7 @@ fn usages_of_the_intermediate() {
         ("signs data only", |c| c.east.set(KEY_USAGE, SIGNS_DATA), no_signing()),
         ("signs lists only", |c| c.east.set(KEY_USAGE, &[3, 2, 1, 2]), no_signing()),
         ("twice", |c| c.east.add(KEY_USAGE, true, SIGNS_CERTIFICATES), refused(webpki::Error::ExtensionValueInvalid)),
-        // An intermediate that has purposes passes on no others.
+        // An intermediate's extended key usage limits that of its leaves.
         ("purposes that include the leaf's", |c| c.east.add(EXTENDED_USAGE, false, &purposes(&[1, 2])), Ok(())),
         (
             "an empty list of purposes",
@@ -109,7 +109,7 @@ fn name_constraints_of_the_intermediate() {
             },
             Ok(()),
         ),
-        // RUSTSEC-2026-0098: whatever it permits.
+        // RUSTSEC-2026-0098: any URI constraint is refused, whatever it permits.
         ("permits a host of URIs", |c| constrain(c, subtree(0xa0, uri("us-east.acme.mesh"))), violated()),
         ("excludes a host of URIs", |c| constrain(c, subtree(0xa1, uri("example.com"))), violated()),
         (

@@ -1,4 +1,4 @@
-//! Cases in the leaf.
+//! Cases that change the leaf.
 
 use super::forge::*;
 use super::{Case, Chain, malformed, refused, run};
@@ -59,7 +59,7 @@ fn extended_key_usages() {
         ("code signing", |c| c.leaf.set(EXTENDED_USAGE, &purposes(&[3])), Err(VerifyError::Usage("client"))),
         ("none", |c| c.leaf.remove(EXTENDED_USAGE), Err(VerifyError::Usage("client"))),
         ("an empty list", |c| c.leaf.set(EXTENDED_USAGE, &[0x30, 0]), Err(VerifyError::Usage("client"))),
-        // anyExtendedKeyUsage is no permission to be a peer: nobody issues it here.
+        // anyExtendedKeyUsage does not count as client or server usage: no authority of a federation issues it.
         (
             "any",
             |c| c.leaf.set(EXTENDED_USAGE, &sequence(&[tlv(6, &[0x55, 0x1d, 0x25, 0])])),
@@ -82,7 +82,7 @@ fn basic_constraints() {
             Err(VerifyError::LeafIsAuthority),
         ),
         ("authority, not critical", |c| c.leaf.add(BASIC_CONSTRAINTS, false, CA), Err(VerifyError::LeafIsAuthority)),
-        // Says nothing where nothing is signed.
+        // A path length has no effect on a certificate that cannot sign others.
         ("a path length without authority", |c| c.leaf.add(BASIC_CONSTRAINTS, true, &[0x30, 3, 2, 1, 0]), Ok(())),
         ("unreadable", |c| c.leaf.add(BASIC_CONSTRAINTS, true, &[5, 0]), refused(webpki::Error::BadDer)),
         (
@@ -147,7 +147,7 @@ fn other_extensions() {
             },
             malformed(TWICE),
         ),
-        // Key identifiers are hints for building paths; ours are short enough to be tried.
+        // Key identifiers are only hints for path building; our chains are short enough to try every path.
         ("a subject key identifier", |c| c.leaf.add(SUBJECT_KEY_ID, false, &[4, 1, 1]), Ok(())),
         (
             "an authority key identifier of nobody",
@@ -159,7 +159,7 @@ fn other_extensions() {
             |c| c.leaf.add(AUTHORITY_KEY_ID, true, &[0x30, 3, 0x80, 1, 9]),
             refused(webpki::Error::UnsupportedCriticalExtension),
         ),
-        // Constrains nobody: there is nothing below a leaf.
+        // No effect: a leaf issues no certificates.
         ("a name constraint", |c| c.leaf.add(NAME_CONSTRAINTS, true, &subtree(0xa0, dns("b.example"))), Ok(())),
         ("none at all", |c| c.leaf.extensions.clear(), malformed("its key usage does not include digital signatures")),
     ];
@@ -181,7 +181,7 @@ fn versions_serials_and_other_fields() {
         ),
         ("version 2", |c| c.leaf.version = tlv(0xa0, &tlv(2, &[1])), malformed("it is not of version 3")),
         ("version 4", |c| c.leaf.version = tlv(0xa0, &tlv(2, &[3])), malformed("it is not of version 3")),
-        // RFC 5280 §4.1.2.2 asks verifiers to bear with these; nothing here goes by serial numbers.
+        // RFC 5280 §4.1.2.2 asks verifiers to tolerate these, and nothing here depends on serial numbers.
         ("serial 0", |c| c.leaf.serial = tlv(2, &[0]), Ok(())),
         ("a negative serial", |c| c.leaf.serial = tlv(2, &[0x80]), Ok(())),
         ("a serial of 20 octets", |c| c.leaf.serial = tlv(2, &[0x7f; 20]), Ok(())),

@@ -1,4 +1,4 @@
-//! Cases in how certificates hang together, and when they are valid.
+//! Cases of path building and validity periods.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const SKEW: i64 = CLOCK_SKEW.as_secs().cast_signed();
 fn every_bound_of_validity_is_inclusive() {
     let skew_after = Duration::from_secs(CLOCK_SKEW.as_secs() + 1);
     let cases: Vec<Case> = vec![
-        // The leaf's own, with the skew that clocks are allowed.
+        // The leaf's bounds are extended by the clock skew.
         ("leaf, first second", |c| c.late = -DAY, Ok(())),
         ("leaf, the skew before", |c| c.late = -DAY - SKEW, Ok(())),
         (
@@ -31,7 +31,7 @@ fn every_bound_of_validity_is_inclusive() {
         ("leaf, last second", |c| c.late = DAY, Ok(())),
         ("leaf, the skew after", |c| c.late = DAY + SKEW, Ok(())),
         ("leaf, more than the skew after", |c| c.late = DAY + SKEW + 1, Err(VerifyError::Expired { ago: skew_after })),
-        // The intermediate's and the root's, exactly: the leaf's moment is moved, not theirs.
+        // The intermediate's and the root's bounds are exact: the skew applies only to the leaf.
         ("intermediate, last second", |c| c.east.validity = validity("290101000000Z", "300101000000Z"), Ok(())),
         (
             "intermediate, a second late",
@@ -58,7 +58,7 @@ fn ways_to_write_a_time() {
         sequence(&[tlv(0x18, from.as_bytes()), tlv(0x18, until.as_bytes())])
     }
     let cases: Vec<Case> = vec![
-        // RFC 5280 §4.1.2.5 wants the short form until 2049; both say the same.
+        // RFC 5280 §4.1.2.5 requires UTCTime through 2049, but GeneralizedTime denotes the same time.
         ("the long form", |c| c.leaf.validity = generalized("20291231000000Z", "20300102000000Z"), Ok(())),
         (
             "fractions of a second",
@@ -104,7 +104,7 @@ fn the_order_of_the_issuers_does_not_matter_but_the_leaf_comes_first() {
     let chain = Chain::good();
     let (leaf, east) = (chain.leaf.sign(&EAST_KEY), chain.east.sign(&ROOT_KEY));
     let root = chain.root.sign(&ROOT_KEY);
-    // RFC 8446 §4.4.2 asks receivers to bear with any order.
+    // RFC 8446 §4.4.2 asks receivers to tolerate any order.
     assert_eq!(judge(&chain, &[&leaf, &east, &root]), Ok(()));
     assert_eq!(judge(&chain, &[&leaf, &root, &east]), Ok(()));
     assert_eq!(judge(&chain, &[&leaf, &east, &east]), Ok(()));
@@ -123,7 +123,7 @@ fn the_same_name_with_another_key_is_another_issuer() {
     assert_eq!(judge(&chain, &[&leaf, &genuine_namesake]), unknown_root());
     assert_eq!(judge(&chain, &[&leaf, &genuine_namesake, &east]), Ok(()));
     assert_eq!(judge(&chain, &[&leaf, &east, &genuine_namesake]), Ok(()));
-    // One that only says to be of the root.
+    // An intermediate that names the root as its issuer, but is signed by another key.
     let forged = chain.east.sign(&LEAF_KEY);
     assert_eq!(judge(&chain, &[&leaf, &forged]), unknown_root());
     assert_eq!(judge(&chain, &[&leaf, &forged, &east]), Ok(()));
@@ -145,7 +145,7 @@ fn issuers_that_issue_each_other_lead_nowhere() {
 }
 
 #[test]
-fn who_issues_itself_is_nobodys() {
+fn self_issued_certificates_have_no_known_root() {
     let mut chain = Chain::good();
     chain.leaf.issuer = name("leaf", 12);
     assert_eq!(judge(&chain, &[&chain.leaf.sign(&LEAF_KEY)]), unknown_root());
@@ -155,7 +155,7 @@ fn who_issues_itself_is_nobodys() {
 }
 
 #[test]
-fn what_follows_after_a_certificate_is_not_ignored() {
+fn trailing_bytes_and_ber_lengths_are_refused() {
     let chain = Chain::good();
     let (leaf, east) = (chain.leaf.sign(&EAST_KEY), chain.east.sign(&ROOT_KEY));
     let longer = CertificateDer::from([leaf.as_ref(), &[0]].concat());
