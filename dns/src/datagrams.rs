@@ -90,18 +90,14 @@ impl Incoming {
 /// Replies that leave together: at most one for each datagram that arrived.
 #[derive(Default)]
 pub(crate) struct Outgoing {
-    replies: [Vec<u8>; AT_ONCE_MAX],
+    replies: Vec<Vec<u8>>,
     clients: Vec<SocketAddrAny>,
 }
 
 impl Outgoing {
-    /// Where the next reply is written.
-    pub(crate) fn next(&mut self) -> &mut Vec<u8> {
-        &mut self.replies[self.clients.len()]
-    }
-
-    /// Has what was written as the next reply sent to `client`.
-    pub(crate) fn add(&mut self, client: SocketAddr) {
+    /// Queues a reply to `client`.
+    pub(crate) fn add(&mut self, reply: Vec<u8>, client: SocketAddr) {
+        self.replies.push(reply);
         self.clients.push(client.into());
     }
 
@@ -116,6 +112,7 @@ impl Outgoing {
                 1
             });
         }
+        self.replies.clear();
         self.clients.clear();
     }
 
@@ -156,8 +153,7 @@ mod tests {
                         assert_eq!(sender, client.local_addr().expect("bound"));
                         assert!(message.iter().all(|byte| *byte == 7));
                         lengths.push(message.len());
-                        outgoing.next().clone_from(&message.to_vec());
-                        outgoing.add(sender);
+                        outgoing.add(message.to_vec(), sender);
                     }
                     outgoing.send(&server).await;
                 }
@@ -180,8 +176,7 @@ mod tests {
         let reachable = client.local_addr().expect("bound");
         // The kernel refuses port 0.
         for (text, to) in [("a", reachable), ("b", ([127, 0, 0, 1], 0).into()), ("c", reachable)] {
-            *outgoing.next() = text.into();
-            outgoing.add(to);
+            outgoing.add(text.into(), to);
         }
         outgoing.send(&server).await;
         let mut buffer = [0; 9];

@@ -1,7 +1,7 @@
 //! DNS of a gateway: answers the global names of the federation from a view, forwards the rest.
 //!
-//! A query passes the modules in this order: `usual` answers questions about addresses of services, and `known` caches these addresses; [`screen`] looks at the first twelve bytes of
-//! the rest, before anything is allocated or parsed; `responder` decodes and decides; [`answer`] is the decision itself, pure,
+//! A query passes the modules in this order: [`screen`] looks at the first twelve bytes of
+//! it, before anything is allocated or parsed; `responder` decodes and decides; [`answer`] is the decision itself, pure,
 //! over a [`View`](isthmus_model::view::View); `render` makes records of it; `forward` and `upstream`
 //! ask someone else; `rate_limit` keeps what goes out over UDP from being worth a forged query; `udp`, `tcp` and [`server`] are the shell.
 //!
@@ -16,7 +16,6 @@
 pub mod answer;
 mod datagrams;
 mod forward;
-mod known;
 pub mod metrics;
 mod namespaces;
 mod rate_limit;
@@ -27,7 +26,6 @@ pub mod server;
 mod tcp;
 mod udp;
 mod upstream;
-mod usual;
 
 pub use metrics::Metrics;
 pub use server::{Bound, DnsConfig, DnsError, DnsServer, Limits};

@@ -100,23 +100,6 @@ impl Zone {
         Sections { authorities: vec![self.soa(self.apex.clone(), serial)], ..Sections::default() }
     }
 
-    pub(crate) fn ttl_secs(&self) -> u32 {
-        self.ttl_secs
-    }
-
-    /// The data of the zone's SOA record as it stands in a message that has the apex elsewhere.
-    pub(crate) fn soa_data(&self, apex: [u8; 2], serial: u32) -> [u8; 38] {
-        let mut data = [0; 38];
-        data[..2].copy_from_slice(&apex);
-        data[2..18].copy_from_slice(b"\x06nobody\x07invalid\0");
-        let timers = [REFRESH, RETRY, EXPIRE].map(i32::cast_unsigned);
-        let numbers = [serial].into_iter().chain(timers).chain([self.ttl_secs]);
-        for (place, number) in data[18..].chunks_exact_mut(4).zip(numbers) {
-            place.copy_from_slice(&number.to_be_bytes());
-        }
-        data
-    }
-
     fn soa(&self, owner: Name, serial: u32) -> Record {
         let (server, contact) = (self.apex.clone(), self.contact.clone());
         let soa = SOA::new(server, contact, serial, REFRESH, RETRY, EXPIRE, self.ttl_secs);

@@ -3,7 +3,7 @@
 //! [`Responder::decide`] never waits: what the view can answer is answered at once, and only what must go
 //! upstream becomes a [`Pending`] query, which [`Responder::finish`] waits for.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hickory_proto::op::{Edns, LowerQuery, Message, Metadata, ResponseCode};
@@ -18,14 +18,12 @@ use tracing::debug;
 
 use crate::answer::{Answer, answer};
 use crate::forward::{Forwarder, Permit};
-use crate::known::KnownAddresses;
 use crate::metrics::{Metrics, Outcome};
 use crate::namespaces::Namespaces;
 use crate::rate_limit::ResponseRateLimit;
 use crate::render::{Sections, Zone};
 use crate::screen::{HEADER_LEN, RCODE_FORMERR, RCODE_SERVFAIL, Screened, header_only, screen};
 use crate::upstream::Question;
-use crate::usual::Usual;
 
 /// The largest UDP response, and the size that is offered to upstream servers: what passes unfragmented
 /// everywhere (DNS Flag Day 2020). Also bounds what a spoofed query can send to a victim.
@@ -82,24 +80,6 @@ impl Responder {
     ) -> Self {
         let (namespaces, rate_limit) = (Namespaces::default(), ResponseRateLimit::default());
         Self { view, namespaces, zone, forwarder, rate_limit, metrics }
-    }
-
-    /// Answers a question about a service's address into `reply`. Returns false for everything else, which [`decide`](Self::decide) is for.
-    pub(crate) fn answer_usual(
-        &self,
-        known: &mut KnownAddresses,
-        (message, source): (&[u8], IpAddr),
-        reply: &mut Vec<u8>,
-    ) -> bool {
-        let Some(question) = Usual::read(message) else { return false };
-        let view = self.view.borrow().clone();
-        let find = || view.service(question.namespace, question.service).filter(|service| service.federated)?.vip;
-        let Some(address) = known.get(&view, question.name(), find) else { return false };
-        let zone = (&self.zone, view.generation as u32);
-        // It is no longer than three times the question, so that the rate limit has no say.
-        let is_found = question.answer(address, zone, self.forwarder.serves(source), reply);
-        self.metrics.record(if is_found { Outcome::Answered } else { Outcome::Nodata });
-        true
     }
 
     /// Decides about a message that came from `source`.
@@ -253,73 +233,6 @@ fn emit(request: &Request, metadata: Metadata, sections: &Sections) -> Option<Ve
         Err(error) => {
             debug!(%error, "response cannot be encoded");
             header_only(request.as_slice(), RCODE_SERVFAIL)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use hickory_proto::op::Query;
-    use hickory_proto::rr::{Name, RecordType};
-    use isthmus_model::view::{Coverage, Service, Site};
-
-    use super::*;
-    use crate::Limits;
-
-    fn responder() -> Responder {
-        let service = |name: &str, vip: &str| Service {
-            vip: vip.parse().ok(),
-            federated: true,
-            ..Service::new(name.parse().expect("a service name"))
-        };
-        let site = Site {
-            federation: "acme.mesh".parse().expect("a domain"),
-            cluster: "us-east".parse().expect("a label"),
-            locality: "us-east-1/a".parse().expect("a locality"),
-        };
-        let view = View::empty(site, Coverage::Complete);
-        let view = view.with([service("shop/reviews", "10.96.0.1"), service("shop/six", "fd00::1")]);
-        let metrics = Arc::new(Metrics::default());
-        let forward_for = vec!["10.0.0.0/8".parse().expect("a network")];
-        let upstreams = vec![([10, 0, 0, 53], 53).into()];
-        let forwarder = Forwarder::new(upstreams, forward_for, Limits::default(), metrics.clone());
-        let view = watch::channel(Arc::new(View { generation: 7, ..view })).1;
-        Responder::new(view, Zone::new(Vec::new(), 5), forwarder, metrics)
-    }
-
-    #[test]
-    fn usual_questions_get_the_same_answers_by_both_ways() {
-        let (responder, mut known) = (responder(), KnownAddresses::default());
-        for name in ["reviews.shop", "six.shop"] {
-            for (kind, flags, source) in [RecordType::A, RecordType::AAAA].into_iter().flat_map(|kind| {
-                (0..16_u8).flat_map(move |flags| [[10, 0, 0, 1], [192, 0, 2, 1]].map(|source| (kind, flags, source)))
-            }) {
-                let name = Name::from_ascii(format!("{name}.svc.ClusterSet.local.")).expect("a name");
-                let mut message = Message::query();
-                message.add_query(Query::query(name, kind));
-                message.metadata.recursion_desired = flags & 1 > 0;
-                message.metadata.checking_disabled = flags & 2 > 0;
-                message.edns = (flags & 4 > 0).then(|| {
-                    let mut edns = Edns::new();
-                    edns.set_max_payload(4_096).set_dnssec_ok(flags & 8 > 0);
-                    edns
-                });
-                let (bytes, mut reply) = (message.to_vec().expect("encodes"), Vec::new());
-                let source = SocketAddr::from((source, 5_353));
-                assert!(responder.answer_usual(&mut known, (&bytes, source.ip()), &mut reply), "{message}");
-                let Step::Reply(other) = responder.decide(bytes, source, Protocol::Udp) else { panic!("no reply") };
-                let read = |reply: &[u8]| Message::from_vec(reply).expect("a message");
-                assert_eq!(read(&reply), read(&other));
-                assert!(reply.len() <= other.len());
-            }
-        }
-        for other in
-            ["gone.shop.svc.clusterset.local.", "shop.svc.clusterset.local.", "reviews.shop.svc.cluster.local."]
-        {
-            let mut message = Message::query();
-            message.add_query(Query::query(Name::from_ascii(other).expect("a name"), RecordType::A));
-            let bytes = message.to_vec().expect("encodes");
-            assert!(!responder.answer_usual(&mut known, (&bytes, [10, 0, 0, 1].into()), &mut Vec::new()), "{other}");
         }
     }
 }

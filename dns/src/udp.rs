@@ -12,7 +12,6 @@ use tokio_util::task::TaskTracker;
 use tracing::debug;
 
 use crate::datagrams::{Incoming, Outgoing};
-use crate::known::KnownAddresses;
 use crate::responder::{Responder, Step};
 use crate::tcp::ERROR_PAUSE;
 
@@ -24,8 +23,7 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let socket = Arc::new(socket);
-    let (mut incoming, mut outgoing, mut known) =
-        (Incoming::of(&socket), Outgoing::default(), KnownAddresses::default());
+    let (mut incoming, mut outgoing) = (Incoming::of(&socket), Outgoing::default());
     // Asked here, too, because the branch below has no turn while there are always more datagrams.
     while !shutdown.is_cancelled() {
         let received = tokio::select! {
@@ -39,16 +37,9 @@ pub(crate) async fn serve(
             continue;
         }
         for (message, client) in incoming.iter() {
-            if responder.answer_usual(&mut known, (message, client.ip()), outgoing.next()) {
-                outgoing.add(client);
-                continue;
-            }
             match responder.decide(message.to_vec(), client, Protocol::Udp) {
                 Step::Silence => {}
-                Step::Reply(reply) => {
-                    *outgoing.next() = reply;
-                    outgoing.add(client);
-                }
+                Step::Reply(reply) => outgoing.add(reply, client),
                 Step::Forward(pending) => {
                     let (socket, responder, shutdown) = (socket.clone(), responder.clone(), shutdown.clone());
                     tasks.spawn(shutdown.run_until_cancelled_owned(async move {
