@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
+use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, Pod, is_loopback};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Connect;
@@ -32,22 +33,23 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admin::{AdminServer, AdminState};
-use crate::config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
-use crate::control::{self, ControlListener, ControlService, PlaintextCalls, RefusedSidecars};
+use crate::admin::{AdminServer, invite_sibling};
+use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, Named};
+use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
-use crate::fetch::{Fetched, Servers};
-use crate::kube::{self, InPod, LeaderInputs, Pod};
-use crate::live::{self, Live};
+use crate::kube::{self, InPod, LeaderInputs};
+use crate::live::Live;
 use crate::own_identity::OwnIdentity;
 use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers};
 use crate::plugins::Programs;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
+use crate::sidecars::{PlaintextCalls, RefusedSidecars};
+use crate::state::{AdminState, Fetched};
 use crate::telemetry::{Exposition, Telemetry};
 use crate::vips::{Places, Vips};
-use crate::{backups, ingress, plugins, probe, process, token_keys};
+use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys};
 
 /// A control message from a sidecar: questions or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
@@ -55,23 +57,27 @@ const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 /// The last services of a Kubernetes API, in the data directory.
 const CATALOG_FILE: &str = "catalog.json";
 
-/// Runs a gateway until it is told to stop by SIGTERM or SIGINT.
+/// Runs a gateway until SIGTERM or SIGINT. Blocks, for the same reason as [`isthmus_proxy::app::run`].
 ///
 /// # Errors
-/// What kept it from starting.
-pub async fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
+/// The reason why it did not start.
+pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(serve_until_signal(config, join, pod))
+}
+
+async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
     isthmus_proxy::net::accept::raise_file_limit();
     isthmus_proxy::net::copy::keep_freed_memory();
     let in_pod = pod.is_some();
-    let (told_to_stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
+    let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
     let tasks = TaskTracker::new();
-    tasks.spawn(process::cancel_on_signal(told_to_stop.clone()));
+    tasks.spawn(process::cancel_on_signal(stop.clone()));
     let started = tokio::select! {
         started = Box::pin(Gateway::start(Arc::new(config), join, pod, shutdown.clone())) => started,
-        () = told_to_stop.cancelled() => return Ok(()),
+        () = stop.cancelled() => return Ok(()),
     };
-    let gateway = started.inspect_err(|_| told_to_stop.cancel())?;
-    told_to_stop.cancelled().await;
+    let gateway = started.inspect_err(|_| stop.cancel())?;
+    stop.cancelled().await;
     tracing::info!("stopping");
     gateway.hand_over().await;
     if in_pod {
@@ -83,7 +89,7 @@ pub async fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<P
 }
 
 /// A running gateway.
-pub struct Gateway {
+struct Gateway {
     replica: Replica,
     parts: Parts,
     /// Stops the tasks that another gateway of the cluster can take over.
@@ -107,7 +113,7 @@ impl Gateway {
     ///
     /// # Errors
     /// What kept it from starting.
-    pub async fn start(
+    async fn start(
         config: Arc<GatewayConfig>,
         join: Option<BearerToken>,
         pod: Option<Pod>,
@@ -173,7 +179,7 @@ impl Gateway {
             opening_key: member.opening_key.clone(),
             pod: pod.clone(),
         };
-        live::start(&state, &parts.plane, &parts.tasks, &parts.shutdown);
+        own_telemetry::start(&state, &parts.plane, &parts.tasks, &parts.shutdown);
         parts.serve_gateways((east_west, named), watchers, &replica, &state);
         let leaving = parts.shutdown.child_token();
         if let Some(pod) = pod {
@@ -187,7 +193,7 @@ impl Gateway {
     }
 
     /// Lets another gateway lead the registry, if this one does, and write for the cluster. It serves on meanwhile.
-    pub async fn hand_over(&self) {
+    async fn hand_over(&self) {
         self.leaving.cancel();
         match self.replica.handle().hand_over().await {
             Ok(successor) => tracing::info!(successor, "another gateway leads the registry now"),
@@ -197,7 +203,7 @@ impl Gateway {
     }
 
     /// Lets what is under way finish, once it was told to shut down.
-    pub async fn finish(self) {
+    async fn finish(self) {
         let Parts { config, plane, tasks, shutdown, .. } = self.parts;
         shutdown.cancelled().await;
         tasks.close();
@@ -242,9 +248,12 @@ impl Parts {
         (source, catalog): (watch::Receiver<Arc<SourceState>>, watch::Receiver<Arc<LocalCatalog>>),
         leaving: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let inviting = pod.clone().invite(state.clone(), self.config.listen.east_west);
+        let (inviter, contact) = (state.clone(), self.config.listen.east_west);
+        let inviting = pod.clone().invite(Box::new(move |ttl| Box::pin(invite_sibling(inviter.clone(), contact, ttl))));
         self.tasks.spawn(leaving.clone().run_until_cancelled_owned(inviting));
-        pod.clone().serve_webhook(state.clone(), self.shutdown.clone()).await?;
+        if let Some(injector) = state.injector() {
+            injector.serve(self.shutdown.clone()).await?;
+        }
         let proxies = (&self.config.proxy_protocol.ingress[..], &self.config.trusted_proxies[..]);
         let unusable_secrets = match self.config.ingress {
             None => pod.serve_ingress(&self.plane, proxies, catalog, &self.tasks, &self.shutdown).await?,

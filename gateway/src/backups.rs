@@ -1,21 +1,18 @@
 //! Backups of the registry in files: one for an operator, or many by a schedule.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::backup::{self, Author, BackupError};
+use isthmus_api::time::moment;
+use isthmus_config::BackupSchedule;
+use isthmus_federation::backup::{self, Author, BackupError, write_file};
 use isthmus_identity::Recipient;
 use isthmus_model::name::Label;
 
-use crate::admin::AdminState;
-use crate::config::BackupSchedule;
-use crate::time::moment;
+use crate::state::AdminState;
 
-/// A backup is its operator's alone, sealed as it is.
-const FILE_MODE: u32 = 0o600;
 const EXTENSION: &str = "backup";
 /// How often to see whether a backup is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,29 +34,8 @@ pub(crate) fn seal(state: &AdminState, recipient: Recipient) -> Result<Vec<u8>, 
     backup::create(&registry, &author, recipient, SystemTime::now().into())
 }
 
-/// Writes a file that was not there, whole or not at all.
-///
-/// # Errors
-/// Those of the file system.
-pub(crate) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".new");
-    let draft = PathBuf::from(draft);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(FILE_MODE).open(&draft)?;
-    let written = file.write_all(content).and_then(|()| file.sync_all());
-    let linked = written.and_then(|()| match fs::hard_link(&draft, path) {
-        // Unlike a rename, a link replaces nothing. Some network file systems have no links.
-        Err(_) if !path.exists() => fs::rename(&draft, path),
-        linked => linked,
-    });
-    if draft.exists() {
-        fs::remove_file(&draft)?;
-    }
-    linked
-}
-
 /// Writes backups by a schedule, for ever. Gateways that do not keep the root's key write none.
-pub async fn keep(state: AdminState, schedule: BackupSchedule) {
+pub(crate) async fn keep(state: AdminState, schedule: BackupSchedule) {
     let mut told = String::new();
     loop {
         let (state, schedule) = (state.clone(), schedule.clone());
@@ -109,7 +85,7 @@ fn write_next(
     // Other systems do not allow colons in names. Gateways may share the directory.
     let at = moment(SystemTime::now().into()).replace(':', "-");
     let file = directory.join(format!("{at}-{gateway}.{EXTENSION}"));
-    write(&file, &sealed).map_err(failed)?;
+    write_file(&file, &sealed).map_err(failed)?;
     files.push(file.clone());
     let surplus = files.len().saturating_sub(schedule.keep);
     files.iter().take(surplus).try_for_each(fs::remove_file).map_err(failed)?;

@@ -5,25 +5,17 @@
 //! stream is attached and is the only one it can get certificates for.
 
 mod attach;
-mod attached;
 mod listener;
 mod module;
 mod observe;
-mod plaintext;
-mod refused;
 pub mod review;
 mod socket;
 mod warrant;
 
-use isthmus_model::plugin::PLUGINS_MAX;
-
 pub use attach::{ControlService, Inputs};
-pub use attached::{Attached, AttachedSidecar, Requirement};
+use isthmus_model::plugin::PLUGINS_MAX;
 pub use listener::ControlListener;
-pub use plaintext::PlaintextCalls;
-pub use refused::RefusedSidecars;
-pub use socket::{ControlSocketConfig, bind};
-pub use warrant::Users;
+pub use socket::bind;
 
 /// Calls at once on one connection: a sidecar has the stream by which it is attached, one for reports, and fetches the programs of its plug-ins.
 pub const STREAMS_PER_CONNECTION: u32 = 2 + PLUGINS_MAX as u32;

@@ -4,6 +4,8 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
+use isthmus_api::time::{CLOCKS_APART_MAX, apart, span};
+use isthmus_api::{ExplainRequest, Explanation, Proxy, Step, StepState};
 use isthmus_model::catalog::AppProtocol;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, NamespacedName};
@@ -11,9 +13,7 @@ use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, Probed};
 
-use crate::admin::Reading;
-use crate::admin::api::{ExplainRequest, Explanation, Proxy, Step, StepState};
-use crate::time::{CLOCKS_APART_MAX, apart, span};
+use crate::state::Reading;
 
 /// The status of a probe that lacks a token.
 const NO_TOKEN: u32 = 401;

@@ -16,26 +16,13 @@ use http::{HeaderName, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use isthmus_config::FetchHost;
 use isthmus_identity::tls::web_client_config;
 use isthmus_model::external::is_external;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-
-use problems::FetchProblems;
-
-use crate::config::FetchHost;
-use crate::plugins::Programs;
-
-/// The keys and programs that gateways fetch for objects. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct Fetched {
-    /// The programs of plug-ins.
-    pub(crate) programs: Programs,
-    /// Objects that go without.
-    pub(crate) problems: FetchProblems,
-}
 
 /// How long one answer may take, with the connection.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use ipnet::IpNet;
+use isthmus_config::Ingress;
 use isthmus_identity::{PublicCertificates, Reading};
 use isthmus_model::rules::http::Scheme;
 use isthmus_proxy::DataPlane;
@@ -16,8 +17,6 @@ use isthmus_proxy::net::accept::patiently;
 use isthmus_proxy::net::preface::LoadBalancers;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::config::Ingress;
 
 /// How often the certificates' files are looked at. A renewed one is there weeks before the old one ends.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

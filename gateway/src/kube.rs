@@ -4,7 +4,6 @@
 //! federation or joins it. `mcs` gives the federation's services an address in the cluster, and `dns` their names. The objects that they use are those of
 //! `deploy/chart`.
 
-mod corefile;
 mod dns;
 mod enroll;
 mod gateways;
@@ -19,69 +18,36 @@ mod properties;
 mod routes;
 mod siblings;
 mod status;
-mod stub_domains;
 mod webhook;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+pub use dns::look_up;
+pub use ingress::UnusableSecrets;
+pub use invite::CreateToken;
+use isthmus_config::{GatewayConfig, Pod};
 use isthmus_federation::dial::Siblings;
-use isthmus_model::name::{Label, TrustDomain};
+use isthmus_model::name::TrustDomain;
 use kube::{Client, Config};
-use serde_json::Value;
+pub use leader::LeaderInputs;
+use leader::{GATHER, Troubles};
+pub use outside::SERVICE as EAST_WEST_SERVICE;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+pub(crate) use webhook::NOT_JOINED;
+pub use webhook::{Injector, POD_BYTES_MAX};
 
-use crate::config::GatewayConfig;
 use crate::control::review::Reviewer;
 
-pub use dns::{ClusterDns, look_up};
-pub use enroll::{FOUNDER_MAP, JOIN_SECRET, TOKEN_KEY};
-pub use gateways::class as gateway_class;
-pub use ingress::UnusableSecrets;
-pub use inject::{OutboundPolicy, SIDECAR_CONTAINER, other_mesh, unsuitable};
-use leader::{GATHER, Troubles};
-pub use leader::{LEASE, LeaderInputs};
-pub use mcs::MANAGER;
-pub use outside::SERVICE as EAST_WEST_SERVICE;
-pub use routes::CONTROLLER;
-pub use webhook::{CONFIGURATION as WEBHOOK, INJECT_LABEL, POD_BYTES_MAX, PORT as WEBHOOK_PORT, add_sidecar};
-
-/// The namespace of everything that the chart creates.
-pub const NAMESPACE: &str = isthmus_sources::GATEWAY_NAMESPACE;
-/// Selects the objects that gateways write.
-pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
-/// Selects the gateways' pods.
-pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
 /// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn at the same moment that its pod is terminating, and
 /// need most of this time to stop sending it connections. Without open requests, it ends a second later.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(28);
 /// How long an answer of the API server may pause: longer than its bookmarks, which come every minute.
 const READ_WITHIN: Duration = Duration::from_secs(90);
-
-/// The pod, as the kubelet describes it on the command line.
-#[derive(Clone, Debug)]
-pub struct Pod {
-    /// Its name, which is the gateway's too.
-    pub name: Label,
-    /// Its address.
-    pub ip: IpAddr,
-    /// Its node's address.
-    pub node_ip: IpAddr,
-    /// The webhook's port.
-    pub webhook_port: u16,
-    /// The image of sidecars for new pods.
-    pub sidecar_image: Option<String>,
-    /// The Secrets for its registry, as in a pod's `imagePullSecrets`.
-    pub sidecar_pull_secrets: Value,
-    /// Which external hosts pods with a sidecar can call.
-    pub sidecar_outbound_policy: OutboundPolicy,
-    /// Whether pods with a sidecar are marked for Kiali.
-    pub sidecar_kiali_mark: bool,
-}
 
 /// A pod and what is known of its surroundings. Cheap to clone.
 #[derive(Clone)]
@@ -111,11 +77,6 @@ impl LastFailure {
         }
         is_new
     }
-}
-
-/// What the API server said, with its causes, which the client's own text leaves out.
-fn cause(error: kube::Error) -> String {
-    format!("{:#}", anyhow::Error::from(error))
 }
 
 impl InPod {

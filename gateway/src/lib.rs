@@ -1,11 +1,10 @@
-//! The east-west gateway, its admin API and the command line of `isthmus`.
+//! The east-west gateway and its admin API.
+//!
+//! [`app`] puts the modules together. Each uses only those on lower floors, which ARCHITECTURE.md shows.
 
 pub mod admin;
 pub mod app;
-pub mod backups;
-pub mod ca_files;
-pub mod cli;
-pub mod config;
+mod backups;
 pub mod control;
 mod dashboard;
 pub mod east_west;
@@ -13,18 +12,21 @@ mod explain;
 mod fetch;
 #[cfg(test)]
 mod fixture;
+mod http_server;
 pub mod ingress;
 pub mod kube;
 pub mod live;
 pub mod own_identity;
+mod own_telemetry;
 pub mod peers;
 mod plugins;
 pub mod probe;
 pub mod process;
 pub mod quotas;
 pub mod rotation;
+pub mod sidecars;
+pub mod state;
 pub mod telemetry;
-mod time;
 mod token_keys;
 pub mod vips;
-mod warnings;
+pub mod warnings;

@@ -4,23 +4,20 @@ mod events;
 mod first_seen;
 mod history;
 mod orders;
-mod own;
 pub mod prometheus;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use isthmus_model::telemetry::{Edge, Tally};
-use isthmus_proxy::DataPlane;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
-
 pub use events::Events;
 use first_seen::FirstSeen;
 use history::History;
 pub use history::{Observed, STEP, STEPS};
+use isthmus_model::telemetry::{Edge, Tally};
+use isthmus_proxy::DataPlane;
 pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
-pub use own::start;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often data planes report, unless somebody looks.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);

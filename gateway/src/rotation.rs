@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{Attached, Requirement};
+use crate::sidecars::{Attached, Requirement};
 
 /// How often the own part is looked at while there is one: sidecars answer within milliseconds.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);

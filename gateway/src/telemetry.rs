@@ -12,18 +12,19 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use cluster_info::ClusterInfo;
+use isthmus_config::Listen;
 use isthmus_model::health::Reach;
 use isthmus_proxy::metrics::Metrics;
-use isthmus_proxy::observe::exposition::expose;
+use isthmus_proxy::metrics::exposition::expose;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use replica_gauges::ReplicaGauges;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{AdminState, serve_http};
-use crate::config::Listen;
-use cluster_info::ClusterInfo;
-use replica_gauges::ReplicaGauges;
+use crate::http_server::serve_http;
+use crate::state::AdminState;
 
 /// Why a port did not open.
 #[derive(Debug, thiserror::Error)]

@@ -351,11 +351,11 @@ mod tests {
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::admin::fixture::World;
+    use crate::state::fixture::World;
 
     #[tokio::test]
     async fn an_address_that_cannot_be_listened_on_is_told_once() {
-        let view = World::new().state.snapshots;
+        let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let mut vips = Vips::limited(
             DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics),
@@ -404,7 +404,7 @@ mod tests {
     #[tokio::test]
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let plane = DataPlane::new(World::new().state.snapshots, None, LiveIdentity::new(), metrics);
+        let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let (mut vips, shutdown) = (Vips::limited(plane, Limits::REACHED_BY_STRANGERS), CancellationToken::new());
         let address = Loopback::block().address(1, 20_005);
         let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80))];
@@ -427,7 +427,7 @@ mod tests {
     #[tokio::test]
     async fn beyond_the_limit_the_lowest_addresses_are_served() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let plane = DataPlane::new(World::new().state.snapshots, None, LiveIdentity::new(), metrics);
+        let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let (mut vips, shutdown) = (Vips::limited(plane, Limits::REACHED_BY_STRANGERS), CancellationToken::new());
         let target: Target = ("shop/web".parse().expect("a name"), 80);
         // Nothing can be opened there.
@@ -451,7 +451,7 @@ mod tests {
     #[tokio::test]
     async fn of_many_addresses_that_cannot_be_listened_on_few_are_tried_again_until_one_can() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let plane = DataPlane::new(World::new().state.snapshots, None, LiveIdentity::new(), metrics);
+        let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let mut vips = Vips::limited(plane, Limits::REACHED_BY_STRANGERS);
         let wanted = |network: [u8; 3]| {
             let [a, b, c] = network;
@@ -488,7 +488,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_addresses_do_not_have_each_as_many_connections_as_a_listener_may() {
-        let view = World::new().state.snapshots;
+        let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
         let mut vips = Vips::limited(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });

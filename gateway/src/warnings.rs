@@ -14,10 +14,10 @@ const LINE_LEN_MAX: usize = 1_000;
 /// Those of this process, as the log is the process's too.
 static LAST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Takes lines of the log.
-pub(crate) struct Taker;
+/// A writer for the log that keeps its last lines.
+pub struct RecentWarnings;
 
-impl Write for Taker {
+impl Write for RecentWarnings {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = one_line(&line[..line.len().min(LINE_LEN_MAX)], false).trim_end().to_owned();
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -44,8 +44,9 @@ mod tests {
 
     #[test]
     fn only_the_last_ones_are_kept() {
-        (0..LINES_MAX + 7)
-            .for_each(|number| Taker.write_all(format!("{number} {}\n", "x".repeat(2_000)).as_bytes()).expect("room"));
+        (0..LINES_MAX + 7).for_each(|number| {
+            RecentWarnings.write_all(format!("{number} {}\n", "x".repeat(2_000)).as_bytes()).expect("room")
+        });
         let last = last();
         assert!(last.len() == LINES_MAX && last.iter().all(|line| line.len() <= LINE_LEN_MAX));
     }

@@ -26,25 +26,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use attempts::{Attempts, ControlAddr, Proof};
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::locality::Locality;
 use isthmus_model::locality::plan::LookupKey;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::registry::token::Digest;
 use isthmus_model::view::{Site, View};
+use modules::Attachment;
+pub use modules::GatewayModules;
+pub use observe::ProbeRequest;
+pub use plaintext::PlaintextClients;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use views::{Questions, Views};
 
 use crate::metrics::Metrics;
-use crate::pipeline::limit::federated::FederatedLimits;
-use crate::pipeline::probe::ProbeRequest;
-use attempts::{Attempts, ControlAddr, Proof};
-use modules::Attachment;
-pub use modules::GatewayModules;
-pub use plaintext::PlaintextClients;
-use views::{Questions, Views};
+use crate::rate_limit::federated::FederatedLimits;
+
+/// How long a request waits for a missing part of the view. The gateway answers from memory, so a longer
+/// wait means that it is gone.
+pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Questions queued for the agent. Without a gateway they stay there; requests that find
 /// the queue full wait as long as for an answer.

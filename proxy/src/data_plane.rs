@@ -15,22 +15,18 @@ use isthmus_model::telemetry::{Edge, Tally};
 use isthmus_model::view::{Service, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-use crate::agent::AgentHandle;
+use crate::agent::{ANSWER_WITHIN, AgentHandle};
 use crate::metrics::Metrics;
 use crate::net::limits::ClientLimits;
 use crate::observe::Observer;
 use crate::observe::peer::WorkloadNames;
 use crate::observe::telemetry::Telemetry;
-use crate::pipeline::limit::RateLimiter;
-use crate::pipeline::limit::federated::FederatedLimits;
 use crate::plugins::Plugins;
+use crate::rate_limit::RateLimiter;
+use crate::rate_limit::federated::FederatedLimits;
 use crate::upstream::balance::Balancer;
 use crate::upstream::over_tls::TlsApplications;
 use crate::upstream::{application, session};
-
-/// How long a request waits for a missing part of the view. The gateway answers from memory, so a longer
-/// wait means that it is gone.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Copies of requests under way, each with up to 64 KiB of body. Beyond it, requests are not copied.
 const COPIES_MAX: usize = 256;
@@ -91,6 +87,16 @@ struct Shared {
     federated_limits: FederatedLimits,
 }
 
+/// The settings in which the data planes of sidecars and gateways differ.
+#[derive(Default)]
+struct Options {
+    demand: Option<Demand>,
+    agent: Option<AgentHandle>,
+    names: Option<WorkloadNames>,
+    place: Place,
+    clients: Option<ClientLimits>,
+}
+
 impl DataPlane {
     /// A data plane over `view`. `demand` is `None` where the view is complete.
     #[must_use]
@@ -100,7 +106,7 @@ impl DataPlane {
         identity: LiveIdentity,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self::with(view, (demand, None), identity, (metrics, None), (ClientLimits::DEFAULT, Place::default()))
+        Self::with(view, identity, metrics, Options { demand, ..Options::default() })
     }
 
     /// The data plane of a gateway, with limits for clients without a sidecar.
@@ -111,24 +117,19 @@ impl DataPlane {
         metrics: Arc<Metrics>,
         clients: ClientLimits,
     ) -> Self {
-        Self::with(view, (None, None), identity, (metrics, None), (clients, Place::default()))
+        Self::with(view, identity, metrics, Options { clients: Some(clients), ..Options::default() })
     }
 
     /// The data plane of a sidecar at `place`.
     #[must_use]
     pub fn of_sidecar(agent: &AgentHandle, metrics: Arc<Metrics>, place: Place, names: Option<WorkloadNames>) -> Self {
         let AgentHandle { view, demand, identity, .. } = agent.clone();
-        let agent = (Some(demand), Some(agent.clone()));
-        Self::with(view, agent, identity, (metrics, names), (ClientLimits::DEFAULT, place))
+        let options = Options { demand: Some(demand), agent: Some(agent.clone()), names, place, clients: None };
+        Self::with(view, identity, metrics, options)
     }
 
-    fn with(
-        view: watch::Receiver<Arc<View>>,
-        (demand, agent): (Option<Demand>, Option<AgentHandle>),
-        identity: LiveIdentity,
-        (metrics, names): (Arc<Metrics>, Option<WorkloadNames>),
-        (clients, place): (ClientLimits, Place),
-    ) -> Self {
+    fn with(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>, options: Options) -> Self {
+        let Options { demand, agent, names, place, clients } = options;
         let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
         let balancer = Balancer::new(metrics.clone(), place);
         let applications = application::Pool::default();
@@ -141,7 +142,7 @@ impl DataPlane {
             agent,
             identity,
             metrics,
-            clients,
+            clients: clients.unwrap_or(ClientLimits::DEFAULT),
             balancer,
             observer,
             calls,

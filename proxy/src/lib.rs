@@ -20,6 +20,7 @@ pub mod observe;
 pub mod pipeline;
 pub mod plugins;
 pub mod probes;
+mod rate_limit;
 pub mod redirect;
 mod seldom;
 mod status;

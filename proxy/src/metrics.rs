@@ -3,6 +3,8 @@
 //! Labels are bounded: services and clusters are names that the registry admitted, codes are five classes,
 //! reasons are enums. A peer can choose no label freely.
 
+pub mod exposition;
+
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -4,7 +4,6 @@
 //! attempt that reaches it, with `reporter="destination"`. A gateway that passes a session on unopened reports nothing.
 
 mod access_log;
-pub mod exposition;
 pub(crate) mod flow;
 pub(crate) mod pairs;
 pub mod peer;

@@ -22,13 +22,13 @@ use isthmus_model::plugin::Plugin;
 use isthmus_model::registry::token::Digest;
 use isthmus_model::tenancy::SharedLimit;
 use isthmus_model::view::View;
+use isthmus_wire::plugin::Call;
 use link::Link;
 use metrics::PluginMetrics;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::data_plane::DataPlane;
 use crate::fair_queue::FairQueue;
 
 /// How long a request waits for a plug-in that is starting. After a failure, that takes a fraction.
@@ -42,6 +42,19 @@ const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins"
 pub trait Modules: Send + Sync + 'static {
     /// The program with this SHA-256.
     fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>>;
+}
+
+/// Makes a plug-in's own request, and sends the answer over the link. The number is that of the stream which asked.
+pub(crate) type MakeCall = Arc<dyn Fn(Arc<Link>, u32, Call) + Send + Sync>;
+
+/// Starts the processes of plug-ins.
+#[derive(Clone)]
+pub(crate) struct Launcher {
+    pub(crate) plugins: Plugins,
+    pub(crate) modules: Arc<dyn Modules>,
+    /// The memory limit of each process, in bytes.
+    pub(crate) memory_max: u64,
+    pub(crate) make_call: MakeCall,
 }
 
 /// The plug-ins of a data plane. Clones share them.
@@ -90,8 +103,6 @@ pub struct PluginState {
 pub(crate) struct Running {
     pub(crate) name: NamespacedName,
     pub(crate) plugin: Arc<Plugin>,
-    /// The memory that its process may have.
-    memory_max: u64,
     state: watch::Receiver<State>,
 }
 
@@ -130,16 +141,11 @@ struct Kept {
 }
 
 impl Kept {
-    fn start(
-        plane: &DataPlane,
-        (modules, memory_max): (&Arc<dyn Modules>, u64),
-        name: &NamespacedName,
-        plugin: &Arc<Plugin>,
-    ) -> Self {
+    fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>) -> Self {
         let (publish, state) = watch::channel(State::Starting);
-        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), memory_max, state });
+        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), state });
         let retired = CancellationToken::new();
-        tokio::spawn(process::keep(plane.clone(), modules.clone(), running.clone(), publish, retired.clone()));
+        tokio::spawn(process::keep(launcher.clone(), running.clone(), publish, retired.clone()));
         Self { running, _wanted: retired.drop_guard() }
     }
 }
@@ -254,15 +260,13 @@ impl Versions {
     }
 }
 
-impl DataPlane {
-    /// Runs the plug-ins that `wanted` finds in the view, as long as the view goes on. The process of each may have `memory_max` bytes.
-    pub async fn run_plugins(
+impl Launcher {
+    /// Runs the plug-ins that `wanted` finds in the view, as long as the view goes on.
+    pub(crate) async fn run(
         &self,
-        modules: Arc<dyn Modules>,
-        memory_max: u64,
+        mut view: watch::Receiver<Arc<View>>,
         wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
     ) {
-        let mut view = self.watch();
         let mut kept: BTreeMap<NamespacedName, Versions> = BTreeMap::new();
         // Requests may have passed without plug-ins that are not in the first view from a gateway.
         let mut is_known = false;
@@ -273,12 +277,12 @@ impl DataPlane {
                 kept.retain(|name, _| {
                     let is_wanted = wanted.contains_key(name);
                     if !is_wanted {
-                        self.plugins().metrics().forget(name);
+                        self.plugins.metrics().forget(name);
                     }
                     is_wanted
                 });
                 for (name, plugin) in &wanted {
-                    let start = || Kept::start(self, (&modules, memory_max), name, plugin);
+                    let start = || Kept::start(self, name, plugin);
                     let Some(versions) = kept.get_mut(name) else {
                         let (present, next) = if is_known { (None, Some(start())) } else { (Some(start()), None) };
                         kept.insert(name.clone(), Versions { present, next });
@@ -293,9 +297,9 @@ impl DataPlane {
             is_known |= !current.roots.is_empty();
             // From before they are looked at.
             let mut changes: Vec<_> = kept.values().map(Versions::changed).collect();
-            if self.plugins().current().is_some() || !kept.is_empty() {
+            if self.plugins.current().is_some() || !kept.is_empty() {
                 kept.values_mut().for_each(Versions::turn);
-                self.plugins().publish(&kept);
+                self.plugins.publish(&kept);
             }
             let any_change = std::future::poll_fn(|cx| {
                 let is_ready = changes.iter_mut().any(|change| Pin::new(change).poll(cx).is_ready());

@@ -23,10 +23,10 @@ use crate::agent::AgentState;
 use crate::http::server::Answering;
 use crate::http::{Body, Received, h1};
 use crate::metrics::Metrics;
+use crate::metrics::exposition::expose;
 use crate::net::accept::accept_each;
 use crate::net::limits::{ConnectionLimit, Limits};
 use crate::net::socket::{Prefixed, Stream};
-use crate::observe::exposition::expose;
 use crate::probes::Probes;
 
 /// Concurrent connections: a scraper, a prober, a person, and many times as many. Above it, the oldest is closed, so that

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, SystemTime};
 
-use isthmus_gateway::ca_files::{RequestsFile, Signed, SignedFile};
+use isthmus_api::ca_files::{RequestsFile, Signed, SignedFile};
 use isthmus_identity::RootAuthority;
 use isthmus_model::spiffe::SpiffeId;
 use serde_json::Value;

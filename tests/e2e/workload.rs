@@ -1,9 +1,8 @@
 //! Workloads: an application process, a sidecar process beside it, and the manifests that tell of them.
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
+use std::{fs, io};
 
 use isthmus_tests::harness::{Process, http, wait_until};
 use serde_json::Value;

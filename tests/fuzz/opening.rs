@@ -1,7 +1,8 @@
 //! Fuzzes protocol detection from the first bytes of a connection.
 
 use bolero::check;
-use isthmus_proxy::pipeline::classify::{Protocol, protocol};
+use isthmus_proxy::http::server::Protocol;
+use isthmus_proxy::pipeline::classify::protocol;
 
 use crate::bends::{Bends, corpus};
 

@@ -14,7 +14,7 @@ const MAIN_LINES_MAX: usize = 40;
 /// Names that say nothing about what is inside.
 const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager", "managers", "common", "misc"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &[&str]); 12] = [
+const ALLOWED: [(&str, &[&str]); 15] = [
     ("isthmus-model", &[]),
     ("isthmus-wire", &["isthmus-model"]),
     ("isthmus-identity", &["isthmus-model"]),
@@ -23,8 +23,9 @@ const ALLOWED: [(&str, &[&str]); 12] = [
     ("isthmus-proxy", &["isthmus-model", "isthmus-wire", "isthmus-identity"]),
     ("isthmus-wasm", &["isthmus-wire"]),
     ("isthmus-federation", &["isthmus-model", "isthmus-wire", "isthmus-identity"]),
+    ("isthmus-api", &["isthmus-model", "isthmus-identity"]),
     (
-        "isthmus-gateway",
+        "isthmus-config",
         &[
             "isthmus-model",
             "isthmus-wire",
@@ -35,8 +36,45 @@ const ALLOWED: [(&str, &[&str]); 12] = [
             "isthmus-federation",
         ],
     ),
-    ("isthmus-demo", &["isthmus-gateway", "isthmus-identity", "isthmus-model", "isthmus-proxy", "isthmus-sources"]),
-    ("isthmus", &["isthmus-gateway", "isthmus-demo"]),
+    (
+        "isthmus-cli",
+        &[
+            "isthmus-api",
+            "isthmus-config",
+            "isthmus-model",
+            "isthmus-identity",
+            "isthmus-sources",
+            "isthmus-proxy",
+            "isthmus-federation",
+        ],
+    ),
+    (
+        "isthmus-gateway",
+        &[
+            "isthmus-api",
+            "isthmus-config",
+            "isthmus-model",
+            "isthmus-wire",
+            "isthmus-identity",
+            "isthmus-sources",
+            "isthmus-dns",
+            "isthmus-proxy",
+            "isthmus-federation",
+        ],
+    ),
+    (
+        "isthmus-demo",
+        &[
+            "isthmus-api",
+            "isthmus-cli",
+            "isthmus-config",
+            "isthmus-identity",
+            "isthmus-model",
+            "isthmus-proxy",
+            "isthmus-sources",
+        ],
+    ),
+    ("isthmus", &["isthmus-cli", "isthmus-gateway", "isthmus-demo"]),
     ("isthmus-tests", &[]),
 ];
 /// Folders of `federation/src`, and those whose code each may use beside its own.

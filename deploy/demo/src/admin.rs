@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
+use isthmus_api::{Clusters, Grant, Invitation, Services, Status, TokenCreated, TokenRequest, Tokens};
+use isthmus_cli::client::{AdminAddress, AdminClient};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::spiffe::WorkloadName;
 use serde::de::DeserializeOwned;
 
 use super::layout::{Cluster, NAMESPACE, Workload, service_name};
-use isthmus_gateway::admin::api::{
-    Clusters, Grant, Invitation, Problems, Services, Status, TokenCreated, TokenRequest, Tokens,
-};
-use isthmus_gateway::cli::client::{AdminAddress, AdminClient};
 
 /// A join token is used at once.
 const JOIN_TTL: Duration = Duration::from_secs(600);
@@ -44,11 +42,6 @@ impl Admin {
     /// Every service that the gateway knows.
     pub(super) async fn services(&self) -> anyhow::Result<Services> {
         self.read("/v1/services").await
-    }
-
-    /// What is wrong with the cluster's manifests.
-    pub(super) async fn problems(&self) -> anyhow::Result<Problems> {
-        self.read("/v1/problems").await
     }
 
     /// The tokens on record.

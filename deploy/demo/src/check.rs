@@ -1,84 +1,47 @@
-//! `isthmus demo --check`: the scripted tour. Each step says what it saw and how long it took; the first that
-//! fails ends the tour.
-//!
-//! Steps wait for conditions with a deadline, never for a time. The demo's own processes are killed with
-//! SIGKILL, as crashes do, and started again with the same command lines and directories. Any other process
-//! that ends in the meantime fails the tour too.
+//! `isthmus demo --check`: a smoke test of an installed binary. The clusters have joined, names resolve, and calls and
+//! connections arrive. Failures and recovery are tested in `tests/e2e`.
 
 mod call;
-mod catalog;
 mod dns;
-mod freeze;
-mod gateway_loss;
-mod load;
-mod local_loss;
 mod names;
-mod quorum_loss;
-mod region_loss;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
-use futures_util::future::try_join_all;
+use anyhow::{Context, ensure};
 
 use super::admin::Admin;
-use super::layout::{Cluster, Layout, Workload, authority, service, service_name};
+use super::layout::{Cluster, Layout, authority, service, service_name};
 use super::notice::print;
 use super::patience::until;
-use super::processes::{Fleet, Name, Role};
-use super::programs::Programs;
+use super::processes::Fleet;
 use super::{http, start};
 
 /// How long a change of the federation may take to show: an election and a few health intervals.
 const SETTLED_WITHIN: Duration = Duration::from_secs(20);
-/// Requests of steady traffic that tell a state from a coincidence: half a second of it.
-const REQUESTS_TELLING: usize = 25;
 
 /// What a step can use.
 #[derive(Clone, Copy)]
-struct Tour<'a> {
+struct Check<'a> {
     layout: &'a Layout,
     fleet: &'a Fleet,
-    programs: &'a Programs,
 }
 
-/// Runs the tour.
+/// Runs the check.
 ///
 /// # Errors
 /// The step that failed, and why.
-pub(super) async fn run(layout: &Layout, fleet: &Fleet, programs: &Programs, ready: Duration) -> anyhow::Result<()> {
+pub(super) async fn run(layout: &Layout, fleet: &Fleet, ready: Duration) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let tour = Tour { layout, fleet, programs };
+    let check = Check { layout, fleet };
     print(format_args!("ready    {:>6} ms", ready.as_millis()))?;
-    tour.step("join", tour.join()).await?;
-    tour.step("resolve", names::resolve(tour)).await?;
-    tour.step("call", tour.call()).await?;
-    tour.step("tcp", tour.tcp()).await?;
-    tour.step("export", catalog::export(tour)).await?;
-    tour.step("broken manifest", catalog::broken(tour)).await?;
-    tour.step("kill an application", local_loss::application(tour)).await?;
-    tour.step("kill a sidecar", local_loss::sidecar(tour)).await?;
-    tour.step("kill a gateway", gateway_loss::gateway(tour)).await?;
-    tour.step("kill the leader", gateway_loss::leader(tour)).await?;
-    tour.step("kill a region", region_loss::region(tour)).await?;
-    tour.step("kill two gateways", quorum_loss::quorum(tour)).await?;
-    tour.step("freeze a gateway", freeze::gateway(tour)).await?;
+    check.step("join", check.join()).await?;
+    check.step("resolve", names::resolve(check)).await?;
+    check.step("call", check.call()).await?;
+    check.step("tcp", check.tcp()).await?;
     print(format_args!("all steps passed in {:.1} s", begun.elapsed().as_secs_f64()))
 }
 
-/// Waits until a sidecar is attached to a gateway.
-async fn sidecar_attached(workload: &Workload) -> anyhow::Result<()> {
-    let address = workload.status();
-    let what = format!("the sidecar of {} in {} to attach", workload.service.name, workload.cluster);
-    until(SETTLED_WITHIN, &what, async || {
-        let metrics = http::get(address, &address.to_string(), "/metrics").await?.text()?;
-        ensure!(metrics.lines().any(|line| line == "isthmus_agent_attached 1"), "it is not attached");
-        Ok(())
-    })
-    .await
-}
-
-impl Tour<'_> {
+impl Check<'_> {
     async fn step(&self, what: &str, step: impl Future<Output = anyhow::Result<String>>) -> anyhow::Result<()> {
         let begun = Instant::now();
         let done = tokio::select! {
@@ -157,69 +120,4 @@ impl Tour<'_> {
         }
         Ok(format!("\"{connected}\" by CONNECT, \"{direct}\" at {vip}"))
     }
-
-    /// Kills a cluster's gateway.
-    async fn kill_gateway(&self, cluster: &Cluster) -> anyhow::Result<()> {
-        self.fleet.kill(Name { cluster: cluster.name, role: Role::Gateway }).await
-    }
-
-    /// Starts a cluster's gateway again with its directory, and waits until it is ready.
-    async fn restart_gateway(&self, cluster: &Cluster) -> anyhow::Result<()> {
-        let (name, program) = self.programs.gateway(cluster);
-        self.fleet.start(name, &program)?;
-        start::gateway_ready(cluster).await
-    }
-
-    async fn kill_app(&self, workload: &Workload) -> anyhow::Result<()> {
-        self.fleet.kill(Name { cluster: workload.cluster, role: Role::App(workload.service.name) }).await
-    }
-
-    fn restart_app(&self, cluster: &Cluster, workload: &Workload) -> anyhow::Result<()> {
-        let (name, program) = self.programs.app(cluster, workload);
-        self.fleet.start(name, &program)
-    }
-
-    async fn kill_sidecar(&self, workload: &Workload) -> anyhow::Result<()> {
-        self.fleet.kill(Name { cluster: workload.cluster, role: Role::Sidecar(workload.service.name) }).await
-    }
-
-    fn restart_sidecar(&self, cluster: &Cluster, workload: &Workload) -> anyhow::Result<()> {
-        let (name, program) = self.programs.sidecar(cluster, workload);
-        self.fleet.start(name, &program)
-    }
-
-    /// Waits until the whole federation is as it was at the start.
-    async fn whole_again(&self) -> anyhow::Result<()> {
-        until(SETTLED_WITHIN, "the clusters to know all of each other again", async || {
-            start::is_complete(self.layout).await
-        })
-        .await?;
-        // One that is between two attempts cannot ask for a service that it did not use before.
-        try_join_all(self.layout.clusters.iter().flat_map(|cluster| &cluster.workloads).map(sidecar_attached)).await?;
-        Ok(())
-    }
-
-    /// Waits until new traffic of `load` comes from `cluster` too.
-    async fn traffic_from(&self, load: &load::Load, cluster: &str) -> anyhow::Result<()> {
-        let since = tokio::time::Instant::now();
-        until(SETTLED_WITHIN, &format!("traffic of {cluster}"), async || load.since(since).ensure_from(cluster, 1))
-            .await
-    }
-
-    /// Waits until half a second of new traffic of `load` comes from others than `cluster`.
-    async fn traffic_without(&self, load: &load::Load, cluster: &str) -> anyhow::Result<()> {
-        until(SETTLED_WITHIN, &format!("traffic without {cluster}"), async || {
-            load.latest(REQUESTS_TELLING).ensure_without(cluster, REQUESTS_TELLING)
-        })
-        .await
-    }
-}
-
-/// That a step's traffic came through unharmed.
-async fn unharmed(load: load::Load) -> anyhow::Result<load::Report> {
-    let report = load.finish().await?;
-    if report.answered() < REQUESTS_TELLING {
-        bail!("too little traffic to tell: {report}");
-    }
-    Ok(report)
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use isthmus_config::GatewayConfig;
 use isthmus_proxy::config::INBOUND_PORT;
 
 use super::layout::{Cluster, Layout, Workload};
-use isthmus_gateway::config::GatewayConfig;
 
 /// Secrets lie beside what is not secret: the whole directory is its owner's.
 pub(super) const DIRECTORY_MODE: u32 = 0o700;

@@ -6,10 +6,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use isthmus_config::GatewayConfig;
 use isthmus_model::name::ServiceName;
 use isthmus_proxy::config::{INBOUND_PORT, OUTBOUND_PORT};
-
-use isthmus_gateway::config::GatewayConfig;
 
 /// The federation's domain.
 pub(super) const FEDERATION: &str = "acme.mesh";

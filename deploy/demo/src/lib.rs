@@ -2,7 +2,7 @@
 //! application ([`sample`]).
 //!
 //! [`layout`] says what is where, [`files`] writes it down, [`programs`] has the command lines, [`start`] brings
-//! everything up in order, and [`processes`] takes it down again. [`check`] is the scripted tour. The demo is
+//! everything up in order, and [`processes`] takes it down again. [`check`] is the smoke test. The demo is
 //! made of what an operator has too: the same commands, configuration files, tokens and admin socket.
 
 mod admin;
@@ -26,15 +26,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use isthmus_gateway::cli::{CliError, Extension, Logged, serving};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-
 use claim::Claim;
+use isthmus_cli::{CliError, Extension, Logged};
 use layout::{CLUSTERS, Layout};
 use notice::{notice, print};
 use processes::Fleet;
 use programs::Programs;
 use state_dir::StateDir;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// For the command's help.
 const EXAMPLES: &str = "\
@@ -43,7 +43,7 @@ Examples:
   isthmus demo
   # The same with a state that is kept, and found again by the next start
   isthmus demo --state-dir ./demo
-  # The scripted tour: join, resolve, call, kill, recover; fails if anything does
+  # A smoke test: join, resolve and call, then stop
   isthmus demo --check";
 
 /// The first third octet: below are addresses that machines use themselves.
@@ -66,10 +66,10 @@ impl Extension for Commands {
     fn run(self) -> Result<(), CliError> {
         match self {
             Self::SampleApp(Logged { args, log }) => {
-                log.start()?;
-                Ok(serving()?.block_on(sample::run(args))?)
+                log.start(std::io::sink)?;
+                Ok(Runtime::new()?.block_on(sample::run(args))?)
             }
-            Self::Demo(args) => Ok(serving()?.block_on(run(args))?),
+            Self::Demo(args) => Ok(Runtime::new()?.block_on(run(args))?),
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct Args {
     /// Where its state goes and stays; default: a new directory that is removed at the end
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// Run the scripted tour, then stop
+    /// Check that names resolve and calls arrive, then stop
     #[arg(long)]
     check: bool,
     /// Use 127.0.N.0/24 and 127.N.0.0/16, and the two blocks that follow, so that demos can run side by side
@@ -93,10 +93,10 @@ pub struct Args {
     address_block: u8,
 }
 
-/// Runs the demo until it is told to stop, or until the tour is over.
+/// Runs the demo until it is told to stop, or until the check is over.
 ///
 /// # Errors
-/// What kept it from starting, or what failed on the tour. No process is left behind either way.
+/// What kept it from starting, or what failed in the check. No process is left behind either way.
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut stop = StopSignals::listen()?;
     let programs = Programs::find()?;
@@ -115,16 +115,16 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     ended
 }
 
-/// A tour that is cut short did not succeed.
+/// A check that is cut short did not succeed.
 fn stopped(name: &str, check: bool) -> anyhow::Result<()> {
     notice(format_args!("{name}, stopping"));
-    if check { bail!("the tour was interrupted by {name}") } else { Ok(()) }
+    if check { bail!("the check was interrupted by {name}") } else { Ok(()) }
 }
 
 async fn play(layout: &Layout, fleet: &Fleet, programs: &Programs, check: bool) -> anyhow::Result<()> {
     let ready = bring_up(layout, fleet, programs).await?;
     if check {
-        return Box::pin(check::run(layout, fleet, programs, ready)).await;
+        return Box::pin(check::run(layout, fleet, ready)).await;
     }
     print(guide::render(layout, fleet, programs, ready))?;
     let deaths = async {

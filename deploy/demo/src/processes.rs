@@ -167,23 +167,6 @@ impl Fleet {
         self.lock().get(&name).and_then(|running| running.child.id())
     }
 
-    /// Sends a signal to a process, if it runs.
-    pub(super) fn signal(&self, name: Name, signal: Signal) {
-        if let Some(running) = self.lock().get(&name) {
-            running.signal(signal);
-        }
-    }
-
-    /// Kills a process with SIGKILL, as a crash would, and waits for its end.
-    ///
-    /// # Errors
-    /// When it does not run.
-    pub(super) async fn kill(&self, name: Name) -> anyhow::Result<()> {
-        // Taken out first: this end is no unexpected one.
-        let mut running = self.lock().remove(&name).with_context(|| format!("{name} does not run"))?;
-        running.child.kill().await.with_context(|| format!("cannot kill {name}"))
-    }
-
     /// Waits until a process ends that was not meant to.
     ///
     /// # Errors
@@ -258,7 +241,7 @@ mod tests {
         let fleet = Fleet::default();
         fleet.start(SLEEPER, &shell(dir.path().join("a"), "exec sleep 600")).expect("starts");
         fleet.start(STUBBORN, &shell(dir.path().join("b"), "exec sleep 600")).expect("starts");
-        fleet.signal(STUBBORN, Signal::STOP);
+        fleet.lock()[&STUBBORN].signal(Signal::STOP);
         let pids = [SLEEPER, STUBBORN].map(|name| fleet.pid(name).expect("runs"));
         fleet.stop().await;
         for pid in pids {
@@ -268,12 +251,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unexpected_end_is_told_with_its_last_words_and_an_expected_one_is_not() {
+    async fn an_exit_is_reported_with_the_end_of_the_log() {
         let dir = tempfile::tempdir().expect("a directory");
         let fleet = Fleet::default();
-        fleet.start(SLEEPER, &shell(dir.path().join("a"), "exec sleep 600")).expect("starts");
-        fleet.kill(SLEEPER).await.expect("runs");
-        assert!(fleet.kill(SLEEPER).await.is_err(), "it ran once");
         fleet.start(STUBBORN, &shell(dir.path().join("b"), "echo no disk; exit 7")).expect("starts");
         let death = fleet.death().await.expect("told");
         assert_eq!(death.name, STUBBORN);

@@ -16,12 +16,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
+use call::Call;
 use isthmus_model::name::{ClusterName, Label};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-
-use call::Call;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

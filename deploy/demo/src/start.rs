@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::{try_join, try_join_all};
+use isthmus_api::{Clusters, Grant, Seat, TokenState, Tokens};
 use isthmus_identity::BearerToken;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
@@ -18,7 +19,6 @@ use super::patience::until;
 use super::processes::Fleet;
 use super::programs::Programs;
 use super::{files, http};
-use isthmus_gateway::admin::api::{Clusters, Grant, Seat, TokenState, Tokens};
 
 /// How long one part may take to get ready, on a machine that is busy with other things. Usually the whole
 /// demo is ready within five seconds.
@@ -117,8 +117,7 @@ fn has_token(workload: &Workload, known: &Tokens) -> bool {
     let Ok(token) = text.parse::<BearerToken>() else { return false };
     let grant = Grant::Workload { workload: workload_name(workload) };
     let until = UnixMillis::from(std::time::SystemTime::now()).saturating_add(TOKEN_LIFE_MIN);
-    let works =
-        |record: &&isthmus_gateway::admin::api::Token| record.state == TokenState::Open && record.expires_at > until;
+    let works = |record: &&isthmus_api::Token| record.state == TokenState::Open && record.expires_at > until;
     known.tokens.iter().filter(works).any(|record| record.id == token.id && record.grant == grant)
 }
 
@@ -172,10 +171,10 @@ fn missing<'a>(layout: &'a Layout, offering: &[ClusterName], service: &str) -> O
 mod tests {
     use std::net::Ipv4Addr;
 
+    use isthmus_api as api;
     use isthmus_model::locality::Proximity;
 
     use super::*;
-    use isthmus_gateway::admin::api;
 
     fn cluster(name: &str, reach: Reach, seat: Seat) -> api::Cluster {
         let gateway = api::Gateway {

@@ -7,8 +7,11 @@
 //!
 //! [`crate::member::restore::restore`] starts a gateway from an image.
 
+mod file;
+
 use std::io::{self, BufReader, Read, Write};
 
+pub use file::write_file;
 use isthmus_identity::{ArchiveReader, ArchiveWriter, IdentityError, OpeningKey, Recipient, RootAuthority};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;

@@ -7,12 +7,13 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use isthmus_api as api;
 use isthmus_federation::backup::BackupError;
 use isthmus_identity::Recipient;
 
 use super::failure::{Failure, read_json};
-use super::{AdminState, api};
 use crate::backups::seal;
+use crate::state::AdminState;
 
 /// `POST /v1/backup`.
 pub(super) async fn create(

@@ -3,7 +3,6 @@
 //! Where the next root comes from is in `next_root`. Everything after the beginning is agreed step by step, so that any
 //! gateway of an administering cluster can be asked to go on.
 
-pub mod api;
 mod next_root;
 mod routes;
 mod view;
@@ -11,15 +10,15 @@ mod view;
 use std::time::SystemTime;
 
 use axum::http::StatusCode;
+use isthmus_api::ca as api;
 use isthmus_federation::ProposeError;
 use isthmus_model::command::{Command, Outcome, Refusal};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::trust::{Phase, Root};
-
-use super::AdminState;
-use super::failure::Failure;
-
 pub(super) use routes::{changes, reads};
+
+use super::failure::Failure;
+use crate::state::AdminState;
 
 /// Begins a rotation to `next`, unless one is under way.
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, Failure> {

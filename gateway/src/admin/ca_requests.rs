@@ -6,118 +6,27 @@
 use std::time::SystemTime;
 
 use axum::http::StatusCode;
+use isthmus_api::ca_files::Signed;
+use isthmus_api::{CaIssued, CaRequests};
 use isthmus_identity::check_issued;
 use isthmus_model::command::{Command, Outcome};
-use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::admission::DER_LEN_MAX;
-use isthmus_model::registry::node::{Node, NodeId, Requests};
-use isthmus_model::registry::token::Digest;
-use isthmus_model::registry::trust::{Custody, Trust};
+use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::trust::Trust;
 use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::time::UnixMillis;
-use serde::{Deserialize, Serialize};
 
-use super::AdminState;
 use super::failure::Failure;
-use super::view::Reading;
-use crate::ca_files::Signed;
+use crate::state::{AdminState, Reading, is_offline};
 
 /// The largest answer: two certificates of the registry's limit, in hexadecimal digits, and the names around them.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;
 
-/// What waits for the root that signs at present.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CaRequests {
-    /// The federation.
-    pub federation: FederationDomain,
-    /// SHA-256 of the root's key (SPKI).
-    pub root: Digest,
-    /// Whether the root's key is with an operator. If not, voters sign by themselves.
-    pub offline: bool,
-    /// What waits, the longest first.
-    pub requests: Vec<CaRequest>,
-}
-
-/// One gateway's requests.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CaRequest {
-    /// The gateway's number.
-    pub node: NodeId,
-    /// Its cluster.
-    pub cluster: ClusterName,
-    /// Its name.
-    pub gateway: Label,
-    /// Since when it waits.
-    pub since: UnixMillis,
-    /// How long that is, in milliseconds.
-    pub waiting_ms: u64,
-    /// When its present certificates end; null for a gateway that is joining.
-    pub certificates_end: Option<UnixMillis>,
-    /// What it asks for.
-    pub requests: Requests,
-}
-
-/// An answer that was taken.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CaIssued {
-    /// The gateway's number.
-    pub node: NodeId,
-    /// Its cluster.
-    pub cluster: ClusterName,
-    /// Its name.
-    pub gateway: Label,
-    /// False when it had been answered before.
-    pub changed: bool,
-    /// When the certificates end.
-    pub certificates_end: UnixMillis,
-}
-
-/// How the certificates of the gateway that is asked, and of all others, stand.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issuance {
-    /// Whether the root's key is with an operator; null before this gateway has heard of its federation.
-    pub offline: Option<bool>,
-    /// Gateways that wait for the root.
-    pub waiting: usize,
-    /// How long the first of them waits, in milliseconds.
-    pub longest_wait_ms: Option<u64>,
-    /// When this gateway's own certificates end.
-    pub own_certificates_end: Option<UnixMillis>,
-}
-
 impl Reading {
-    fn waiting(&self) -> Vec<CaRequest> {
-        let request = |(id, node): (&NodeId, &Node)| {
-            let pending = node.pending.as_ref()?;
-            Some(CaRequest {
-                node: *id,
-                cluster: node.cluster.clone(),
-                gateway: node.gateway.clone(),
-                since: pending.since,
-                waiting_ms: self.now.0.saturating_sub(pending.since.0),
-                certificates_end: certificates_end(node),
-                requests: pending.requests.clone(),
-            })
-        };
-        let mut waiting: Vec<CaRequest> = self.registry.nodes().iter().filter_map(request).collect();
-        waiting.sort_by_key(|request| (request.since, request.node));
-        waiting
-    }
-
     pub(super) fn ca_requests(&self) -> Result<CaRequests, Failure> {
         let trust = self.trust()?;
         let (federation, requests) = (self.config.federation.clone(), self.waiting());
         Ok(CaRequests { federation, root: trust.issuer().key, offline: is_offline(trust), requests })
-    }
-
-    pub(crate) fn issuance(&self) -> Issuance {
-        let waiting = self.waiting();
-        Issuance {
-            offline: self.registry.trust().map(is_offline),
-            waiting: waiting.len(),
-            longest_wait_ms: waiting.first().map(|request| request.waiting_ms),
-            own_certificates_end: self.registry.nodes().get(&self.status.node).and_then(certificates_end),
-        }
     }
 
     fn trust(&self) -> Result<&Trust, Failure> {
@@ -165,14 +74,6 @@ enum Judged {
 fn told(node: NodeId, record: &Node, changed: bool, certificates_end: UnixMillis) -> CaIssued {
     let (cluster, gateway) = (record.cluster.clone(), record.gateway.clone());
     CaIssued { node, cluster, gateway, changed, certificates_end }
-}
-
-fn is_offline(trust: &Trust) -> bool {
-    trust.issuer().custody == Custody::Offline
-}
-
-fn certificates_end(node: &Node) -> Option<UnixMillis> {
-    node.latest().map(|issued| issued.certificates.not_after)
 }
 
 /// Takes what the root signed for one gateway, and agrees on it with the federation.

@@ -8,6 +8,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
+use isthmus_api as api;
 use isthmus_identity::certificate_summary;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::time::UnixMillis;
@@ -15,9 +16,9 @@ use serde::Deserialize;
 
 use super::failure::Failure;
 use super::traffic::{proxies, traffic};
-use super::{AdminState, Reading, api};
 use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
+use crate::state::{AdminState, Reading};
 
 /// A root is replaced in phases that wait for every cluster: a year before its end there is time enough.
 const ROOT_DUE_DAYS: u64 = 365;

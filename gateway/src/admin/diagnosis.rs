@@ -5,7 +5,7 @@ use axum::{Extension, Json};
 use serde_json::{Value, json};
 
 use super::traffic::{proxies, traffic};
-use super::{AdminState, Reading};
+use crate::state::{AdminState, Reading};
 use crate::telemetry::Exposition;
 use crate::warnings;
 

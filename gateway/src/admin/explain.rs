@@ -9,16 +9,16 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
+use isthmus_api::{ExplainRequest, Explanation, Proxy};
 use isthmus_model::catalog::AppProtocol;
 use isthmus_wire::observe::{Probe, Probed};
 use tokio::time::timeout;
 
-use super::AdminState;
-use super::api::{ExplainRequest, Explanation, Proxy};
 use super::failure::{Failure, read_json};
 use super::traffic::proxies;
 use crate::explain::{self, Facts};
 use crate::kube::look_up;
+use crate::state::AdminState;
 
 /// How long the sidecar may take: longer than it gives itself.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);

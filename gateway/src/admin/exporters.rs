@@ -1,95 +1,13 @@
 //! Rules about who may export what, and what they mean for the own cluster.
 
-use std::collections::BTreeSet;
-
+use isthmus_api::{ExportRule, ExportRuleSet};
 use isthmus_model::command::{Command, Outcome};
-use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::registry::exporters::ExportScope;
-use serde::{Deserialize, Serialize};
 
 use super::failure::Failure;
-use super::view::Reading;
-use super::{AdminState, api};
-
-/// Services that one notice names.
-const NAMED_MAX: usize = 5;
-
-/// A rule: `{"scope":"shop/reviews","clusters":["us-east"]}`. Without clusters, it is removed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ExportRule {
-    /// A namespace, or `namespace/name` of a service.
-    pub scope: ExportScope,
-    /// Who may export it.
-    pub clusters: BTreeSet<ClusterName>,
-}
-
-/// Every rule.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExportRules {
-    /// By scope.
-    pub rules: Vec<ExportRule>,
-}
-
-/// The answer to a new rule.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExportRuleSet {
-    /// False when it was so before.
-    pub changed: bool,
-}
+use crate::state::AdminState;
 
 pub(super) async fn set(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, Failure> {
     let ExportRule { scope, clusters } = rule;
     let outcome = state.proposals.propose(Command::SetExporters { scope, clusters }).await?;
     Ok(ExportRuleSet { changed: outcome != Outcome::Unchanged })
-}
-
-impl Reading {
-    pub(super) fn export_rules(&self) -> ExportRules {
-        let rule = |(scope, clusters): (&ExportScope, &BTreeSet<ClusterName>)| ExportRule {
-            scope: scope.clone(),
-            clusters: clusters.clone(),
-        };
-        ExportRules { rules: self.registry.export_rules().iter().map(rule).collect() }
-    }
-
-    /// Services that the own cluster exports, and may not.
-    pub(super) fn forbidden_exports(&self) -> Vec<api::Problem> {
-        let own = &self.config.cluster;
-        let exported = self.source.catalog.services.iter().filter(|(_, service)| service.exported);
-        let forbidden = exported.filter_map(|(name, _)| Some((name, self.registry.exporters_of(name)?)));
-        let forbidden = forbidden.filter(|(_, exporters)| !exporters.contains(own));
-        let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {
-            let exporters: Vec<String> = exporters.iter().map(ToString::to_string).collect();
-            let reason = format!(
-                "it is not exported, because only {} may: an administrator can change that with `isthmus exporters set`",
-                exporters.join(", ")
-            );
-            api::Problem::about(format!("service {name}"), "error", &reason)
-        };
-        forbidden.map(problem).collect()
-    }
-
-    /// Tells the first exporter of services that others export too, although no rule says that they may.
-    pub(super) fn shared_exports(&self) -> Option<api::Problem> {
-        let own = &self.config.cluster;
-        let offered = self.registry.exports_of(own);
-        let mut shared = offered.keys().filter_map(|name| {
-            let offers = self.registry.exports().get(name)?.oldest_first();
-            let is_first = offers.first().is_some_and(|(first, _)| *first == own);
-            let (second, _) = offers.get(1).filter(|_| is_first && self.registry.exporters_of(name).is_none())?;
-            Some(format!("{name} ({second})"))
-        });
-        let named: Vec<String> = shared.by_ref().take(NAMED_MAX).collect();
-        let more = match shared.count() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let reason = format!(
-            "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
-             If they may not: isthmus exporters set SERVICE {own}",
-            named.join(", ")
-        );
-        (!named.is_empty()).then(|| api::Problem::about("exports".to_owned(), "notice", &reason))
-    }
 }

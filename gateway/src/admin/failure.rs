@@ -5,11 +5,10 @@ use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use isthmus_api as api;
 use isthmus_federation::ProposeError;
 use isthmus_model::command::Refusal;
 use serde::de::DeserializeOwned;
-
-use super::api;
 
 /// A status with the text for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

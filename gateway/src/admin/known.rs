@@ -7,14 +7,14 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use futures_util::future::join_all;
+use isthmus_api::{KnownDestination, KnownService, Proxy, SidecarView, ViewRequest, Views};
 use isthmus_wire::observe::{self, Probe, Probed};
 use tokio::time::timeout;
 
-use super::AdminState;
-use super::api::{KnownDestination, KnownService, Proxy, SidecarView, ViewRequest, Views};
 use super::explain::ask;
 use super::failure::{Failure, read_json};
 use super::traffic::proxies;
+use crate::state::AdminState;
 
 /// Sidecars that are asked at most.
 const SIDECARS_MAX: usize = 16;

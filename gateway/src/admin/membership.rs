@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use isthmus_api as api;
 use isthmus_federation::ProposeError;
 use isthmus_model::command::{Command, Outcome, Refusal};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::departure::{Departure, Manner};
 
 use super::failure::Failure;
-use super::view::Reading;
-use super::{AdminState, api};
+use crate::state::{AdminState, Reading};
 
 /// How long a cluster that leaves waits to hear that it has. Its connections are cut when the others hear it, so that
 /// the answer may not arrive; the entry itself comes with the log.
@@ -65,22 +64,8 @@ async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> R
 }
 
 impl Reading {
-    /// Clusters that are gone.
-    pub(super) fn departed(&self) -> Vec<api::Departed> {
-        let gone = self.registry.departed().iter().filter(|(name, _)| !self.registry.clusters().contains(name));
-        gone.map(|(name, departure)| departed(name, departure)).collect()
-    }
-
     /// What was done to membership and trust.
     pub(super) fn audit(&self) -> api::Audit {
         api::Audit { records: self.registry.audit().iter().cloned().collect() }
     }
-}
-
-fn departed(name: &ClusterName, departure: &Departure) -> api::Departed {
-    let fenced_because = match &departure.manner {
-        Manner::Left => None,
-        Manner::Fenced { why } => Some(why.clone()),
-    };
-    api::Departed { cluster: name.clone(), fenced_because, by: departure.by.clone(), at: departure.at }
 }

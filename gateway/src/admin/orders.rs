@@ -7,13 +7,13 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
+use isthmus_api::{LogRequest, Logging, TapRequest, Tapped};
 use isthmus_model::name::ServiceName;
 use isthmus_wire::observe::{Tap, Watched};
 
-use super::AdminState;
-use super::api::{LogRequest, Logging, TapRequest, Tapped};
 use super::failure::{Failure, read_json};
 use crate::live::{LOG_LASTS_MAX, OrderError};
+use crate::state::AdminState;
 
 fn watchable(state: &AdminState, service: &ServiceName) -> u32 {
     let view = state.snapshots.borrow().clone();

@@ -1,17 +1,16 @@
 //! The routes of both surfaces, and what every request is checked for before it reaches one.
 
-use std::net::IpAddr;
 use std::time::SystemTime;
 
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection, PathRejection, QueryRejection};
-use axum::extract::{DefaultBodyLimit, FromRef, Path, Query, Request, State};
-use axum::http::uri::Authority;
-use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::extract::{DefaultBodyLimit, FromRef, Path, Query, State};
+use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::{self};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
+use isthmus_api as api;
+use isthmus_api::page::{self, refuse_foreign_host};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::token::TokenId;
 use serde::Deserialize;
@@ -19,14 +18,11 @@ use serde_json::{Map, Value};
 
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{Failure, read_json};
-use super::view::Reading;
 use super::{
-    AdminState, api, backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, membership, orders,
-    tokens, traffic,
+    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, membership, orders, tokens, traffic,
 };
-use crate::config::is_loopback;
-use crate::dashboard::files;
-use crate::kube::{POD_BYTES_MAX, add_sidecar, look_up};
+use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
+use crate::state::{AdminState, Reading};
 
 /// The largest request. A token request has under 300 bytes.
 const BODY_BYTES_MAX: usize = 4096;
@@ -63,7 +59,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         .merge(dashboard::routes());
     let has_page = state.config.dashboard;
     let routes = match surface {
-        Surface::Loopback if has_page => routes.merge(files::router()),
+        Surface::Loopback if has_page => routes.merge(page::router()),
         Surface::Loopback => routes,
         Surface::Socket => routes
             .merge(ca::changes())
@@ -153,7 +149,8 @@ async fn sidecar(
     pod: Result<Json<Map<String, Value>>, JsonRejection>,
 ) -> Result<Json<api::WithSidecar>, Failure> {
     let Json(pod) = pod.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text()))?;
-    add_sidecar(&state, pod).map(Json).map_err(|reason| Failure::new(StatusCode::CONFLICT, reason))
+    let added = state.injector().ok_or_else(|| NOT_JOINED.to_owned()).and_then(|injector| injector.add_sidecar(pod));
+    added.map(Json).map_err(|reason| Failure::new(StatusCode::CONFLICT, reason))
 }
 
 async fn create_token(
@@ -166,7 +163,7 @@ async fn create_token(
 async fn set_exporters(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<exporters::ExportRuleSet>, Failure> {
+) -> Result<Json<api::ExportRuleSet>, Failure> {
     Ok(Json(exporters::set(&state, read_json("exporters", body)?).await?))
 }
 
@@ -192,29 +189,4 @@ async fn change_membership(
 ) -> Result<Json<api::MembershipChanged>, Failure> {
     let Path(cluster) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(membership::change(&state, cluster, read_json("membership", body)?).await?))
-}
-
-/// Refuses requests that were sent to a name. A web page that points its own name at 127.0.0.1 (DNS
-/// rebinding) can make a browser send them, and could read the answers.
-pub(crate) async fn refuse_foreign_host(request: Request, next: Next) -> Response {
-    let mut hosts = request.headers().get_all(header::HOST).iter();
-    let own = match (hosts.next(), hosts.next()) {
-        (Some(host), None) => is_own_host(host) && request.uri().authority().is_none_or(|a| is_own_name(a.host())),
-        _ => false,
-    };
-    if own {
-        return next.run(request).await;
-    }
-    let message = "the Host has to be localhost or a loopback address: dial the admin port by its address";
-    Failure::new(StatusCode::FORBIDDEN, message).into_response()
-}
-
-fn is_own_host(host: &HeaderValue) -> bool {
-    let authority = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
-    authority.is_some_and(|authority| !authority.as_str().contains('@') && is_own_name(authority.host()))
-}
-
-fn is_own_name(host: &str) -> bool {
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    host.eq_ignore_ascii_case("localhost") || bare.parse::<IpAddr>().is_ok_and(is_loopback)
 }

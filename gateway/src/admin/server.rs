@@ -1,41 +1,20 @@
 //! The admin listeners: a loopback port and a Unix socket.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use axum::extract::Request;
-use axum::http::StatusCode;
-use axum::http::header::CONNECTION;
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Router};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
-use isthmus_proxy::http::head::check_framing;
-use isthmus_proxy::net::accept::{Listener, accept_each};
-use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+use axum::Extension;
+use isthmus_config::GatewayConfig;
 use isthmus_proxy::net::unix;
-use prometheus_client::metrics::gauge::Gauge;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use super::{AdminState, Surface, router};
-use crate::config::GatewayConfig;
+use super::{Surface, router};
+use crate::http_server::serve_http;
+use crate::state::AdminState;
 use crate::telemetry::Exposition;
 
-/// Connections to one listener at a time. Operators and scrapers are few; when there are more, the oldest makes room, so that those
-/// who say nothing keep nobody out.
-const CONNECTIONS_MAX: usize = 64;
-/// How long a request's head may take. It comes from the same machine or from a scraper next door.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection may last. Longer than any answer takes, so that silent ones do not use up the limit.
-const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
-/// What a request's head may take up.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// The admin socket is for the gateway's own user.
 const SOCKET_MODE: u32 = 0o600;
 
@@ -110,58 +89,4 @@ impl AdminServer {
             tracing::debug!(%error, path = %self.path.display(), "the admin socket was gone already");
         }
     }
-}
-
-/// Serves a small HTTP API within bounds, until told to stop and then until open requests are answered.
-pub async fn serve_http<L>(mut listener: L, router: Router, shutdown: CancellationToken)
-where
-    L: Listener<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
-{
-    let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
-    let router = router.layer(middleware::from_fn(refuse_other_codings));
-    let connections = TaskTracker::new();
-    accept_each(&mut listener, &shutdown, async |stream, _| {
-        // Where they come from does not matter: of a socket in the file system, nobody knows.
-        let entry = gate.enter_when_left(Ipv4Addr::UNSPECIFIED.into()).await;
-        let (pending, router, shutdown) = (entry.pend(), router.clone(), shutdown.clone());
-        connections.spawn(async move {
-            let _entry = entry;
-            let served = tokio::select! {
-                served = tokio::time::timeout(CONNECTION_AGE_MAX, serve_connection(stream, router, shutdown)) => served,
-                () = pending.displaced() => return,
-            };
-            if let Ok(Err(error)) = served {
-                tracing::debug!(%error, "a connection to the admin API or metrics broke");
-            }
-        });
-    })
-    .await;
-    connections.close();
-    connections.wait().await;
-}
-
-/// Refuses what is framed in a way that is not understood, as the data plane does: hyper takes any list of codings that ends in
-/// `chunked`.
-async fn refuse_other_codings(request: Request, next: Next) -> Response {
-    match check_framing(request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err(error) => (StatusCode::BAD_REQUEST, [(CONNECTION, "close")], format!("{error}\n")).into_response(),
-    }
-}
-
-/// Serves the requests of one connection until `shutdown`.
-pub(crate) async fn serve_connection(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    router: Router,
-    shutdown: CancellationToken,
-) -> hyper::Result<()> {
-    let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
-    let serving = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    let mut serving = std::pin::pin!(serving);
-    tokio::select! {
-        served = serving.as_mut() => return served,
-        () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
-    }
-    serving.await
 }

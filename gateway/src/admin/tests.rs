@@ -1,18 +1,22 @@
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use isthmus_api as api;
 use isthmus_federation::ProposeError;
-use isthmus_federation::status::Role;
 use isthmus_identity::BearerToken;
+use isthmus_model::command::{Command, Outcome};
 use isthmus_model::locality::Proximity;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
-use super::fixture::World;
 use super::*;
+use crate::state::fixture::World;
+use crate::state::{AdminState, Proposals};
 
 impl World {
     fn on(&self, surface: Surface) -> Asked {
@@ -49,8 +53,8 @@ impl Asked {
 
 #[tokio::test]
 async fn status_tells_who_leads_and_how_old_the_state_is() {
-    let status: api::Status = World::new().on(Surface::Loopback).get("/v1/status").await;
-    assert_eq!((status.registry.node, status.registry.role, status.registry.term), (1, Role::Leader, 3));
+    let status: api::Status = World::sample().on(Surface::Loopback).get("/v1/status").await;
+    assert_eq!((status.registry.node, status.registry.role, status.registry.term), (1, api::Role::Leader, 3));
     let leader = status.registry.leader.expect("known");
     assert_eq!(leader.cluster.as_ref().map(|cluster| cluster.as_str()), Some("us-east"));
     assert!(status.registry.stale_for_ms.expect("stale") >= 12_000);
@@ -60,7 +64,7 @@ async fn status_tells_who_leads_and_how_old_the_state_is() {
 
 #[tokio::test]
 async fn clusters_and_problems_are_listed() {
-    let asked = World::new().on(Surface::Loopback);
+    let asked = World::sample().on(Surface::Loopback);
     let clusters: api::Clusters = asked.get("/v1/clusters").await;
     let seats: Vec<_> = clusters.clusters.iter().flat_map(|c| &c.gateways).map(|gateway| gateway.seat).collect();
     assert_eq!(seats, [api::Seat::Leader, api::Seat::Learner]);
@@ -75,7 +79,7 @@ async fn clusters_and_problems_are_listed() {
 
 #[tokio::test]
 async fn services_tell_their_backends_and_endpoints_their_shares() {
-    let asked = World::new().on(Surface::Loopback);
+    let asked = World::sample().on(Surface::Loopback);
     let services: api::Services = asked.get("/v1/services").await;
     let reviews = &services.services[0];
     assert_eq!(reviews.vip, Some([10, 11, 0, 1].into()));
@@ -97,7 +101,7 @@ async fn services_tell_their_backends_and_endpoints_their_shares() {
 
 #[tokio::test]
 async fn unknown_services_ports_and_routes_are_not_found() {
-    let asked = World::new().on(Surface::Loopback);
+    let asked = World::sample().on(Surface::Loopback);
     for (path, status) in [
         ("/v1/endpoints/shop/nothing", 404),
         ("/v1/endpoints/shop/reviews?port=81", 404),
@@ -113,7 +117,7 @@ async fn unknown_services_ports_and_routes_are_not_found() {
 
 #[tokio::test]
 async fn the_replicas_are_told_with_their_gateways() {
-    let view: api::RegistryView = World::new().on(Surface::Loopback).get("/v1/registry").await;
+    let view: api::RegistryView = World::sample().on(Surface::Loopback).get("/v1/registry").await;
     let roles: Vec<_> = view.replicas.iter().map(|replica| (replica.member.node, &*replica.role)).collect();
     assert_eq!(roles, [(1, "leader"), (2, "learner")]);
     assert_eq!((view.quorum_margin, view.replicas[1].lag_entries), (Some(0), Some(3)));
@@ -122,7 +126,7 @@ async fn the_replicas_are_told_with_their_gateways() {
 
 #[tokio::test]
 async fn a_join_token_is_minted_listed_and_revoked() {
-    let world = World::new();
+    let world = World::sample();
     let asked = world.on(Surface::Socket);
     let request = json!({ "grant": { "join": { "cluster": "eu-central" } }, "ttl_seconds": 600 });
     let (status, created) = asked.call("POST", "/v1/tokens", request.to_string()).await;
@@ -153,7 +157,7 @@ async fn a_join_token_is_minted_listed_and_revoked() {
 
 #[tokio::test]
 async fn a_workload_token_is_for_the_own_cluster() {
-    let asked = World::new().on(Surface::Socket);
+    let asked = World::sample().on(Surface::Socket);
     let request = json!({ "grant": { "workload": { "workload": "shop/reviews" } }, "ttl_seconds": 86_400 });
     let (status, created) = asked.call("POST", "/v1/tokens", request.to_string()).await;
     assert_eq!(status, 201, "{created}");
@@ -164,7 +168,7 @@ async fn a_workload_token_is_for_the_own_cluster() {
 
 #[tokio::test]
 async fn bad_token_requests_change_nothing() {
-    let world = World::new();
+    let world = World::sample();
     let asked = world.on(Surface::Socket);
     let join = |ttl: u64| json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": ttl }).to_string();
     for (body, status) in [
@@ -187,7 +191,7 @@ async fn bad_token_requests_change_nothing() {
 
 #[tokio::test]
 async fn a_gateway_without_a_federation_mints_nothing() {
-    let world = World::new();
+    let world = World::sample();
     world.publish.send_replace(Arc::default());
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 });
     assert_eq!(world.on(Surface::Socket).refusal("POST", "/v1/tokens", request.to_string()).await.0, 503);
@@ -195,7 +199,7 @@ async fn a_gateway_without_a_federation_mints_nothing() {
 
 #[tokio::test]
 async fn without_a_quorum_the_answer_says_so() {
-    let mut world = World::new();
+    let mut world = World::sample();
     world.state.proposals =
         Proposals::new(|_| std::future::ready(Err(ProposeError::NoQuorum { last: "no leader is known".to_owned() })));
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 });
@@ -204,7 +208,7 @@ async fn without_a_quorum_the_answer_says_so() {
 
 #[tokio::test]
 async fn the_loopback_port_only_reads() {
-    let asked = World::new().on(Surface::Loopback);
+    let asked = World::sample().on(Surface::Loopback);
     let request = json!({ "grant": { "join": { "cluster": "eu" } }, "ttl_seconds": 600 }).to_string();
     let (status, error) = asked.refusal("POST", "/v1/tokens", request).await;
     assert_eq!(status, 405);
@@ -217,7 +221,7 @@ async fn the_loopback_port_only_reads() {
 
 #[tokio::test]
 async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
-    let world = World::new();
+    let world = World::sample();
     let asked = world.on(Surface::Socket);
     for body in ["", "{}", r#"{"recipient":"isthmus-recipient1.AAAA"}"#, r#"{"recipient":"x","to":"y"}"#] {
         assert_eq!(asked.refusal("POST", "/v1/backup", body).await.0, 400, "{body}");
@@ -236,7 +240,7 @@ async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
 
 #[tokio::test]
 async fn a_rebound_name_is_refused() {
-    let mut asked = World::new().on(Surface::Loopback);
+    let mut asked = World::sample().on(Surface::Loopback);
     for host in ["evil.example", "evil.example:15000", "127.0.0.1.evil.example", "10.0.0.1", "x@127.0.0.1", ""] {
         asked.host = host;
         assert_eq!(asked.refusal("GET", "/v1/status", "").await.0, 403, "{host}");
@@ -255,7 +259,7 @@ async fn requests_for_the_root_are_listed_and_answers_are_judged() {
     use isthmus_model::fixture;
     use isthmus_model::time::UnixMillis;
 
-    let world = World::new();
+    let world = World::sample();
     let renewal = {
         let command = Command::RequestCertificates { node: 2, requests: fixture::requests(9) };
         Entry::new("us-west".parse().expect("valid"), UnixMillis(0), command)

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
+use isthmus_api as api;
+use isthmus_config::duration;
 use isthmus_identity::{BearerToken, CONTACTS_MAX};
 use isthmus_model::command::{Command, Outcome};
 use isthmus_model::registry::Registry;
@@ -14,9 +16,7 @@ use isthmus_model::registry::token::{Digest, Grant, Invitation, Redemption, Toke
 use isthmus_model::time::UnixMillis;
 
 use super::failure::Failure;
-use super::view::Reading;
-use super::{AdminState, api};
-use crate::config::duration;
+use crate::state::{AdminState, Reading};
 
 /// The longest life of a join token. It is used within minutes, or it lies around.
 const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -40,7 +40,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
 ///
 /// # Errors
 /// Why there is none at present.
-pub async fn invite_sibling(state: &AdminState, contact: SocketAddr, ttl: Duration) -> Result<BearerToken, String> {
+pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duration) -> Result<BearerToken, String> {
     let cluster = Some(state.config.cluster.clone());
     let grant = api::Grant::Join(api::Invitation { cluster, region: None, from: None, uses: 1 });
     let request = api::TokenRequest { grant, ttl_seconds: ttl.as_secs() };

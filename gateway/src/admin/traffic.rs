@@ -2,45 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
-use isthmus_model::name::Label;
-use isthmus_model::registry::token::Digest;
+use isthmus_api as api;
 use isthmus_model::telemetry::Edge;
-use isthmus_model::time::UnixMillis;
-use isthmus_wire::observe::PluginState;
 
-use super::{AdminState, api};
-use crate::control::{Attached, AttachedSidecar};
 use crate::live::{Observed, STEP};
 use crate::peers::Told;
+use crate::sidecars::own_proxies;
+use crate::state::AdminState;
 
 /// The seconds of which the present calls are.
 const PRESENT_SECONDS: f64 = 10.0;
-
-/// The sidecars that are attached to this gateway.
-pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Proxy> {
-    let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-    let proxy = |sidecar: AttachedSidecar| api::Proxy {
-        workload: sidecar.identity.as_workload().map(ToString::to_string).unwrap_or_default(),
-        address: sidecar.address,
-        attached_for_ms: millis(sidecar.attached_for),
-        behind_for_ms: sidecar.behind_for.map(millis),
-        certificate_ends: sidecar.certificate_ends.map(UnixMillis::from),
-        gateway: Some(gateway.clone()),
-        version: sidecar.software.map(String::from),
-        silent_for_ms: sidecar.silent_for.map(millis),
-        clock_ahead_ms: sidecar.clock_ahead,
-        plugins: sidecar.plugins.into_iter().map(plugin).collect(),
-    };
-    attached.list().into_iter().map(proxy).collect()
-}
-
-fn plugin(state: PluginState) -> api::RunningPlugin {
-    let PluginState { name, url, digest, problem, .. } = state;
-    let digest = digest.try_into().ok().map(Digest);
-    api::RunningPlugin { name, url, digest, problem: Some(problem).filter(|problem| !problem.is_empty()) }
-}
 
 /// The sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {

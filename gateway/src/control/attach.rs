@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use isthmus_config::Users;
 use isthmus_federation::caller::{self, Proof};
 use isthmus_identity::{LiveAuthority, random_digest};
 use isthmus_model::name::ServiceName;
@@ -29,15 +30,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::attached::{Attached, PER_WORKLOAD_MAX, Seat};
-use super::plaintext::PlaintextCalls;
-use super::refused::RefusedSidecars;
 use super::review::Reviewer;
-use super::warrant::{Shown, Users, Warrant, authenticate, unconfirmed};
+use super::warrant::{Shown, Warrant, authenticate, unconfirmed};
 use super::{module, observe};
 use crate::live::Live;
 use crate::plugins::Programs;
 use crate::quotas::{PlaneId, Quotas};
+use crate::sidecars::attached::{PER_WORKLOAD_MAX, Seat};
+use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
 
 /// How long a new stream may take to say hello.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
 use super::attach::{HELLO_TIMEOUT, Inputs};
-use super::attached::{Question, Watched};
 use crate::live::REPORT_INTERVAL;
+use crate::sidecars::attached::{Question, Watched};
 
 /// The shortest time between two reports. Sidecars leave a second.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);

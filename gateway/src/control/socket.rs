@@ -2,26 +2,14 @@
 //!
 //! It speaks HTTP/2 without TLS, because both ends are on this machine and the kernel tells which user the client is.
 
-use std::path::PathBuf;
-
+use isthmus_config::ControlSocketConfig;
 use isthmus_proxy::net::unix::{BindError, Bounds, Callers, UnixServer};
-use serde::Serialize;
 
 use super::STREAMS_PER_CONNECTION;
-use super::warrant::Users;
 
 /// A machine runs some hundreds of workloads, a user's in some dozens of instances. Messages of sidecars are small.
 const BOUNDS: Bounds =
     Bounds { connections: 2_048, per_user: 64, streams: STREAMS_PER_CONNECTION, stream_window: 64 * 1024 };
-
-/// Where sidecars of this machine are served without a token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ControlSocketConfig {
-    /// The socket. Whoever can write to its directory can take its place.
-    pub path: PathBuf,
-    /// Whose processes are which workload.
-    pub workloads: Users,
-}
 
 /// Binds the socket, for the users that are listed.
 ///

@@ -3,10 +3,10 @@
 //! A sidecar shows a token once, and from then on its certificate, even an expired one. This works without Kubernetes, and a machine that
 //! was switched off returns without an operator. Another kind of proof is another variant of `Warrant`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use isthmus_config::Users;
 use isthmus_identity::{FormerIdentity, Verified, sha256};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
@@ -16,9 +16,6 @@ use isthmus_model::time::UnixMillis;
 use isthmus_model::view::Site;
 use isthmus_wire::control::Hello;
 use tonic::Status;
-
-/// Which workload the processes of a user are, by user id.
-pub type Users = BTreeMap<u32, WorkloadName>;
 
 /// How long an expired certificate can be renewed. Revocations are kept for longer
 /// ([`WITHDRAWN_KEPT`](isthmus_model::registry::voucher::WITHDRAWN_KEPT)).

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Sum;
-use crate::admin::api::{Calls, Graph, GraphEdge, Node, Traffic};
+use isthmus_api::{Calls, Graph, GraphEdge, Node, Sum, Traffic};
 
 /// More cannot be told apart on a screen.
 const NODES_MAX: usize = 40;

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use isthmus_api::time::{moment, span};
+use isthmus_api::{Calls, ClusterTraffic, Event, Link, Overview, Severity, Sum, Traffic, Verdict, WorstCalls};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::time::UnixMillis;
 
-use super::Sum;
-use crate::admin::Reading;
-use crate::admin::api::{Calls, ClusterTraffic, Event, Link, Overview, Severity, Traffic, Verdict, WorstCalls};
-use crate::time::{moment, span};
+use crate::state::Reading;
 
 /// Rows in the list of calls that fail or are slow.
 const WORST_MAX: usize = 8;
@@ -45,7 +44,7 @@ fn clusters(now: &Reading, calls: &[Calls]) -> Vec<ClusterTraffic> {
             sums.entry(cluster).or_default().add(calls);
         }
     }
-    let traffic = |cluster: crate::admin::api::Cluster| {
+    let traffic = |cluster: isthmus_api::Cluster| {
         let sum = sums.remove(cluster.name.as_str()).unwrap_or_default();
         let heard_at = cluster.gateways.iter().filter_map(|gateway| gateway.heard_at).max();
         ClusterTraffic {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use isthmus_api::RuleRow;
 use isthmus_model::authorization;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::{Action, Backend, Match, PathMatch, Rule};
 use isthmus_model::view::PolicyTarget;
 
-use crate::admin::Reading;
-use crate::admin::api::RuleRow;
+use crate::state::Reading;
 
 /// Rows of the list.
 const ROWS_MAX: usize = 100;

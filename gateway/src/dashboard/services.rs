@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use isthmus_api::{self as api, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Sum, Traffic};
 use isthmus_model::name::ServiceName;
 
+use super::parts;
 use super::rules::rules;
-use super::{Sum, parts};
-use crate::admin::Reading;
-use crate::admin::api::{self, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Traffic};
 use crate::live::prometheus::RANGES;
+use crate::state::Reading;
 
 /// Rows of a page.
 const ROWS_MAX: usize = 100;

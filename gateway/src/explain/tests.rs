@@ -5,7 +5,7 @@ use isthmus_model::health::{PeerHealth, PeerTable};
 use isthmus_model::time::UnixMillis;
 
 use super::*;
-use crate::admin::fixture::World;
+use crate::state::fixture::World;
 
 fn proxy() -> Proxy {
     Proxy {
@@ -35,7 +35,7 @@ fn question(to: &str, port: Option<u16>) -> ExplainRequest {
 }
 
 fn now() -> Reading {
-    World::new().state.read(SystemTime::now().into())
+    World::sample().state.read(SystemTime::now().into())
 }
 
 /// The step that fails, what it says, and the remedy.

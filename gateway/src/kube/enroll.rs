@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use isthmus_config::kube::{FOUNDER_MAP, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
@@ -18,16 +19,10 @@ use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use kube::{Api, Error};
 use tokio::time::sleep;
 
-use super::{InPod, LastFailure, NAMESPACE, cause};
+use super::{InPod, LastFailure};
 
-/// The operator's Secret, for the cluster's first gateway.
-pub const JOIN_SECRET: &str = "isthmus-join";
-/// The token's place in a Secret.
-pub const TOKEN_KEY: &str = "token";
 /// The label of Secrets with which gateways ask for a token.
 pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";
-/// Says by which key the federation was founded here. A gateway that lost its disk must not begin a second federation.
-pub const FOUNDER_MAP: &str = "isthmus-federation";
 const FOUNDER_KEY: &str = "founder-key";
 
 /// How often to look for a token.

@@ -5,22 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
+use isthmus_config::kube::{CONTROLLER, GATEWAY_PODS, MANAGER, NAMESPACE, gateway_class};
 use isthmus_model::catalog::{IngressGateway, IngressListener, Refusal};
 use isthmus_model::name::NamespacedName;
 use isthmus_sources::{HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS};
 use k8s_openapi::api::core::v1::Service;
-use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::ingress::{HTTP, HTTPS, UnusableSecrets};
-use super::mcs::MANAGER;
 use super::outside::SERVICE as EAST_WEST_SERVICE;
-use super::routes::CONTROLLER;
 use super::status::{Condition, Known, StatusWatch, StatusWriter, now, written};
-use super::{GATEWAY_PODS, InPod, LeaderInputs, NAMESPACE, Troubles};
+use super::{InPod, LeaderInputs, Troubles};
 
 const GROUP: &str = "gateway.networking.k8s.io";
 /// The Service for clients from outside. It exists while there is a Gateway.
@@ -82,7 +81,7 @@ impl InPod {
 
     /// Writes the class, and its status if that is about an earlier version.
     async fn write_class(&self) -> Result<(), Error> {
-        let (api, params) = (Api::<DynamicObject>::all_with(self.client.clone(), &class()), apply());
+        let (api, params) = (Api::<DynamicObject>::all_with(self.client.clone(), &gateway_class()), apply());
         let mut class = json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "GatewayClass",
@@ -160,11 +159,6 @@ async fn report_each(
         }
     }
     result
-}
-
-/// The class of these gateways.
-pub fn class() -> ApiResource {
-    ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(GROUP, "v1", "GatewayClass"), "gatewayclasses")
 }
 
 fn apply() -> PatchParams {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use isthmus_config::kube::{NAMESPACE, cause};
 use isthmus_identity::{Certificate, IdentityError, PublicCertificates};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{InPod, NAMESPACE, cause};
+use super::InPod;
 use crate::ingress::{Addresses, listen};
 
 /// The pods' ports behind 80 and 443 of the gateways' Service.

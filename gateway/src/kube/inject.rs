@@ -6,26 +6,22 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use clap::ValueEnum;
+use isthmus_config::OutboundPolicy;
+use isthmus_config::kube::{SIDECAR_CONTAINER, SIDECAR_USER, container_index, other_mesh, unsuitable};
 use isthmus_model::name::TrustDomain;
 use isthmus_model::registry::token::Digest;
 use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
 use isthmus_proxy::observe::peer::WorkloadNames;
 use isthmus_proxy::probes::{PATH, Probe};
 use isthmus_sources::SIDECAR_LABEL;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::control::review::audience;
 
 /// The container that sets the redirection.
 const REDIRECT: &str = "isthmus-redirect";
-/// The sidecar's container.
-pub const SIDECAR_CONTAINER: &str = "isthmus-proxy";
 /// Their program.
 const PROGRAM: &str = "/usr/local/bin/isthmus-proxy";
-/// The user that the sidecar runs as; its connections are not redirected.
-const USER: i64 = 1337;
 const TOKEN_VOLUME: &str = "isthmus-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/isthmus";
 /// In memory, until the pod ends or its node restarts: a container that restarts keeps its certificate, and the roots that replaced the one in
@@ -36,8 +32,6 @@ const STATE_DIRECTORY: &str = "/var/run/isthmus";
 const TOKEN_SECONDS: u32 = 12 * 3600;
 /// The gateways' control port.
 const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
-/// Sidecars of other meshes. Two in one pod would redirect each other.
-const OTHER_MESHES: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
 
 /// Annotations that change the redirection, with its arguments.
 const REDIRECT_ANNOTATIONS: [(&str, &str); 3] = [
@@ -58,18 +52,6 @@ const SCRAPING: &str = "prometheus.io/";
 const KIALI_MARK: &str = "sidecar.istio.io/status";
 /// `none` leaves the redirection out, where pod security forbids it.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
-
-/// Which external hosts pods with a sidecar can call.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, ValueEnum)]
-#[serde(rename_all = "camelCase")]
-#[value(rename_all = "camelCase")]
-pub enum OutboundPolicy {
-    /// Any
-    #[default]
-    AllowAny,
-    /// Those that a ServiceEntry lists
-    RegistryOnly,
-}
 
 /// The fewest digits with which CronJobs end the names of their Jobs: minutes since 1970.
 const CRON_DIGITS_MIN: usize = 8;
@@ -110,7 +92,7 @@ impl Sidecars {
     /// The changes for `pod`.
     pub(super) fn inject(&self, pod: &Value) -> Injection {
         let spec = &pod["spec"];
-        if let Some(at) = position(&spec["initContainers"], SIDECAR_CONTAINER) {
+        if let Some(at) = container_index(&spec["initContainers"], SIDECAR_CONTAINER) {
             // Webhooks that do not know the field drop it, and the pod would wait for the sidecar to end.
             let path = format!("/spec/initContainers/{at}/restartPolicy");
             let is_whole = spec["initContainers"][at]["restartPolicy"] == "Always";
@@ -236,8 +218,8 @@ impl Sidecars {
             },
             "resources": { "requests": { "cpu": "10m", "memory": "24Mi" }, "limits": { "memory": "256Mi" } },
             "securityContext": {
-                "runAsUser": USER,
-                "runAsGroup": USER,
+                "runAsUser": SIDECAR_USER,
+                "runAsGroup": SIDECAR_USER,
                 "runAsNonRoot": true,
                 "allowPrivilegeEscalation": false,
                 "readOnlyRootFilesystem": true,
@@ -280,34 +262,6 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
     let app = label(["service.istio.io/canonical-name", "app.kubernetes.io/name", "app"]).unwrap_or(workload);
     let version = label(["service.istio.io/canonical-revision", "app.kubernetes.io/version", "version"]);
     WorkloadNames::new(workload, app, version)
-}
-
-fn position(containers: &Value, name: &str) -> Option<usize> {
-    containers.as_array()?.iter().position(|container| container["name"] == name)
-}
-
-/// The sidecar of another mesh.
-pub fn other_mesh(spec: &Value) -> Option<&'static str> {
-    let is_there =
-        |name: &&str| ["containers", "initContainers"].iter().any(|list| position(&spec[*list], name).is_some());
-    OTHER_MESHES.into_iter().find(is_there)
-}
-
-/// Why a pod cannot have a sidecar.
-pub fn unsuitable(spec: &Value) -> Option<String> {
-    if spec["os"]["name"] == "windows" || spec["nodeSelector"]["kubernetes.io/os"] == "windows" {
-        return Some("the pod is for Windows".to_owned());
-    }
-    if spec["hostNetwork"] == true {
-        return Some("the pod uses its node's network (hostNetwork)".to_owned());
-    }
-    if let Some(other) = other_mesh(spec) {
-        return Some(format!("the pod has another mesh's, {other}"));
-    }
-    let containers = spec["containers"].as_array().into_iter().flatten();
-    let users = containers.map(|container| &container["securityContext"]["runAsUser"]);
-    let uses_ours = users.chain([&spec["securityContext"]["runAsUser"]]).any(|user| *user == USER);
-    uses_ours.then(|| format!("the pod runs as user {USER}, which is the sidecar's"))
 }
 
 /// Has the kubelet ask the sidecar instead of the application. Probes over TLS pass the sidecar as they are.

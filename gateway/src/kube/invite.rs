@@ -1,10 +1,13 @@
 //! Answers the cluster's other gateways that ask for a token ([`super::enroll`]).
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use isthmus_config::kube::{NAMESPACE, TOKEN_KEY};
+use isthmus_identity::BearerToken;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
@@ -13,13 +16,15 @@ use kube::runtime::{WatchStreamExt, watcher as watch_secrets};
 use kube::{Api, Client, ResourceExt};
 use tokio::time::{Instant, sleep};
 
-use super::enroll::{ANSWER_WITHIN, LOOK_INTERVAL, REQUEST_LABEL, TOKEN_KEY, TOKEN_TTL, has_token};
-use super::{InPod, NAMESPACE};
-use crate::admin::{AdminState, invite_sibling};
+use super::InPod;
+use super::enroll::{ANSWER_WITHIN, LOOK_INTERVAL, REQUEST_LABEL, TOKEN_TTL, has_token};
+
+/// Creates a join token with the given lifetime, or says why it cannot.
+pub type CreateToken = Box<dyn Fn(Duration) -> BoxFuture<'static, Result<BearerToken, String>> + Send + Sync>;
 
 impl InPod {
-    /// Answers for as long as it runs. The others reach this gateway at `contact`.
-    pub async fn invite(self, state: AdminState, contact: SocketAddr) {
+    /// Answers for as long as it runs.
+    pub async fn invite(self, create_token: CreateToken) {
         let secrets: Api<Secret> = Api::namespaced(Client::clone(&self.client), NAMESPACE);
         let config = watcher::Config::default().labels(REQUEST_LABEL);
         let mut events = pin!(watch_secrets(secrets.clone(), config).default_backoff());
@@ -27,7 +32,7 @@ impl InPod {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) if !has_token(&secret) => {
                     let name = secret.name_any();
-                    match answer(&secrets, secret, &state, contact).await {
+                    match answer(&secrets, secret, &create_token).await {
                         Ok(()) => tracing::info!(secret = name, "gave another gateway of this cluster a join token"),
                         // Another gateway was faster, or it asks again.
                         Err(reason) => {
@@ -42,11 +47,11 @@ impl InPod {
     }
 }
 
-async fn answer(secrets: &Api<Secret>, secret: Secret, state: &AdminState, contact: SocketAddr) -> Result<(), String> {
+async fn answer(secrets: &Api<Secret>, secret: Secret, create_token: &CreateToken) -> Result<(), String> {
     // Right after its own join, this gateway does not know the federation yet.
     let deadline = Instant::now() + ANSWER_WITHIN;
     let token = loop {
-        match invite_sibling(state, contact, TOKEN_TTL).await {
+        match create_token(TOKEN_TTL).await {
             Ok(token) => break token,
             Err(reason) if Instant::now() > deadline => return Err(reason),
             Err(_) => sleep(LOOK_INTERVAL).await,

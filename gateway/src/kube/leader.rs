@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use isthmus_config::kube::{LEASE, NAMESPACE, cause};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::RouteKind;
@@ -15,11 +16,9 @@ use kube_lease_manager::{LeaseManager, LeaseManagerBuilder};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{InPod, LastFailure, NAMESPACE, UnusableSecrets, cause};
+use super::{InPod, LastFailure, UnusableSecrets};
 use crate::fetch::problems::FetchProblems;
 
-/// The Lease of the gateway that writes.
-pub const LEASE: &str = "isthmus-leader";
 /// How long a silent holder keeps it, and how long before that it is renewed, in seconds.
 const LEASE_SECONDS: (u64, u64) = (15, 10);
 /// Changes are gathered for so long.

@@ -16,17 +16,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use isthmus_config::kube::{MANAGER, NAMESPACE, OWNED};
 use isthmus_model::name::ServiceName;
 use isthmus_model::view::View;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
-pub use objects::MANAGER;
 pub(crate) use objects::OWNER_LABEL;
 use plan::{Assigned, Headless, Kind, Known, Place, Wanted};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::status::served;
-use super::{GATHER, InPod, LeaderInputs, NAMESPACE, OWNED, Troubles};
+use super::{GATHER, InPod, LeaderInputs, Troubles};
 
 /// How often everything is written again.
 const AGAIN_EVERY: Duration = Duration::from_secs(600);

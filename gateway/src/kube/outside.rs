@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use isthmus_config::kube::{NAMESPACE, cause};
 use k8s_openapi::api::core::v1::Service;
 use kube::{Api, Client};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{LastFailure, NAMESPACE, cause};
+use super::LastFailure;
 
 /// The Service for connections from other clusters.
 pub const SERVICE: &str = "isthmus-eastwest";

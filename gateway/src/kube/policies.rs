@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use isthmus_config::kube::CONTROLLER;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_sources::{Kind, ObjectKey, Severity, of_istio};
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ingress::UnusableSecrets;
-use super::routes::CONTROLLER;
 use super::status::{Condition, Known, StatusWatch, now, problem, written};
 use super::{InPod, LeaderInputs};
 

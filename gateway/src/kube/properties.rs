@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use isthmus_config::kube::{MANAGER, cause};
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::{Api, Error};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::mcs::{MANAGER, OWNER_LABEL};
+use super::mcs::OWNER_LABEL;
 use super::status::served;
-use super::{InPod, LastFailure, LeaderInputs, cause};
+use super::{InPod, LastFailure, LeaderInputs};
 
 const GROUP: &str = "about.k8s.io";
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];

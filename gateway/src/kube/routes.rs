@@ -2,6 +2,7 @@
 //!
 //! A route's status has an entry for each of its parents and controllers. Entries of other controllers stay.
 
+use isthmus_config::kube::CONTROLLER;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::http::{Backend, Parent, Rule};
@@ -13,8 +14,6 @@ use super::status::{Condition, Known, StatusWatch, now, problem, problems, writt
 use super::{InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
-/// The controller's name in entries.
-pub const CONTROLLER: &str = "isthmus.dev/gateway";
 /// Why a parent does not have the route: reason and message.
 const WITHOUT_PORT: (&str, &str) =
     ("NotAllowedByListeners", "gateways have no ports for TCP: use a Service as the parent, or a TLSRoute");

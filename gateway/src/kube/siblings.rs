@@ -7,14 +7,13 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
 use isthmus_model::name::Label;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_pods};
 use kube::{Api, Client};
 use tokio::sync::watch;
-
-use super::{GATEWAY_PODS, NAMESPACE};
 
 /// A gateway's address and whether it takes new connections.
 type Sibling = (SocketAddr, bool);

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use isthmus_api::time::moment;
 use isthmus_model::name::NamespacedName;
 use isthmus_sources::{Kind, Problem, Severity, SourceState};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
@@ -18,7 +19,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{LeaderInputs, Troubles};
-use crate::time::moment;
 
 /// How often to look for the kind's definition.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);

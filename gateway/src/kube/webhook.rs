@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
@@ -14,7 +15,12 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
 use data_encoding::BASE64;
+use isthmus_api::WithSidecar;
+use isthmus_config::kube::{INJECT_LABEL, NAMESPACE, WEBHOOK, cause};
+use isthmus_federation::RegistryStatus;
 use isthmus_identity::{SelfSigned, certificate_pem};
+use isthmus_model::name::TrustDomain;
+use isthmus_model::registry::Registry;
 use isthmus_proxy::net::accept::accept_each;
 use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
 use json_patch::Patch;
@@ -32,18 +38,13 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use super::InPod;
 use super::inject::{Injection, Sidecars};
-use super::{InPod, NAMESPACE, cause};
-use crate::admin::api::WithSidecar;
-use crate::admin::{AdminState, serve_connection};
+use crate::http_server::serve_connection;
 
-/// Its usual port.
-pub const PORT: u16 = 10_250;
 const HOST: &str = "isthmus-webhook.isthmus-system.svc";
 /// The Secret with its certificate.
 const SECRET: &str = "isthmus-webhook";
-/// The MutatingWebhookConfiguration, by which the API server knows it.
-pub const CONFIGURATION: &str = "isthmus";
 /// The Secret's entries. The former certificate is trusted as long as a gateway may show it.
 const CERTIFICATE: &str = "certificate";
 const FORMER: &str = "former-certificate";
@@ -62,29 +63,41 @@ const SERVICE_CIDRS_INTERVAL: Duration = Duration::from_secs(600);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// The API server takes no larger object.
 pub const POD_BYTES_MAX: usize = 3 << 20;
-/// What the API server selects pods by, for the webhook.
-pub const INJECT_LABEL: &str = "isthmus.dev/inject";
-const NOT_JOINED: &str = "this gateway has not joined its federation yet";
+/// Why a gateway adds no sidecars yet.
+pub(crate) const NOT_JOINED: &str = "this gateway has not joined its federation yet";
 /// How long a request may take to arrive.
 const READ_WITHIN: Duration = Duration::from_secs(5);
 
-impl InPod {
+/// Adds sidecars to pods, as the webhook and for `isthmus inject`.
+#[derive(Clone)]
+pub struct Injector {
+    /// The gateway's own pod.
+    pub pod: InPod,
+    /// The cluster's trust domain.
+    pub domain: TrustDomain,
+    /// The registry, which has the root that this gateway shows to sidecars.
+    pub registry: watch::Receiver<Arc<Registry>>,
+    /// The status of this gateway's replica.
+    pub status: watch::Receiver<RegistryStatus>,
+}
+
+impl Injector {
     /// Serves until `shutdown`, if there is an image for sidecars.
     ///
     /// # Errors
     /// When the port is taken.
-    pub async fn serve_webhook(self, state: AdminState, shutdown: CancellationToken) -> anyhow::Result<()> {
-        if self.pod.sidecar_image.is_none() {
+    pub async fn serve(self, shutdown: CancellationToken) -> anyhow::Result<()> {
+        if self.pod.pod.sidecar_image.is_none() {
             return Ok(());
         }
-        let address = SocketAddr::new(self.pod.ip, self.pod.webhook_port);
+        let address = SocketAddr::new(self.pod.pod.ip, self.pod.pod.webhook_port);
         let mut listener =
             TcpListener::bind(address).await.with_context(|| format!("webhook: cannot listen on {address}"))?;
         let routes = Router::new().route("/inject", post(inject));
-        let routes = routes.with_state(state);
+        let routes = routes.with_state(self.clone());
         let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
         let (publish, shown) = watch::channel(None);
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow_certificate(self.client, publish)));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow_certificate(self.pod.client, publish)));
         tokio::spawn(async move {
             accept_each(&mut listener, &shutdown, async |stream, peer: SocketAddr| {
                 let entry = gate.enter_when_left(peer.ip()).await;
@@ -109,6 +122,48 @@ impl InPod {
         Ok(())
     }
 
+    /// Puts a sidecar into a pod, or into a workload's template of pods, unless it cannot have one.
+    ///
+    /// # Errors
+    /// What is wrong with the gateway or the pod.
+    pub fn add_sidecar(&self, mut pod: Map<String, Value>) -> Result<WithSidecar, String> {
+        pod.entry("metadata").or_insert_with(|| json!({}));
+        let mut pod = Value::Object(pod);
+        let mut warning = None;
+        if pod["metadata"]["labels"][INJECT_LABEL] == "disabled" {
+            return Ok(WithSidecar { pod, warning });
+        }
+        // With pull secrets of its own, a new pod would not get those of its service account.
+        let sidecars = Sidecars { pull_secrets: Value::Null, ..self.sidecars().ok_or(NOT_JOINED)? };
+        match sidecars.inject(&pod) {
+            Injection::Done => {}
+            Injection::Left(reason) => warning = Some(reason),
+            Injection::Patch(patch) => {
+                let patch: Patch = serde_json::from_value(patch).map_err(|error| error.to_string())?;
+                json_patch::patch(&mut pod, &patch).map_err(|error| error.to_string())?;
+            }
+        }
+        Ok(WithSidecar { pod, warning })
+    }
+
+    /// What the sidecars of new pods have in common. `None` before the gateway has joined its federation.
+    fn sidecars(&self) -> Option<Sidecars> {
+        let InPod { pod, service_cidrs, .. } = &self.pod;
+        let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
+        Some(Sidecars {
+            image: pod.sidecar_image.clone()?,
+            pull_secrets: pod.sidecar_pull_secrets.clone(),
+            outbound_policy: pod.sidecar_outbound_policy,
+            domain: self.domain.clone(),
+            root: node.latest()?.certificates.root,
+            ipv6: pod.ip.is_ipv6(),
+            service_cidrs: service_cidrs.borrow().clone(),
+            kiali_mark: pod.sidecar_kiali_mark,
+        })
+    }
+}
+
+impl InPod {
     /// Keeps a valid certificate, and the API server's trust in it, for as long as this gateway leads.
     pub(super) async fn keep_certificate(&self) {
         loop {
@@ -149,7 +204,7 @@ impl InPod {
         let bundle: String = certificates.iter().flatten().map(|certificate| certificate_pem(certificate)).collect();
         let bundle = Some(ByteString(bundle.into_bytes()));
         let configurations: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
-        let Some(mut configuration) = configurations.get_opt(CONFIGURATION).await.map_err(cause)? else {
+        let Some(mut configuration) = configurations.get_opt(WEBHOOK).await.map_err(cause)? else {
             return Ok(());
         };
         let webhooks = configuration.webhooks.get_or_insert_default();
@@ -157,7 +212,7 @@ impl InPod {
             return Ok(());
         }
         webhooks.iter_mut().for_each(|webhook| webhook.client_config.ca_bundle.clone_from(&bundle));
-        configurations.replace(CONFIGURATION, &PostParams::default(), &configuration).await.map(drop).map_err(cause)
+        configurations.replace(WEBHOOK, &PostParams::default(), &configuration).await.map(drop).map_err(cause)
     }
 }
 
@@ -199,17 +254,17 @@ pub(super) async fn follow_service_cidrs(client: Client, publish: watch::Sender<
     }
 }
 
-async fn inject(State(state): State<AdminState>, request: Request) -> Result<Json<Value>, StatusCode> {
+async fn inject(State(injector): State<Injector>, request: Request) -> Result<Json<Value>, StatusCode> {
     let body = timeout(READ_WITHIN, to_bytes(request.into_body(), POD_BYTES_MAX)).await;
     let body = body.map_err(|_| StatusCode::REQUEST_TIMEOUT)?.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE)?;
     let review: Value = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
-    Ok(Json(answer(&state, &review["request"])))
+    Ok(Json(answer(&injector, &review["request"])))
 }
 
 /// The answer to an AdmissionReview's request.
-fn answer(state: &AdminState, request: &Value) -> Value {
+fn answer(injector: &Injector, request: &Value) -> Value {
     let mut response = json!({ "uid": request["uid"], "allowed": true });
-    match sidecars(state).map(|sidecars| sidecars.inject(&request["object"])) {
+    match injector.sidecars().map(|sidecars| sidecars.inject(&request["object"])) {
         Some(Injection::Patch(patch)) => {
             response["patchType"] = json!("JSONPatch");
             response["patch"] = json!(BASE64.encode(patch.to_string().as_bytes()));
@@ -222,44 +277,4 @@ fn answer(state: &AdminState, request: &Value) -> Value {
         }
     }
     json!({ "apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response })
-}
-
-/// What the sidecars of new pods have in common. `None` before the gateway has joined its federation.
-fn sidecars(state: &AdminState) -> Option<Sidecars> {
-    let InPod { pod, service_cidrs, .. } = state.pod.as_ref()?;
-    let node = state.registry.borrow().nodes().get(&state.status.borrow().node).cloned()?;
-    Some(Sidecars {
-        image: pod.sidecar_image.clone()?,
-        pull_secrets: pod.sidecar_pull_secrets.clone(),
-        outbound_policy: pod.sidecar_outbound_policy,
-        domain: state.config.site().trust_domain(),
-        root: node.latest()?.certificates.root,
-        ipv6: pod.ip.is_ipv6(),
-        service_cidrs: service_cidrs.borrow().clone(),
-        kiali_mark: pod.sidecar_kiali_mark,
-    })
-}
-
-/// Puts a sidecar into a pod, or into a workload's template of pods, unless it cannot have one.
-///
-/// # Errors
-/// What is wrong with the gateway or the pod.
-pub fn add_sidecar(state: &AdminState, mut pod: Map<String, Value>) -> Result<WithSidecar, String> {
-    pod.entry("metadata").or_insert_with(|| json!({}));
-    let mut pod = Value::Object(pod);
-    let mut warning = None;
-    if pod["metadata"]["labels"][INJECT_LABEL] == "disabled" {
-        return Ok(WithSidecar { pod, warning });
-    }
-    // With pull secrets of its own, a new pod would not get those of its service account.
-    let sidecars = Sidecars { pull_secrets: Value::Null, ..sidecars(state).ok_or(NOT_JOINED)? };
-    match sidecars.inject(&pod) {
-        Injection::Done => {}
-        Injection::Left(reason) => warning = Some(reason),
-        Injection::Patch(patch) => {
-            let patch: Patch = serde_json::from_value(patch).map_err(|error| error.to_string())?;
-            json_patch::patch(&mut pod, &patch).map_err(|error| error.to_string())?;
-        }
-    }
-    Ok(WithSidecar { pod, warning })
 }

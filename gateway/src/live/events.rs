@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use isthmus_api::{Event, Severity};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::shared::{DiffItem, OrdMap};
@@ -13,8 +14,7 @@ use isthmus_model::view::{Service, View};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval};
 
-use crate::admin::api::{Event, Severity};
-use crate::control::Attached;
+use crate::sidecars::Attached;
 
 /// Events that are kept.
 const EVENTS_MAX: usize = 500;

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use isthmus_api::Problem;
 use isthmus_model::time::UnixMillis;
-
-use crate::admin::api::Problem;
 
 /// When each of the present problems was first seen. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use http::Uri;
+use isthmus_api::Part;
 use isthmus_model::name::ServiceName;
 use serde::Deserialize;
 use tokio::net::TcpStream;
@@ -11,7 +12,6 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::STEPS;
-use crate::admin::api::Part;
 use crate::fetch::{ANSWER_WITHIN, GetError, connector, get_over};
 
 /// How many hours a chart can cover.

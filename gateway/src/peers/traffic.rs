@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
@@ -30,10 +31,8 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::admin::api::Proxy;
-use crate::admin::own_proxies;
-use crate::control::Attached;
 use crate::live::{Live, Observed, STEPS};
+use crate::sidecars::{Attached, own_proxies};
 
 /// The timeout of one gateway's answer, so that a slow gateway does not delay the others.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);

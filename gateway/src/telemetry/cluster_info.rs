@@ -1,11 +1,10 @@
 //! Where the clusters are, to join with other metrics: one label less on each of their series.
 
+use isthmus_api::Clusters;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-
-use crate::admin::api::Clusters;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ClusterLabels {

@@ -1,11 +1,10 @@
 //! Gauges of the registry's replicas. Those that only the leader can tell are there on the leader alone.
 
+use isthmus_api::{RegistryView, Replica};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-
-use crate::admin::api::{RegistryView, Replica};
 
 /// Whose replica it is.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub const DELAY_MIN: Duration = Duration::from_millis(200);
 /// The longest delay of any attempt, and so of noticing that a gateway is back. No longer than a request waits for an
 /// answer. The shortest delay is half of the longest each time.
-pub const DELAY_MAX: Duration = crate::data_plane::ANSWER_WITHIN;
+pub const DELAY_MAX: Duration = super::ANSWER_WITHIN;
 
 /// Gateways that are tried: more than a cluster has.
 pub const GATEWAYS_MAX: usize = 32;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_model::name::NamespacedName;
 use isthmus_model::time::UnixMillis;
 use isthmus_wire::control::control_client::ControlClient;
-use isthmus_wire::observe::{Instruction, PluginState as PluginMessage, Report, Taps};
+use isthmus_wire::observe::{Instruction, PluginState as PluginMessage, Probe, Probed, Report, Taps};
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -15,7 +15,6 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::metrics::Metrics;
-use crate::pipeline::probe::ProbeRequest;
 use crate::plugins::PluginState;
 
 /// How often to report, unless the gateway says otherwise.
@@ -25,17 +24,22 @@ const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The pause after a stream that broke.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// What is reported, and who makes probes.
-type Observed = (Arc<Metrics>, watch::Sender<ProbeRequest>);
+/// The last probe that the gateway asked for, and who takes the answer.
+pub type ProbeRequest = Option<(Probe, mpsc::Sender<Probed>)>;
 
 /// Reports over streams of the connection of `client` until this is dropped with it.
-pub(super) async fn keep(client: ControlClient<Channel>, ticket: Vec<u8>, observed: Observed) {
+pub(super) async fn keep(
+    client: ControlClient<Channel>,
+    ticket: Vec<u8>,
+    metrics: Arc<Metrics>,
+    probes: watch::Sender<ProbeRequest>,
+) {
     loop {
-        if let Err(status) = report(client.clone(), ticket.clone(), &observed).await {
+        if let Err(status) = report(client.clone(), ticket.clone(), &metrics, &probes).await {
             tracing::debug!(%status, "the gateway takes no reports at present");
         }
         // The next gateway sends its own taps.
-        observed.0.telemetry.taps().follow(Taps::default());
+        metrics.telemetry.taps().follow(Taps::default());
         sleep(PAUSE).await;
     }
 }
@@ -57,7 +61,8 @@ fn encode_plugin((name, state): (NamespacedName, PluginState)) -> PluginMessage 
 async fn report(
     mut client: ControlClient<Channel>,
     ticket: Vec<u8>,
-    (metrics, probes): &Observed,
+    metrics: &Metrics,
+    probes: &watch::Sender<ProbeRequest>,
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
     let first = Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: clock(), ..Report::default() };

@@ -102,8 +102,8 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) 
     session.agent.limits.ask_anew();
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
     let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
-        let observed = (session.agent.metrics.clone(), session.agent.probes.clone());
-        let observing = observe::keep(client, welcome.observe_ticket, observed);
+        let (metrics, probes) = (session.agent.metrics.clone(), session.agent.probes.clone());
+        let observing = observe::keep(client, welcome.observe_ticket, metrics, probes);
         AbortOnDropHandle::new(tokio::spawn(observing))
     });
     loop {

@@ -5,6 +5,7 @@ pub(crate) mod gateway;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use gateway::{FakeGateway, Federation, LIFETIME, Seen};
 use isthmus_model::authorization::{AccessRules, Action, AuthorizationPolicy, Selector};
 use isthmus_model::catalog::{AppProtocol, ServicePort};
 use isthmus_model::locality::plan::Lookup;
@@ -13,7 +14,6 @@ use isthmus_model::view::Service;
 use tokio::sync::watch;
 
 use super::*;
-use gateway::{FakeGateway, Federation, LIFETIME, Seen};
 
 /// More than any step takes; a test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -3,12 +3,10 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use isthmus_proxy::app::{Args, run, runtime};
+use isthmus_proxy::app::{Args, run};
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    let done = runtime(args.threads).map_err(Into::into).and_then(|runtime| runtime.block_on(run(args)));
-    match done {
+    match run(Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isthmus-proxy: {error:#}");

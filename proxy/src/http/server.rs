@@ -14,7 +14,6 @@ use super::idle::watched;
 use super::{Body, Received, h1, h2};
 use crate::net::socket::{Prefixed, Stream};
 use crate::net::windows::STREAM_WINDOW;
-use crate::pipeline::classify::Protocol;
 
 /// Time limit of a request's head, after which a client's connection without requests is closed. As long as common clients'
 /// pools keep idle connections, so that they close first.
@@ -64,6 +63,17 @@ pub const SEND_BUFFER: usize = 64 * 1024;
 pub const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long it may take to answer.
 pub const PONG_WITHIN: Duration = Duration::from_secs(20);
+
+/// The protocol of a client's connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// HTTP/1.0 or HTTP/1.1.
+    Http1,
+    /// HTTP/2 with prior knowledge.
+    Http2,
+    /// Anything else.
+    Bytes,
+}
 
 /// Clients on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

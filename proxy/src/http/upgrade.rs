@@ -11,9 +11,8 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use h2::ext::Protocol;
-use http::Extensions;
 use http::header::{CONNECTION, CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use tokio::sync::oneshot;
 
 use super::Body;

@@ -32,7 +32,7 @@ const EXEMPLAR_LASTS: Duration = Duration::from_secs(60);
 /// How long a pair is kept without traffic.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 /// Upper bounds of the lengths of bodies, in bytes.
-pub(super) const LENGTH_BOUNDS: [f64; 5] = [1e3, 1e4, 1e5, 1e6, 1e7];
+pub(crate) const LENGTH_BOUNDS: [f64; 5] = [1e3, 1e4, 1e5, 1e6, 1e7];
 
 /// Which end counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -101,12 +101,12 @@ impl PairKey {
     }
 
     /// Whether both ends have a certificate.
-    pub(super) fn is_mutual_tls(&self) -> bool {
+    pub(crate) fn is_mutual_tls(&self) -> bool {
         self.source.id.is_some() && self.destination.id.is_some()
     }
 
     /// Whether it is the one for all pairs that are not listed.
-    pub(super) fn is_unlisted(&self) -> bool {
+    pub(crate) fn is_unlisted(&self) -> bool {
         self.source == End::default() && self.destination == End::default()
     }
 
@@ -130,43 +130,43 @@ pub(crate) struct Outcome {
 /// What is counted of a pair.
 #[derive(Debug)]
 pub(crate) struct Pair {
-    pub(super) key: PairKey,
+    pub(crate) key: PairKey,
     counts: Mutex<Counts>,
     /// Bytes of connections, from the client and to it.
     pub(crate) bytes: [AtomicU64; 2],
     /// What lines of the access log say of it, once there is one, and the port that was called then.
-    pub(super) line: OnceLock<(u16, Box<str>)>,
+    pub(crate) line: OnceLock<(u16, Box<str>)>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Counts {
+pub(crate) struct Counts {
     /// Requests, or connections that ended.
-    pub(super) outcomes: Vec<(Outcome, u64)>,
+    pub(crate) outcomes: Vec<(Outcome, u64)>,
     /// Connections that began.
-    pub(super) opened: u64,
-    pub(super) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
+    pub(crate) opened: u64,
+    pub(crate) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
     /// Lengths of bodies, of requests and of responses.
-    pub(super) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
+    pub(crate) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
     /// What the gateway was told.
-    pub(super) reported: Tally,
+    pub(crate) reported: Tally,
     last: Instant,
 }
 
 /// Numbers up to each bound, and those above the last.
 #[derive(Clone, Debug)]
-pub(super) struct Distribution<const BOUNDS: usize> {
-    pub(super) within: [u64; BOUNDS],
-    pub(super) above: u64,
-    pub(super) sum: f64,
-    pub(super) exemplar: Option<Exemplar>,
+pub(crate) struct Distribution<const BOUNDS: usize> {
+    pub(crate) within: [u64; BOUNDS],
+    pub(crate) above: u64,
+    pub(crate) sum: f64,
+    pub(crate) exemplar: Option<Exemplar>,
 }
 
 /// The trace of one request in a distribution.
 #[derive(Clone, Debug)]
-pub(super) struct Exemplar {
-    pub(super) trace: u128,
-    pub(super) value: f64,
-    pub(super) at: SystemTime,
+pub(crate) struct Exemplar {
+    pub(crate) trace: u128,
+    pub(crate) value: f64,
+    pub(crate) at: SystemTime,
 }
 
 impl<const BOUNDS: usize> AddAssign for Distribution<BOUNDS> {
@@ -202,7 +202,7 @@ impl Pair {
         Self { key, counts: Mutex::new(counts), bytes: Default::default(), line: OnceLock::new() }
     }
 
-    pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
+    pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -224,7 +224,7 @@ impl Pair {
     }
 
     /// Notes the trace of a request that is counted, so that people get from a slow bucket to a trace: the slowest one counts for a while.
-    pub(super) fn note_trace(&self, trace: u128, took: Duration) {
+    pub(crate) fn note_trace(&self, trace: u128, took: Duration) {
         let new = Exemplar { trace, value: took.as_secs_f64() * 1e3, at: SystemTime::now() };
         let mut counts = self.counts();
         let is_fresh = |known: &Exemplar| new.at.duration_since(known.at).is_ok_and(|age| age < EXEMPLAR_LASTS);
@@ -234,13 +234,13 @@ impl Pair {
     }
 
     /// Counts a connection that has begun.
-    pub(super) fn count_opened(&self) {
+    pub(crate) fn count_opened(&self) {
         let mut counts = self.counts();
         (counts.last, counts.opened) = (Instant::now(), counts.opened + 1);
     }
 
     /// Counts a connection that has ended.
-    pub(super) fn count_closed(&self, flag: &'static str) {
+    pub(crate) fn count_closed(&self, flag: &'static str) {
         let mut counts = self.counts();
         counts.last = Instant::now();
         counts.count(Outcome { code: 0, grpc_status: None, flag });
@@ -313,7 +313,7 @@ pub(crate) struct Pairs {
     /// How often a pair was looked up that the table had no room for.
     pub(crate) unlisted: Counter,
     /// When the gateway was last told what is counted.
-    pub(super) told: Mutex<Instant>,
+    pub(crate) told: Mutex<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -331,7 +331,7 @@ impl Pairs {
     }
 
     /// The pair for `key`, or the one for all that are not listed.
-    pub(super) fn get(&self, mut key: PairKey) -> Arc<Pair> {
+    pub(crate) fn get(&self, mut key: PairKey) -> Arc<Pair> {
         let find = |table: &Table, key: &mut PairKey| {
             if !table.pairs.contains(key) {
                 table.limit(key, self.max);
@@ -354,7 +354,7 @@ impl Pairs {
     }
 
     /// All pairs, without those that had no traffic for a day.
-    pub(super) fn current(&self) -> Vec<Arc<Pair>> {
+    pub(crate) fn current(&self) -> Vec<Arc<Pair>> {
         let all = |table: &Table| -> Vec<Arc<Pair>> { table.pairs.iter().map(|Listed(pair)| pair.clone()).collect() };
         let pairs = all(&self.table.read().unwrap_or_else(PoisonError::into_inner));
         if !pairs.iter().any(|pair| pair.is_over()) {

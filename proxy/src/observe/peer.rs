@@ -17,7 +17,7 @@ const NO_VERSION: &str = "latest";
 /// The workload that gateways are, in [`GATEWAY_NAMESPACE`].
 const GATEWAY: &str = "isthmus";
 /// Where gateways run on Kubernetes.
-pub(super) const GATEWAY_NAMESPACE: &str = "isthmus-system";
+pub(crate) const GATEWAY_NAMESPACE: &str = "isthmus-system";
 
 /// A workload, and the app and version that it belongs to: `reviews-v1/reviews/v1`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -49,17 +49,17 @@ impl WorkloadNames {
     }
 
     /// The default: the service account, and `latest`.
-    pub(super) fn of(id: &SpiffeId) -> Option<Self> {
+    pub(crate) fn of(id: &SpiffeId) -> Option<Self> {
         let name = id.as_workload().map_or(GATEWAY, |workload| workload.service_account.as_str());
         Self::new(name, name, None)
     }
 
     /// Workload, app and version.
-    pub(super) fn parts(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &str> {
         self.0.split('/')
     }
 
-    pub(super) fn to_header(&self) -> HeaderValue {
+    pub(crate) fn to_header(&self) -> HeaderValue {
         HeaderValue::from_str(&self.0).expect("names are visible ASCII")
     }
 }

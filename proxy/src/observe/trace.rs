@@ -10,14 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use context::{Context, Formats};
 use http::{HeaderMap, HeaderName};
 use isthmus_model::telemetry::{PerSide, SHARE_MAX, Tracing};
 use prometheus_client::metrics::counter::Counter;
+pub(crate) use span::{Finished, text_of};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
-
-use context::{Context, Formats};
-pub(crate) use span::{Finished, text_of};
 
 /// Spans that wait for the collector, in bytes.
 const BUFFER_MAX: usize = 512 * 1024;

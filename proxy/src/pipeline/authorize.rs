@@ -21,7 +21,6 @@ use isthmus_model::selection::Selection;
 use isthmus_model::server_tls::ServerTls;
 use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::view::{PolicyTarget, View};
-
 use judged_request::JudgedRequest;
 
 use super::authenticate::authenticate;
@@ -190,9 +189,7 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
     let view = connection.plane.view();
     // A service that the workload has just left has its own rules for a moment.
     let last = match &connection.scope {
-        Scope::Session(session, LandingSite::Workload(_)) => {
-            connection.listener.departures().last_view(&session.service)
-        }
+        Scope::Session(session, LandingSite::Workload(_)) => connection.listener.departures.last_view(&session.service),
         _ => None,
     };
     let has_none = |view: &Arc<View>| view.authentications.is_empty();
@@ -319,7 +316,7 @@ pub(super) fn of_session(
     let call = Call { peer, caller, service, selection, port: called.port, http, own, random };
     let endpoints = match (call.authorize(&view, site), site) {
         (Err(error), LandingSite::Workload(workload)) if !is_at(&view, service, workload.address) => {
-            match connection.listener.departures().last_view(service) {
+            match connection.listener.departures.last_view(service) {
                 Some(last) => call.authorize_late(&last, &view, workload)?,
                 // A caller of the own cluster knows other instances, and one of another cluster its gateways.
                 None if peer.trust_domain.cluster != view.site.cluster => {

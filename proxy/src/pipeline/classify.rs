@@ -12,12 +12,11 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+pub(super) use guard::guarded;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
-pub(super) use guard::guarded;
-
-use crate::http::server::HEAD_BYTES_MAX;
+use crate::http::server::{HEAD_BYTES_MAX, Protocol};
 use crate::net::copy::IDLE_MAX;
 
 /// How long to wait for the client before the connection to the server is opened, because the server may speak first. A client that
@@ -36,17 +35,6 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const SETTINGS: [u8; 6] = [4, 0, 0, 0, 0, 0];
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 1_024;
-
-/// What a client speaks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// HTTP/1.0 or HTTP/1.1.
-    Http1,
-    /// HTTP/2 with prior knowledge.
-    Http2,
-    /// Anything else.
-    Bytes,
-}
 
 /// The protocol that begins with `read`. `None` as long as more has to come.
 #[must_use]

@@ -9,14 +9,14 @@ use isthmus_model::view::Extent;
 use tokio::time::timeout;
 
 use super::authorize::{self, LandingSite, PlaintextApplication};
-use super::classify::{DETECT_WITHIN, Detected, Detector, Protocol};
+use super::classify::{DETECT_WITHIN, Detected, Detector};
 use super::identify::{Peer, PeerSession};
+use super::listener::Listener;
 use super::resolve::LastDestination;
 use super::tunnel::Serving;
 use super::{extend, run};
 use crate::data_plane::DataPlane;
-use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, serve_client};
-use crate::listeners::Listener;
+use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
 use crate::metrics::LastCount;
 use crate::net::accept::Lifetime;
 use crate::net::limits::ConnectionPermit;

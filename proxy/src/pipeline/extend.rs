@@ -15,14 +15,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use body::{Changed, Fault};
 use bytes::Bytes;
 use head::Changes;
+pub(super) use head::final_status;
 use http::{Response, StatusCode};
 use isthmus_model::name::NamespacedName;
 use isthmus_model::plugin::Phase;
 use isthmus_model::view::PolicyTarget;
 use isthmus_wire::plugin::Reply;
-
-pub(crate) use call::call;
-pub(super) use head::final_status;
 
 use super::authorize::LandingSite;
 use super::identify::Peer;
@@ -32,7 +30,7 @@ use super::{Connection, Scope};
 use crate::http::{Body, Received};
 use crate::metrics::Direction;
 use crate::plugins::Running;
-use crate::plugins::link::Link;
+use crate::plugins::link::{Link, Properties};
 
 /// The plug-ins that a request has passed, and those that it still has to.
 pub(super) struct Extensions {
@@ -248,9 +246,9 @@ fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Erro
     Ok(response)
 }
 
-impl Connection {
+impl Properties for Connection {
     /// A property that plug-ins can ask for, by its names with zero bytes between them. Numbers and truth values are as in Envoy.
-    pub(crate) fn property(&self, path: &[u8]) -> Option<Bytes> {
+    fn property(&self, path: &[u8]) -> Option<Bytes> {
         let number = |number: i64| Some(Bytes::copy_from_slice(&number.to_le_bytes()));
         let text = |text: String| Some(Bytes::from(text));
         let own = || self.plane.identity().id().map(|id| id.to_string());

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 
 use super::Connection;
 use super::authorize::{LocalEndpoints, PlaintextApplication};
-use super::classify::{Detected, Detector, Protocol, guarded};
+use super::classify::{Detected, Detector, guarded};
 use crate::data_plane::DataPlane;
-use crate::http::server::HEAD_WITHIN;
+use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{IDLE_MAX, copy_counted};
 use crate::net::socket::{Prefixed, Stream, connect};

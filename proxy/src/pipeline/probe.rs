@@ -15,11 +15,10 @@ use isthmus_model::locality::plan::UpstreamKey;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::{Action, Matched};
 use isthmus_model::selection::Selection;
-use isthmus_model::view::Extent;
-use isthmus_model::view::Service;
+use isthmus_model::view::{Extent, Service};
 use isthmus_wire::observe::{Cause, KnownDestination, KnownService, Probe, Probed};
 use tokio::net::lookup_host;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
@@ -29,6 +28,7 @@ use super::resolve::{ServiceDestination, service};
 use super::respond::{DENIED, Error};
 use super::route::{self, CalledPort, MatchedHead, RouteMatch};
 use super::{Scope, filter};
+use crate::agent::ProbeRequest;
 use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
 use crate::http::replay::Replay;
@@ -45,9 +45,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
 /// The call works if a service agrees that decides about such requests. That one is not asked.
 const DEPENDS: StatusCode = StatusCode::ACCEPTED;
-
-/// The last probe that the gateway asked for, and who takes the answer.
-pub type ProbeRequest = Option<(Probe, mpsc::Sender<Probed>)>;
 
 /// On a request that is a probe.
 #[derive(Clone, Copy)]

@@ -106,7 +106,7 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
     }
     let authority = exchange.authority(Scheme::Http)?;
     let found = plane.find_host(&authority.host, authority.port).await;
-    if let (Lookup::NotOurs, Some(external)) = (&found, &connection.listener.external()) {
+    if let (Lookup::NotOurs, Some(external)) = (&found, &connection.listener.external.as_ref()) {
         let resolving = Box::pin(external.resolve(&plane.view(), authority, exchange.is_connect)).await;
         return resolving.map(Destination::External);
     }

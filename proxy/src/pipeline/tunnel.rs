@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use super::classify::{Detected, Detector, Protocol, guarded};
+use super::classify::{Detected, Detector, guarded};
 use super::forward::SESSIONS_PER_ATTEMPT;
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
@@ -27,7 +27,7 @@ use super::route::CalledPort;
 use super::{Connection, Scope, authorize, route};
 use crate::data_plane::DataPlane;
 use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take_peer};
-use crate::http::server::HEAD_WITHIN;
+use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
 use crate::metrics::ReasonLabels;

@@ -18,7 +18,11 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use crate::pipeline::Connection;
+/// Answers a plug-in's questions about the connection of a request.
+pub(crate) trait Properties: Send + Sync {
+    /// The property at `path`, as proxy-wasm names it.
+    fn property(&self, path: &[u8]) -> Option<Bytes>;
+}
 
 /// What precedes each message.
 const LENGTH_LEN: usize = 4;
@@ -37,7 +41,7 @@ struct Stream {
     waiting: Option<[UnboundedSender<FromPlugin>; 2]>,
     /// What has come of each body and not gone on.
     held: [Vec<Bytes>; 2],
-    connection: Arc<Connection>,
+    connection: Arc<dyn Properties>,
 }
 
 /// The requests at a process, by their numbers.
@@ -68,7 +72,7 @@ impl Link {
     }
 
     /// Begins a request: its number, and the messages about it and about its response.
-    pub(crate) fn begin(&self, connection: Arc<Connection>) -> (u32, [Inbox; 2]) {
+    pub(crate) fn begin(&self, connection: Arc<dyn Properties>) -> (u32, [Inbox; 2]) {
         let ((request, of_request), (response, of_response)) = (unbounded_channel(), unbounded_channel());
         // Numbers come back after hours, and 0 is none.
         let number = self.next.fetch_add(1, Ordering::Relaxed) % (1 << 30) + 1;

@@ -14,8 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::link::Link;
 use super::spawn::spawn;
-use super::{Modules, READY_WITHIN, Running, State};
-use crate::data_plane::DataPlane;
+use super::{Launcher, Modules, READY_WITHIN, Running, State};
 use crate::fair_queue::Ticket;
 
 /// Pauses before the process is started again, the first and the longest. One that ran for longer than that has the first again.
@@ -26,8 +25,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(180);
 
 /// Keeps a plug-in's process running until it is `retired`, and says in `state` what it is doing.
 pub(super) async fn keep(
-    plane: DataPlane,
-    modules: Arc<dyn Modules>,
+    launcher: Launcher,
     running: Arc<Running>,
     state: watch::Sender<State>,
     retired: CancellationToken,
@@ -37,7 +35,7 @@ pub(super) async fn keep(
     while !retired.is_cancelled() {
         let began = Instant::now();
         let ended = match &module {
-            None => match fetch(&*modules, &running).await {
+            None => match fetch(&*launcher.modules, &running).await {
                 Ok(fetched) => {
                     (module, pause) = (Some(fetched), PAUSE_FIRST);
                     continue;
@@ -45,9 +43,9 @@ pub(super) async fn keep(
                 Err(problem) => Err(problem),
             },
             Some(module) => {
-                let turn = plane.plugins().starting().join(&running.name.namespace);
+                let turn = launcher.plugins.starting().join(&running.name.namespace);
                 let Some(()) = retired.run_until_cancelled(turn.granted()).await else { return };
-                match run(&plane, module, &running, &state, (turn, &retired)).await {
+                match run(&launcher, module, &running, &state, turn, &retired).await {
                     Ok(End::Displaced) => continue,
                     ended => ended.map(drop),
                 }
@@ -91,11 +89,12 @@ enum End {
 
 /// Runs the process until it ends. It starts in its `turn`. An error says why it does not serve.
 async fn run(
-    plane: &DataPlane,
+    launcher: &Launcher,
     module: &Bytes,
     running: &Arc<Running>,
     state: &watch::Sender<State>,
-    (turn, retired): (Ticket, &CancellationToken),
+    turn: Ticket,
+    retired: &CancellationToken,
 ) -> Result<End, String> {
     let (process, socket) = spawn().await?;
     let link = Arc::new(Link::new(socket));
@@ -106,7 +105,7 @@ async fn run(
         name: running.name.to_string(),
         configuration: plugin.configuration.clone().into(),
         environment: plugin.environment.iter().map(variable).collect(),
-        memory_max: running.memory_max,
+        memory_max: launcher.memory_max,
     };
     link.send(0, ToPlugin::Start(start));
     let flushed = link.clone();
@@ -121,10 +120,10 @@ async fn run(
         }
         FromPlugin::Failed(why) => problem = Some(why),
         FromPlugin::Line(Line { level, text }) => log(running, level, &text),
-        FromPlugin::Metric(metric) => plane.plugins().metrics().take(&running.name, metric),
+        FromPlugin::Metric(metric) => launcher.plugins.metrics().take(&running.name, metric),
         FromPlugin::Call(call) => {
             if let Some(link) = weak.upgrade() {
-                tokio::spawn(crate::pipeline::extend::call(plane.clone(), link, number, call));
+                (launcher.make_call)(link, number, call);
             }
         }
         FromPlugin::Passed(_) | FromPlugin::Reply(_) | FromPlugin::Wanted(_) => {}
@@ -138,7 +137,7 @@ async fn run(
             () = sleep(STARTS_WITHIN) => return Err(format!("it does not start within {} s", STARTS_WITHIN.as_secs())),
         }
         retired.cancelled().await;
-        let place = plane.plugins().retiring().join(&running.name.namespace);
+        let place = launcher.plugins.retiring().join(&running.name.namespace);
         tokio::select! {
             () = link.unused() => Ok(End::Over),
             () = place.revoked() => Ok(End::Over),
@@ -162,7 +161,7 @@ async fn run(
         }
         (Err(_), None) => Err(format!(
             "its process ended at the start ({status}): compiling it may need more than {} MiB of memory",
-            running.memory_max >> 20
+            launcher.memory_max >> 20
         )),
     }
 }

@@ -3,10 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::federation::{
-    Federation, HOST, SERVICE, TCP, Workload, app, echo, endpoint, exchange, get, read_head, remote, request, reviews,
-    splicing_gateway, status,
-};
 use isthmus_model::authorization::{
     AccessRules, Action, AuthorizationPolicy, Operation, Pattern, Rule, Selector, Source, ValueMatch,
 };
@@ -17,6 +13,11 @@ use isthmus_model::view::{RemoteBackend, View};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+
+use crate::federation::{
+    Federation, HOST, SERVICE, TCP, Workload, app, echo, endpoint, exchange, get, read_head, remote, request, reviews,
+    splicing_gateway, status,
+};
 
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 

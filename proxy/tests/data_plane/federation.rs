@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+pub(crate) use gateways::{distant_gateway, gateway, mortal_gateway, naming_gateway, splicing_gateway};
 use ipnet::IpNet;
 use isthmus_identity::{
     ClientAuth, ClusterAuthority, INTERMEDIATE_LIFETIME, LiveIdentity, PrivateKey, RootAuthority, TrustBundle,
@@ -31,8 +32,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use gateways::{distant_gateway, gateway, mortal_gateway, naming_gateway, splicing_gateway};
 
 pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 pub(crate) const ANY_PORT: SocketAddr = SocketAddr::new(LOOPBACK, 0);

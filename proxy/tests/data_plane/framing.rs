@@ -3,9 +3,6 @@
 
 use std::net::SocketAddr;
 
-use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, Outbound, echo, endpoint, exchange, get, remote, reviews, status,
-};
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Empty;
@@ -15,6 +12,10 @@ use isthmus_model::locality::Proximity::OtherRegion;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+
+use crate::federation::{
+    ANY_PORT, Federation, HOST, HTTP, Outbound, echo, endpoint, exchange, get, remote, reviews, status,
+};
 
 /// An application that tells what it was sent, whole, and answers every request with `answer`.
 pub(crate) async fn scripted(answer: &'static str) -> (SocketAddr, mpsc::UnboundedReceiver<String>) {

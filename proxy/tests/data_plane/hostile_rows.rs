@@ -8,7 +8,8 @@ use std::time::Duration;
 use isthmus_identity::LiveIdentity;
 use isthmus_model::path::canonical;
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::pipeline::classify::{Protocol, protocol};
+use isthmus_proxy::http::server::Protocol;
+use isthmus_proxy::pipeline::classify::protocol;
 use isthmus_tests::hostile::frames::{
     COMPRESSION_ERROR, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, HEADERS, Outcome, PROTOCOL_ERROR, Stream, field,
     frame, request, split_last,

@@ -1,9 +1,9 @@
 //! What applications say before their response: hints, and whether they want a request's body.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
-use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::federation::{ANY_PORT, Federation, endpoint, get, reviews, status};
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::service::service_fn;
@@ -12,6 +11,8 @@ use isthmus_model::catalog::AppProtocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+use crate::federation::{ANY_PORT, Federation, endpoint, get, reviews, status};
 
 /// What the application takes on one connection.
 const STREAMS: u32 = 20;

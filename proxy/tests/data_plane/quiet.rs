@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::federation::{ANY_PORT, Federation, echo, endpoint, read_head, reviews, status};
 use isthmus_tests::hostile::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, Stream, WINDOW_UPDATE, field, frame, request,
 };
@@ -11,6 +10,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+
+use crate::federation::{ANY_PORT, Federation, echo, endpoint, read_head, reviews, status};
 
 const HOST: &str = "www.example.com";
 /// How long nothing may move here.

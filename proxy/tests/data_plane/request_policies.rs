@@ -42,7 +42,6 @@ use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, SERVICE, Workload, app, dead, echo, endpoint, exchange, frozen, read_head,
     remote, request, reviews, splicing_gateway, status, unsaid,
 };
-
 use crate::mesh_routes::{self, below, to};
 
 const ISSUER: &str = "https://idp.example";

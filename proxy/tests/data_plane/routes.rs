@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{
     Action, Backend, HttpRoute, Match, Parent, PathMatch, Redirect, Routes, Rule, Scheme,
 };
 use isthmus_model::shared::OrdMap;
 use isthmus_model::view::View;
+
+use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
 
 /// Has requests below each path treated so.
 fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {

@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::federation::{
-    ANY_PORT, Federation, HTTP, Outbound, SERVICE, counting_app, echo, endpoint, exchange, reviews, status,
-};
 use isthmus_model::name::ServiceName;
 use isthmus_model::traffic::{CircuitBreaker, OutlierDetection, TrafficPolicy};
 use isthmus_model::view::{Service, View};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
+
+use crate::federation::{
+    ANY_PORT, Federation, HTTP, Outbound, SERVICE, counting_app, echo, endpoint, exchange, reviews, status,
+};
 
 const OTHER: &str = "shop/ratings";
 

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use crate::federation::{ANY_PORT, Federation, HOST, HTTP, echo, endpoint, read_head, remote, reviews, status};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::Empty;
@@ -12,6 +11,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_model::locality::Proximity::OtherRegion;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+
+use crate::federation::{ANY_PORT, Federation, HOST, HTTP, echo, endpoint, read_head, remote, reviews, status};
 
 /// The key and answer of RFC 6455 §1.3.
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";

@@ -26,14 +26,6 @@ pub(super) async fn directly(address: SocketAddr, service: &Service) -> anyhow::
     http::get(address, &authority(service), "/").await?.json()
 }
 
-/// The cluster that answers a call of `service` through `proxy`.
-///
-/// # Errors
-/// When the answer is not a success.
-pub(super) async fn cluster(proxy: SocketAddr, service: &Service) -> anyhow::Result<String> {
-    text(&through(proxy, service).await?, "/cluster")
-}
-
 /// A text in an answer, by JSON pointer (RFC 6901).
 ///
 /// # Errors

@@ -2,17 +2,17 @@
 
 use anyhow::ensure;
 
-use super::{Tour, dns};
+use super::{Check, dns};
 use crate::layout::{GREETER_PORT, service_name};
 
 /// A service that nobody exports.
 const UNEXPORTED: &str = "secrets";
 
 /// Asks every gateway.
-pub(super) async fn resolve(tour: Tour<'_>) -> anyhow::Result<String> {
+pub(super) async fn resolve(check: Check<'_>) -> anyhow::Result<String> {
     let host = |service: &str| service_name(service).host();
     let mut addresses = Vec::new();
-    for cluster in &tour.layout.clusters {
+    for cluster in &check.layout.clusters {
         let (server, range) = (cluster.config.listen.dns, cluster.config.vip_range);
         for service in ["reviews", "details", "greeter"] {
             let address = dns::address(server, &host(service)).await?;

@@ -1,10 +1,11 @@
-use super::*;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
+
+use super::*;
 
 struct Running {
     http: SocketAddr,

@@ -9,15 +9,15 @@ use std::fmt;
 use std::time::SystemTime;
 
 use axum::http::StatusCode;
+use isthmus_api::ca::{Keeper, Keepers, NextRoot};
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, RootCertificate};
 use isthmus_model::registry::Federation;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 
-use super::api::{Keeper, Keepers, NextRoot};
 use crate::admin::failure::Failure;
-use crate::admin::view::Reading;
+use crate::state::Reading;
 
 fn conflict(why: impl fmt::Display) -> Failure {
     Failure::new(StatusCode::CONFLICT, why.to_string())

@@ -5,13 +5,11 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use isthmus_api::ca as api;
 use isthmus_model::command::{Command, Outcome};
 
-use crate::admin::AdminState;
 use crate::admin::failure::{Failure, read_json};
-use crate::admin::view::Reading;
-
-use super::api;
+use crate::state::{AdminState, Reading};
 
 /// The largest request for a rotation: a certificate and envelopes for more gateways than ever vote, in hexadecimal.
 const NEXT_ROOT_BYTES_MAX: usize = 64 * 1024;

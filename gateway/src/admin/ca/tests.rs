@@ -7,7 +7,7 @@ use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Envelopes;
 
 use super::*;
-use crate::admin::fixture::World;
+use crate::state::fixture::World;
 
 impl World {
     /// What a gateway tells of itself.
@@ -33,7 +33,7 @@ fn go_on(root: Digest, from: Phase, fence: &[&str]) -> api::Advance {
 
 #[tokio::test]
 async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_part() {
-    let world = World::new();
+    let world = World::sample();
     let first = world.ca().roots[0].key;
     let begun = start(&world.state, None).await.expect("begun");
     let root = begun.root;
@@ -70,7 +70,7 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
 
 #[tokio::test]
 async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
-    let world = World::new();
+    let world = World::sample();
     let root = start(&world.state, None).await.expect("begun").root;
     world.acknowledge("us-east", 1, root, Phase::Distribute);
     let gone_on = advance(&world.state, go_on(root, Phase::Distribute, &["us-west"])).await.expect("fenced");
@@ -82,7 +82,7 @@ async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
 
 #[tokio::test]
 async fn a_rotation_that_signed_nothing_is_given_up_without_a_trace() {
-    let world = World::new();
+    let world = World::sample();
     let before = world.ca();
     start(&world.state, None).await.expect("begun");
     assert_eq!(abort(&world.state).await, Ok(api::RotationChanged { changed: true, fenced: Vec::new() }));
@@ -91,7 +91,7 @@ async fn a_rotation_that_signed_nothing_is_given_up_without_a_trace() {
 
 #[tokio::test]
 async fn a_learner_makes_no_root() {
-    let mut world = World::new();
+    let mut world = World::sample();
     let mut status = world.state.status.borrow().clone();
     status.voters = vec![2];
     world.state.status = tokio::sync::watch::Sender::new(status).subscribe();
@@ -102,7 +102,7 @@ async fn a_learner_makes_no_root() {
 
 #[tokio::test]
 async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted() {
-    let world = World::new();
+    let world = World::sample();
     let refused = async |next: api::NextRoot| start(&world.state, Some(next)).await.expect_err("refused").message;
     let made = |domain: &str| RootAuthority::create(&domain.parse().expect("valid"), SystemTime::now()).expect("made");
     let (root, other) = (made("acme.mesh"), made("other.mesh"));
@@ -135,7 +135,7 @@ async fn roots_that_come_from_the_operator_are_checked_before_they_are_trusted()
 
 #[tokio::test]
 async fn the_next_of_an_offline_root_has_to_be_named() {
-    let world = World::new();
+    let world = World::sample();
     let root = RootAuthority::create(&"acme.mesh".parse().expect("valid"), SystemTime::now()).expect("made");
     let next = api::NextRoot::Offline { certificate: root.certificate().to_vec().into() };
     let root = start(&world.state, Some(next)).await.expect("begun").root;
@@ -170,7 +170,7 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
 
 #[tokio::test]
 async fn open_tokens_of_the_old_root_are_counted() {
-    let world = World::new();
+    let world = World::sample();
     let token = |number: u8| Command::MintToken {
         id: isthmus_model::registry::token::TokenId::from_random([number; 8]),
         secret_hash: Digest([number; 32]),

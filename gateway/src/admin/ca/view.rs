@@ -2,17 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use isthmus_api::{Member, TokenState, ca as api};
 use isthmus_identity::certificate_summary;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::token::{Digest, Token};
 use isthmus_model::registry::trust::{Custody, Phase, Root};
 
-use crate::admin::api::{Member, TokenState};
 use crate::admin::tokens::token_state;
-use crate::admin::view::{Reading, reach};
-
-use super::api;
+use crate::state::{Reading, reach};
 
 impl Reading {
     pub(in crate::admin) fn ca(&self) -> api::Ca {

@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 
 use hyper_util::rt::TokioIo;
+use isthmus_config::ControlSocketConfig;
 use isthmus_identity::{ClusterAuthority, INTERMEDIATE_LIFETIME, PrivateKey, RootAuthority};
+use isthmus_model::authorization::{self, AccessRules};
+use isthmus_model::catalog;
+use isthmus_model::name::NamespacedName;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::control::{Roots, Update};
@@ -12,12 +16,8 @@ use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tonic::transport::Endpoint;
 
-use isthmus_model::authorization::{self, AccessRules};
-use isthmus_model::catalog;
-use isthmus_model::name::NamespacedName;
-
 use super::*;
-use crate::control::{ControlSocketConfig, bind};
+use crate::control::bind;
 
 /// More than any step takes; a test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -149,7 +149,7 @@ impl Sidecar {
 }
 
 async fn trusted(attached: &Attached, root: u8) {
-    let wanted = crate::control::Requirement::Trust(vec![root]);
+    let wanted = crate::sidecars::Requirement::Trust(vec![root]);
     let trusts = async {
         while attached.lacking(&wanted) > 0 {
             tokio::task::yield_now().await;
@@ -165,7 +165,7 @@ async fn a_sidecar_that_knows_more_is_told_the_roots_again_once_the_gateway_has_
     let mut sidecar = served.attach(9).await;
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 8));
     // It has kept what it knows: its word does not count for what it was told.
-    let wanted = crate::control::Requirement::Trust(vec![1]);
+    let wanted = crate::sidecars::Requirement::Trust(vec![1]);
     assert_eq!(served.attached.lacking(&wanted), 1);
     // The same roots as before, and news for this sidecar.
     served.view.send_replace(knowing(&[1], 10));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use isthmus_config::kube::MANAGER;
 use isthmus_model::name::ServiceName;
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
@@ -11,7 +12,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::conditions::{Exported, status};
-use super::objects::MANAGER;
 use crate::kube::status::{Known, StatusWatch, now};
 use crate::kube::{InPod, LeaderInputs};
 

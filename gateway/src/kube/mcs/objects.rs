@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use isthmus_api::time::moment;
+use isthmus_config::kube::{MANAGER, NAMESPACE};
 use isthmus_model::catalog::{AppProtocol, Import, ServicePort, ServiceSettings};
 use isthmus_model::import::ImportedService;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
@@ -11,13 +13,8 @@ use isthmus_model::time::UnixMillis;
 use isthmus_sources::{IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL};
 use serde_json::{Value, json};
 
-use crate::kube::NAMESPACE;
-use crate::time::moment;
-
 /// The label of everything that gateways write. Its value is [`MANAGER`].
 pub(crate) const OWNER_LABEL: &str = "app.kubernetes.io/managed-by";
-/// Who writes them, as the API server records it.
-pub const MANAGER: &str = "isthmus.dev";
 /// Keeps the cluster's own controller away from a slice.
 const SLICE_OWNER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 

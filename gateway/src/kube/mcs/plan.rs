@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use isthmus_config::kube::NAMESPACE;
 use isthmus_identity::sha256;
 use isthmus_model::catalog::Imports;
 use isthmus_model::headless::NamedInstance;
@@ -25,7 +26,6 @@ use isthmus_model::registry::exports::{Exports, Offers};
 use serde_json::{Value, json};
 
 use super::objects::{Family, gateway_slice, import_status, mcs_slice, service, service_import, slice_ports};
-use crate::kube::NAMESPACE;
 
 /// The gateways' ports for services: below those that Linux gives to connections.
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;

@@ -1,8 +1,9 @@
+use std::sync::Arc;
+
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use data_encoding::BASE64URL_NOPAD;
 use http::header::AUTHORIZATION;
 use jsonwebtoken::{EncodingKey, Header, encode};
-use std::sync::Arc;
 
 use super::*;
 

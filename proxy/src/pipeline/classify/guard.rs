@@ -125,8 +125,9 @@ impl ByteStream for Guarded {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::{Protocol, protocol};
+    use super::super::protocol;
     use super::*;
+    use crate::http::server::Protocol;
 
     fn is_request(bytes: &[u8]) -> Option<bool> {
         LenientLine::default().scan(bytes)

@@ -8,7 +8,10 @@ use http::header::{CONTENT_TYPE, HOST, TE};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use http_body_util::{BodyExt, Limited};
+use isthmus_model::name::NamespacedName;
+use isthmus_model::plugin::Plugin;
 use isthmus_model::rules::http::Backend;
+use isthmus_model::view::View;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Answer, Call};
 use tokio::time::{Instant, timeout_at};
@@ -21,12 +24,30 @@ use crate::pipeline::forward::OwnRequest;
 use crate::pipeline::resolve::service;
 use crate::pipeline::route::CalledPort;
 use crate::plugins::link::Link;
+use crate::plugins::{Launcher, Modules};
 
 /// The longest answer.
 const ANSWER_LEN_MAX: usize = 1024 * 1024;
 
-/// Sends a plug-in's request, and tells it what comes of that.
-pub(crate) async fn call(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
+impl DataPlane {
+    /// Runs the plug-ins that `wanted` finds in the view, as long as the view is updated. The process of each may have
+    /// `memory_max` bytes.
+    pub async fn run_plugins(
+        &self,
+        modules: Arc<dyn Modules>,
+        memory_max: u64,
+        wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
+    ) {
+        let plane = self.clone();
+        let make_call =
+            Arc::new(move |link, stream, request| drop(tokio::spawn(call(plane.clone(), link, stream, request))));
+        let launcher = Launcher { plugins: self.plugins().clone(), modules, memory_max, make_call };
+        launcher.run(self.watch(), wanted).await;
+    }
+}
+
+/// Sends a plug-in's request, and passes the answer to the plug-in.
+async fn call(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
     let deadline = Instant::now() + Duration::from_millis(call.timeout.into());
     let (number, upstream) = (call.call, call.upstream.clone());
     let answered = timeout_at(deadline, Box::pin(send(&plane, call, deadline))).await;

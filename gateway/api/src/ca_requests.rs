@@ -1,0 +1,67 @@
+//! Certificate requests that wait for the root.
+
+use isthmus_model::name::{ClusterName, FederationDomain, Label};
+use isthmus_model::registry::node::{NodeId, Requests};
+use isthmus_model::registry::token::Digest;
+use isthmus_model::time::UnixMillis;
+use serde::{Deserialize, Serialize};
+
+/// What waits for the root that signs at present.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaRequests {
+    /// The federation.
+    pub federation: FederationDomain,
+    /// SHA-256 of the root's key (SPKI).
+    pub root: Digest,
+    /// Whether the root's key is with an operator. If not, voters sign by themselves.
+    pub offline: bool,
+    /// What waits, the longest first.
+    pub requests: Vec<CaRequest>,
+}
+
+/// One gateway's requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaRequest {
+    /// The gateway's number.
+    pub node: NodeId,
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name.
+    pub gateway: Label,
+    /// Since when it waits.
+    pub since: UnixMillis,
+    /// How long that is, in milliseconds.
+    pub waiting_ms: u64,
+    /// When its present certificates end; null for a gateway that is joining.
+    pub certificates_end: Option<UnixMillis>,
+    /// What it asks for.
+    pub requests: Requests,
+}
+
+/// An answer that was taken.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaIssued {
+    /// The gateway's number.
+    pub node: NodeId,
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name.
+    pub gateway: Label,
+    /// False when it had been answered before.
+    pub changed: bool,
+    /// When the certificates end.
+    pub certificates_end: UnixMillis,
+}
+
+/// How the certificates of the gateway that is asked, and of all others, stand.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Issuance {
+    /// Whether the root's key is with an operator; null before this gateway has heard of its federation.
+    pub offline: Option<bool>,
+    /// Gateways that wait for the root.
+    pub waiting: usize,
+    /// How long the first of them waits, in milliseconds.
+    pub longest_wait_ms: Option<u64>,
+    /// When this gateway's own certificates end.
+    pub own_certificates_end: Option<UnixMillis>,
+}

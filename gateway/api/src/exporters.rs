@@ -1,0 +1,31 @@
+//! Rules about which clusters may export a service.
+
+use std::collections::BTreeSet;
+
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::exporters::ExportScope;
+use serde::{Deserialize, Serialize};
+
+/// A rule: `{"scope":"shop/reviews","clusters":["us-east"]}`. Without clusters, it is removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExportRule {
+    /// A namespace, or `namespace/name` of a service.
+    pub scope: ExportScope,
+    /// Who may export it.
+    pub clusters: BTreeSet<ClusterName>,
+}
+
+/// Every rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportRules {
+    /// By scope.
+    pub rules: Vec<ExportRule>,
+}
+
+/// The answer to a new rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportRuleSet {
+    /// False when it was so before.
+    pub changed: bool,
+}

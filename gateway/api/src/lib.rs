@@ -1,0 +1,458 @@
+//! The admin API's JSON, under `/v1`. The command line reads the same types.
+//!
+//! Field names are stable: a release may add fields, it does not rename or remove them. Points in time are
+//! milliseconds since the Unix epoch by the gateway's clock, spans of time milliseconds, shares per mille.
+//!
+//! | route | answer |
+//! | --- | --- |
+//! | `GET /v1/status` | [`Status`] |
+//! | `GET /v1/snapshot` | [`SnapshotAge`] |
+//! | `GET /v1/clusters` | [`Clusters`] |
+//! | `GET /v1/services` | [`Services`] |
+//! | `GET /v1/endpoints/{namespace}/{name}?port=N` | [`Endpoints`] |
+//! | `GET /v1/problems` | [`Problems`] |
+//! | `GET /v1/plaintext` | [`PlaintextCalls`] |
+//! | `GET /v1/proxies` | [`Proxies`] |
+//! | `GET /v1/traffic?history=true` | [`Traffic`] |
+//! | `GET /v1/overview` | [`Overview`] |
+//! | `GET /v1/overview/services?search=TEXT&page=N` | [`ServiceRows`] |
+//! | `GET /v1/overview/services/{namespace}/{name}?hours=N` | [`ServicePage`] |
+//! | `GET /v1/graph?open=ID,ID` | [`Graph`] |
+//! | `GET /v1/certificates` | [`Certificates`] |
+//! | `GET /v1/diagnosis` | an object with most of these answers |
+//! | `POST /v1/view` with [`ViewRequest`] | [`Views`] |
+//! | `POST /v1/tap` with [`TapRequest`] | [`Tapped`] |
+//! | `POST /v1/log` with [`LogRequest`] | [`Logging`] |
+//! | `POST /v1/explain` with [`ExplainRequest`] | [`Explanation`] |
+//! | `GET /v1/config` | the gateway's configuration |
+//! | `GET /v1/audit` | [`Audit`] |
+//! | `POST /v1/clusters/{name}` with [`MembershipChange`] | [`MembershipChanged`] |
+//! | `GET /v1/tokens` | [`Tokens`] |
+//! | `POST /v1/tokens` with [`TokenRequest`] | [`TokenCreated`] |
+//! | `DELETE /v1/tokens/{id}` | [`TokenRevoked`] |
+//! | `GET /v1/registry` | [`RegistryView`] |
+//! | `GET /v1/names` | [`NameLookup`] |
+//! | `GET /v1/exporters` | [`ExportRules`] |
+//! | `POST /v1/exporters` with [`ExportRule`] | [`ExportRuleSet`] |
+//! | `POST /v1/sidecar` with a pod | [`WithSidecar`] |
+//! | `POST /v1/backup` with [`BackupRequest`] | the backup, as bytes |
+//! | `GET /v1/ca` | [`Ca`](ca::Ca) |
+//! | `POST /v1/ca/keepers` with [`KeepersRequest`](ca::KeepersRequest) | [`KeepersSet`](ca::KeepersSet) |
+//! | `POST /v1/ca/rotation` | [`RotationStarted`](ca::RotationStarted) |
+//! | `POST /v1/ca/rotation/advance` with [`Advance`](ca::Advance) | [`RotationChanged`](ca::RotationChanged) |
+//! | `DELETE /v1/ca/rotation` | [`RotationChanged`](ca::RotationChanged) |
+//! | `GET /v1/ca/requests` | [`CaRequests`] |
+//! | `POST /v1/ca/certificates` with [`Signed`](ca_files::Signed) | [`CaIssued`] |
+//!
+//! Any other answer is a [`Failure`] with a status of 4xx or 5xx.
+
+use std::net::{IpAddr, SocketAddr};
+
+use isthmus_model::catalog::ServicePort;
+use isthmus_model::health::Reach;
+use isthmus_model::locality::{Locality, Proximity};
+use isthmus_model::name::{ClusterName, FederationDomain, Label, ServiceName};
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::time::UnixMillis;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub mod ca;
+pub mod ca_files;
+mod ca_requests;
+mod explain;
+mod exporters;
+mod known;
+mod membership;
+mod orders;
+mod overview;
+pub mod page;
+mod proxies;
+mod registry;
+pub mod time;
+mod tokens;
+mod traffic;
+
+pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
+pub use explain::{ExplainRequest, Explanation, Step, StepState};
+pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
+pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
+pub use membership::{Audit, Departed, MembershipChange, MembershipChanged};
+pub use orders::{LogRequest, Logging, TapRequest, Tapped};
+pub use overview::{
+    Certificate, Certificates, ClusterTraffic, Event, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
+    ServicePage, ServiceRow, ServiceRows, Severity, Verdict, WorstCalls,
+};
+pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
+pub use registry::{RegistryView, Replica, Role};
+pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
+pub use traffic::{Calls, Sum, Traffic};
+
+/// Why a request was not answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// What is wrong and what to check.
+    pub error: String,
+}
+
+/// Whether pods of the cluster can look up names of the federation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameLookup {
+    /// Why not.
+    pub failure: Option<String>,
+}
+
+/// A pod, or a template of pods, as a workload should have it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithSidecar {
+    /// The pod.
+    pub pod: Value,
+    /// Why it has no sidecar.
+    pub warning: Option<String>,
+}
+
+/// How a gateway and its federation stand.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The gateway's release.
+    pub version: String,
+    /// The federation.
+    pub federation: FederationDomain,
+    /// The gateway's cluster.
+    pub cluster: ClusterName,
+    /// The gateway's name.
+    pub gateway: Label,
+    /// Where the cluster stands.
+    pub locality: Locality,
+    /// The registry, as this gateway sees it.
+    pub registry: RegistryState,
+    /// The clusters, the own one included.
+    pub clusters: ClusterCounts,
+    /// Services that the own cluster exports.
+    pub exports: usize,
+    /// Services that any cluster exports.
+    pub services: usize,
+    /// Problems with the own cluster's manifests, and with the registry.
+    pub problems: usize,
+    /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services stay in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services_stale_for_ms: Option<u64>,
+    /// The virtual addresses of services, as this gateway listens on them.
+    #[serde(default)]
+    pub vips: Vips,
+    /// How gateways' certificates stand.
+    #[serde(default)]
+    pub issuance: Issuance,
+    /// Data planes that run plug-ins on a kernel without Landlock.
+    #[serde(default)]
+    pub without_landlock: WithoutLandlock,
+}
+
+/// Data planes whose plug-ins are restricted by seccomp alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithoutLandlock {
+    /// Whether this gateway is one.
+    pub gateway: bool,
+    /// How many of its sidecars are.
+    pub sidecars: usize,
+}
+
+/// Virtual addresses, each with its ports counted one by one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vips {
+    /// How many this gateway listens on.
+    pub bound: usize,
+    /// How many it cannot listen on.
+    pub unbound: usize,
+    /// The first of those, and what the system says.
+    pub first_unbound: Option<UnboundVip>,
+}
+
+/// A virtual address that cannot be listened on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnboundVip {
+    /// The address and port.
+    pub address: SocketAddr,
+    /// Why.
+    pub reason: String,
+}
+
+/// The registry, as one replica sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistryState {
+    /// This replica's number.
+    pub node: NodeId,
+    /// What it is in the registry.
+    pub role: Role,
+    /// The Raft term.
+    pub term: u64,
+    /// Who leads, if anyone is known to.
+    pub leader: Option<Member>,
+    /// Who votes.
+    pub voters: Vec<Member>,
+    /// Who replicates without a vote.
+    pub learners: Vec<Member>,
+    /// Index of the last entry in this replica's log.
+    pub last_log: u64,
+    /// Index of the last entry that it applied.
+    pub applied: u64,
+    /// How many entries changed the agreed state.
+    pub revision: u64,
+    /// Since when no quorum stands behind the state; null while one does.
+    pub stale_since: Option<UnixMillis>,
+    /// How long that is, in milliseconds.
+    pub stale_for_ms: Option<u64>,
+    /// Whether gateways sign their changes: a day after all of them can.
+    #[serde(default)]
+    pub signed: bool,
+    /// Problems in replicating it with other gateways, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+}
+
+/// A replica by number, and by name if the agreed state has one for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its number.
+    pub node: NodeId,
+    /// Its cluster.
+    pub cluster: Option<ClusterName>,
+    /// Its name.
+    pub gateway: Option<Label>,
+}
+
+/// How many clusters can be reached. A cluster is up while one of its gateways is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterCounts {
+    /// Clusters that answer.
+    pub up: usize,
+    /// Clusters none of whose gateways answers.
+    pub down: usize,
+    /// Clusters that were not heard since this gateway started.
+    pub unknown: usize,
+}
+
+/// The age of what data planes see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotAge {
+    /// Grows with every published view of one process.
+    pub generation: u64,
+    /// Services in the view.
+    pub services: usize,
+    /// Other clusters in the view.
+    pub clusters: usize,
+    /// The cluster whose gateway leads the registry.
+    pub leader: Option<ClusterName>,
+    /// Since when no quorum stands behind the agreed part; null while one does.
+    pub stale_since: Option<UnixMillis>,
+    /// How long that is, in milliseconds.
+    pub stale_for_ms: Option<u64>,
+}
+
+/// Every member cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clusters {
+    /// By name.
+    pub clusters: Vec<Cluster>,
+    /// Those that left or were fenced, by name.
+    pub departed: Vec<Departed>,
+}
+
+/// A member cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    /// Its name.
+    pub name: ClusterName,
+    /// Where it stands.
+    pub locality: Locality,
+    /// How near it is.
+    pub proximity: Proximity,
+    /// Whether one of its gateways answers.
+    pub reach: Reach,
+    /// Whether its operators may act on other clusters.
+    pub administrator: bool,
+    /// Since when its traffic is moved away; null when it is not.
+    pub draining_since: Option<UnixMillis>,
+    /// Services that it exports.
+    pub exports: usize,
+    /// Its gateways, by number.
+    pub gateways: Vec<Gateway>,
+}
+
+/// What a replica may do in the registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Seat {
+    /// Leads and votes.
+    Leader,
+    /// Votes.
+    Voter,
+    /// Replicates without a vote.
+    Learner,
+    /// A member of the federation that does not replicate yet.
+    Absent,
+}
+
+/// A gateway.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gateway {
+    /// Its number.
+    pub node: NodeId,
+    /// Its name.
+    pub name: Label,
+    /// Its east-west address.
+    pub east_west: SocketAddr,
+    /// Whether it answers; the gateway that was asked always does.
+    pub reach: Reach,
+    /// What it may do in the registry.
+    pub seat: Seat,
+    /// When it was last heard; null for the gateway that was asked, and before the first word.
+    pub heard_at: Option<UnixMillis>,
+    /// How long ago that was, in milliseconds.
+    pub heard_ago_ms: Option<u64>,
+}
+
+/// Every service that the gateway knows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Services {
+    /// By name.
+    pub services: Vec<Service>,
+}
+
+/// A service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// `namespace/name`.
+    pub name: ServiceName,
+    /// Its global host name; resolves only while `federated`.
+    pub host: String,
+    /// Whether any cluster exports it.
+    pub federated: bool,
+    /// Its virtual address in the own cluster.
+    pub vip: Option<IpAddr>,
+    /// Its ports.
+    pub ports: Vec<ServicePort>,
+    /// The clusters that can answer, the own one first, then the nearest.
+    pub backends: Vec<Backend>,
+}
+
+/// What a cluster has of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// How near it is.
+    pub proximity: Proximity,
+    /// Whether it exports the service.
+    pub exported: bool,
+    /// Whether the cluster answers.
+    pub reach: Reach,
+    /// Instances that take work.
+    pub ready: u32,
+    /// All instances.
+    pub total: u32,
+}
+
+/// Where requests for a port of a service go, as the gateway itself would send them. A data plane also
+/// avoids what it has seen failing lately.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// The service.
+    pub service: ServiceName,
+    /// Its global host name.
+    pub host: String,
+    /// Its virtual address.
+    pub vip: Option<IpAddr>,
+    /// The port that the answer is about; null when the service has none.
+    pub port: Option<u16>,
+    /// Nearest first.
+    pub levels: Vec<Level>,
+}
+
+/// The destinations of one nearness.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Level {
+    /// How near.
+    pub proximity: Proximity,
+    /// Its share of all requests, per mille.
+    pub share_permille: u32,
+    /// Every destination, also those that take nothing now.
+    pub destinations: Vec<Destination>,
+}
+
+/// An instance in the own cluster, or another cluster's gateway with the instances behind it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The gateway; null for an instance in the own cluster.
+    pub gateway: Option<Label>,
+    /// The address that is dialed.
+    pub address: SocketAddr,
+    /// Whether requests are sent to it.
+    pub used: bool,
+    /// Its share of all requests, per mille: its part of its level's, by capacity. 0 when it is not used.
+    #[serde(default)]
+    pub share_permille: u32,
+    /// Whether the gateway answers; null for an instance in the own cluster.
+    pub reach: Option<Reach>,
+    /// Instances behind the address that take work.
+    pub ready: u32,
+    /// All instances behind the address.
+    pub total: u32,
+    /// Whether mutual TLS ends at the instance, not at a gateway or nowhere.
+    pub sidecar: bool,
+    /// Who may answer there.
+    pub identities: Vec<SpiffeId>,
+    /// Why the gateway refuses the instance's sidecar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// Problems with the own cluster's manifests, its sidecars and the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problems {
+    /// By file and line.
+    pub problems: Vec<Problem>,
+    /// How many more there are.
+    pub suppressed: usize,
+}
+
+/// One thing that is wrong.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Problem {
+    /// The subject, if it is not a manifest: `registry`, `cluster NAME`, or `sidecar of ADDRESS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub about: Option<String>,
+    /// The file, below the directory of manifests; null for the directory itself.
+    pub file: Option<String>,
+    /// The line, from 1.
+    pub line: Option<u32>,
+    /// `Kind namespace/name` of the object.
+    pub object: Option<String>,
+    /// `error`: not taken, the last good state stays. `warning`: taken. `notice`: all is well if it was meant so.
+    pub severity: String,
+    /// What is wrong and what to check.
+    pub reason: String,
+    /// When the gateway first saw it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<UnixMillis>,
+}
+
+impl Problem {
+    /// One that is not a manifest's.
+    #[must_use]
+    pub fn about(about: String, severity: &str, reason: &str) -> Self {
+        let (severity, reason) = (severity.to_owned(), reason.to_owned());
+        Self { about: Some(about), file: None, line: None, object: None, severity, reason, since: None }
+    }
+}
+
+/// Asks for a backup of the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupRequest {
+    /// Whom it shall be sealed to: `isthmus-recipient1...`.
+    pub recipient: String,
+}

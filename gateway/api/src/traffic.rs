@@ -1,0 +1,97 @@
+//! Who calls whom.
+
+use isthmus_model::telemetry::Tally;
+use serde::{Deserialize, Serialize};
+
+/// The recent calls that have an end in the gateway's cluster, and those of other clusters as far as their gateways tell them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The length of a step of the histories, in seconds.
+    pub step_seconds: u64,
+    /// By caller and destination, the busiest first.
+    pub calls: Vec<Calls>,
+    /// Gateways that told nothing, as `cluster/gateway`: they do not answer, or are of an earlier version.
+    pub silent_gateways: Vec<String>,
+}
+
+/// Calls with one caller and one destination.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Calls {
+    /// The caller as `namespace/app`; null if nobody vouches for it.
+    pub source: Option<String>,
+    /// Its cluster.
+    pub source_cluster: Option<String>,
+    /// The service as `namespace/name`, an external host, or null for addresses that are not known.
+    pub service: Option<String>,
+    /// The cluster of the instance that responded; null if none did.
+    pub cluster: Option<String>,
+    /// The version of that instance.
+    pub version: Option<String>,
+    /// Whether these are connections, and not requests.
+    pub tcp: bool,
+    /// Calls a second, in the last ten seconds.
+    pub per_second: f64,
+    /// Those that failed: 5xx, or no response.
+    pub failed_per_second: f64,
+    /// The median duration in milliseconds.
+    pub p50_ms: Option<f64>,
+    /// The duration that 99 % did not exceed.
+    pub p99_ms: Option<f64>,
+    /// The calls of ten seconds in each bucket of `istio_request_duration_milliseconds`.
+    pub durations: Vec<u32>,
+    /// Calls in each step of the last 15 minutes, oldest first. Only with `?history=true`.
+    pub history: Vec<u32>,
+    /// Failed ones.
+    pub failed_history: Vec<u32>,
+}
+
+/// The sum of several rows of [`Calls`].
+#[derive(Clone, Debug, Default)]
+pub struct Sum {
+    /// Calls a second.
+    pub per_second: f64,
+    /// Failed calls a second.
+    pub failed_per_second: f64,
+    /// The histogram of their durations.
+    pub durations: Tally,
+    /// The calls of each step of the history.
+    pub history: Vec<u32>,
+}
+
+impl Sum {
+    /// Adds one row of calls.
+    pub fn add(&mut self, calls: &Calls) {
+        self.per_second += calls.per_second;
+        self.failed_per_second += calls.failed_per_second;
+        let mut more = Tally::default();
+        more.durations.iter_mut().zip(&calls.durations).for_each(|(sum, count)| *sum = *count);
+        self.durations.add(&more);
+        self.history.resize(self.history.len().max(calls.history.len()), 0);
+        self.history.iter_mut().zip(&calls.history).for_each(|(sum, count)| *sum = sum.saturating_add(*count));
+    }
+
+    /// The share of failed calls.
+    #[must_use]
+    pub fn failures(&self) -> f64 {
+        if self.per_second > 0.0 { self.failed_per_second / self.per_second } else { 0.0 }
+    }
+
+    /// Calls a second, with a digit after the point if there are few.
+    #[must_use]
+    pub fn rate(&self) -> String {
+        if self.per_second < 10.0 { format!("{:.1}", self.per_second) } else { format!("{:.0}", self.per_second) }
+    }
+
+    /// The share of failed calls.
+    #[must_use]
+    pub fn errors(&self) -> String {
+        let share = self.failures() * 100.0;
+        if share == 0.0 { "0 %".to_owned() } else { format!("{share:.1} %") }
+    }
+
+    /// The 99th percentile of the durations.
+    #[must_use]
+    pub fn p99_ms(&self) -> Option<f64> {
+        self.durations.quantile(0.99)
+    }
+}

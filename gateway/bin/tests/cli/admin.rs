@@ -1,0 +1,138 @@
+//! Commands that ask a gateway, against the admin API of a federation in memory.
+
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+
+use isthmus_cli::client::{AdminAddress, AdminClient};
+use isthmus_config::GatewayConfig;
+use isthmus_gateway::admin::{AdminServer, BindError};
+use isthmus_gateway::state::fixture::World;
+use isthmus_gateway::telemetry::Exposition;
+use isthmus_identity::BearerToken;
+use serde_json::json;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::{isthmus, stderr, stdout};
+
+/// A gateway's admin API on its real listeners.
+struct TestServer {
+    config: GatewayConfig,
+    port: AdminAddress,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+    _directory: tempfile::TempDir,
+}
+
+impl TestServer {
+    async fn start() -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let world = World::sample();
+        let mut config = GatewayConfig::clone(&world.state.config);
+        config.listen.admin.set_port(0);
+        config.data_dir = directory.path().to_owned();
+        // What a killed gateway leaves behind.
+        drop(std::os::unix::net::UnixListener::bind(config.admin_socket()).expect("bound"));
+        let server = AdminServer::bind(&config).await.expect("bound");
+        let port = AdminAddress::Port(server.local_addr().to_string());
+        let stop = CancellationToken::new();
+        let mut state = world.state.clone();
+        state.config = Arc::new(config.clone());
+        let mut registry = prometheus_client::registry::Registry::default();
+        let calls = Arc::new(isthmus_proxy::metrics::Metrics::register_at_gateway(&mut registry));
+        let metrics = Exposition::new(state.clone(), registry, calls);
+        let task = tokio::spawn(server.serve(state, metrics, stop.clone()));
+        Self { config, port, stop, task, _directory: directory }
+    }
+
+    fn socket(&self) -> AdminClient {
+        AdminClient::new(AdminAddress::Socket(self.config.admin_socket()))
+    }
+
+    /// The output of a command that succeeds.
+    async fn run(&self, arguments: &str) -> String {
+        let arguments = format!("--admin unix:{} {arguments}", self.config.admin_socket().display());
+        let output = tokio::task::spawn_blocking(move || isthmus(&arguments)).await.expect("no panic");
+        assert!(output.status.success(), "{}", stderr(&output));
+        stdout(&output)
+    }
+
+    async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.expect("it stops by itself");
+        assert!(!self.config.admin_socket().exists(), "it takes its socket away");
+    }
+}
+
+#[tokio::test]
+async fn the_socket_is_the_owners_alone_and_one_gateways_alone() {
+    let served = TestServer::start().await;
+    let mode = std::fs::metadata(served.config.admin_socket()).expect("there").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    let left: Vec<_> = std::fs::read_dir(&served.config.data_dir).expect("there").collect();
+    assert_eq!(left.len(), 1, "{left:?}");
+    let second = AdminServer::bind(&served.config).await.expect_err("it is taken");
+    assert!(matches!(second, BindError::SocketTaken(_)), "{second}");
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn tables_read_well() {
+    let served = TestServer::start().await;
+    let status = served.run("status").await;
+    let expected = format!(
+        "federation  acme.mesh\n\
+         cluster     us-east in us-east-1/a\n\
+         gateway     gw-1, node 1, isthmus {}\n\
+         registry    leader; led by us-east/gw-1, term 3; voters 1, learners 1; applied 9 of 9 entries\n\
+         agreement   agreed state is 12 s old: no leader with a quorum since ",
+        env!("CARGO_PKG_VERSION")
+    );
+    assert!(status.starts_with(&expected), "{status}");
+    let ends = "clusters    2 up, 0 down\n\
+                exports     1 of this cluster, 1 in the federation\n\
+                addresses   0 virtual, 1 more cannot be listened on: 10.11.0.1:80: not available\n\
+                problems    1: see `isthmus problems`\n";
+    assert!(status.ends_with(ends), "{status}");
+
+    let services = served.run("services").await;
+    assert_eq!(
+        services,
+        "SERVICE       SCOPE       VIP        PORTS    CLUSTERS (READY/ALL)\n\
+         shop/reviews  federation  10.11.0.1  80/http  us-east 1/2, us-west 3/4\n"
+    );
+    let endpoints = served.run("endpoints shop/reviews").await;
+    let expected = "\
+shop/reviews (reviews.shop.svc.clusterset.local), port 80, at 10.11.0.1
+
+LEVEL         SHARE  CLUSTER       ADDRESS            READY  STATE      IDENTITY
+same-cluster  70.0%  us-east       127.0.11.21:15006  1/1    up         spiffe://us-east.acme.mesh/ns/shop/sa/reviews
+same-cluster  0.0%   us-east       127.0.11.22:15006  0/1    not ready  spiffe://us-east.acme.mesh/ns/shop/sa/reviews
+other-region  30.0%  us-west/gw-1  127.0.0.1:25443    3/4    up         spiffe://us-west.acme.mesh/ns/shop/sa/reviews
+";
+    assert_eq!(endpoints, expected);
+    let clusters = served.run("clusters").await;
+    assert!(
+        clusters.contains("us-east (administrator)  us-east-1  gw-1     1     127.0.0.1:15443  up     leader"),
+        "{clusters}"
+    );
+    assert!(clusters.contains("us-west-1  gw-1     2     127.0.0.1:25443  up     learner"), "{clusters}");
+    let problems = served.run("problems").await;
+    assert!(problems.starts_with("shop.yaml:3: error: broken\nexports: notice: "), "{problems}");
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn changes_go_over_the_socket_and_not_over_the_port() {
+    let served = TestServer::start().await;
+    let request = json!({ "grant": { "join": { "cluster": "eu-central" } }, "ttl_seconds": 600 });
+    let created = served.socket().post("/v1/tokens", &request).await.expect("created");
+    let token: BearerToken = created["token"].as_str().expect("text").parse().expect("a token");
+    served.socket().delete(&format!("/v1/tokens/{}", token.id)).await.expect("revoked");
+
+    let port = AdminClient::new(served.port.clone());
+    assert_eq!(port.get("/v1/tokens").await.expect("listed")["tokens"].as_array().map(Vec::len), Some(2));
+    let refused = port.post("/v1/tokens", &request).await.expect_err("read-only");
+    assert!(refused.to_string().contains("admin.sock"), "{refused}");
+    served.stop().await;
+}

@@ -1,0 +1,95 @@
+//! `isthmus explain`: why a workload reaches a service, or does not.
+
+use std::str::FromStr;
+
+use isthmus_api::{ExplainRequest, Explanation, StepState};
+use isthmus_model::name::ServiceName;
+use isthmus_model::spiffe::WorkloadName;
+
+use super::table::printable;
+use super::{Asker, CliError};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  isthmus explain shop/productpage shop/ratings
+  isthmus explain shop/productpage shop/ratings:9080 --request 'POST /ratings'
+  isthmus explain shop/productpage shop/ratings --request 'GET /health' --send
+
+It exits with 1 if the call does not work.";
+
+/// Where remedies begin, below the texts of the steps.
+const COLUMN: usize = 12;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// The caller, in the gateway's cluster: namespace/service-account, or a service that it is behind
+    #[arg(value_name = "FROM")]
+    from: WorkloadName,
+    /// The service that it calls: namespace/name or namespace/name:port
+    #[arg(value_name = "TO")]
+    to: Called,
+    /// The request that routes and policies are asked about
+    #[arg(long, value_name = "METHOD PATH", default_value = "GET /")]
+    request: Line,
+    /// Send the request to the application, too. Without this, it gets none
+    #[arg(long)]
+    send: bool,
+    /// Call it by its name within the cluster, such as ratings.shop.svc.cluster.local
+    #[arg(long)]
+    local: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Called(ServiceName, Option<u16>);
+
+impl FromStr for Called {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, port) = match text.split_once(':') {
+            Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is no port"))?)),
+            None => (text, None),
+        };
+        Ok(Self(name.parse().map_err(|error: isthmus_model::name::NameError| error.to_string())?, port))
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Line(String, String);
+
+impl FromStr for Line {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        match text.split_once(' ') {
+            Some((method, path)) if path.starts_with('/') => Ok(Self(method.to_owned(), path.to_owned())),
+            _ => Err("write a method and a path, as in 'GET /reviews/0'"),
+        }
+    }
+}
+
+pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
+    let (Called(to, port), Line(method, path)) = (args.to, args.request);
+    let request = ExplainRequest { from: args.from, to, port, method, path, send: args.send, local: args.local };
+    let answer = asker.client.post("/v1/explain", &request).await?;
+    let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
+    asker.print(answer, text)?;
+    let verb = if is_known { "does not reach" } else { "may reach, or not," };
+    if works { Ok(()) } else { Err(CliError::Failed(format!("{} {verb} {}", request.from, request.to))) }
+}
+
+fn text(explanation: &Explanation) -> String {
+    let mut text = String::new();
+    for step in &explanation.steps {
+        let mark = match step.state {
+            StepState::Good => '✓',
+            StepState::Bad => '✗',
+            StepState::Untried => '-',
+        };
+        text += &format!("{mark} {:width$}{}\n", step.name, printable(&step.text), width = COLUMN - 2);
+    }
+    if let Some(remedy) = &explanation.remedy {
+        text += &format!("  {:width$}{}\n", "mend it", printable(remedy), width = COLUMN - 2);
+    }
+    text
+}

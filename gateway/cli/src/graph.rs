@@ -1,0 +1,109 @@
+//! `isthmus graph`: what depends on what.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use isthmus_api::{Sum, Traffic};
+use isthmus_model::name::ServiceName;
+
+use super::table::printable;
+use super::top::{called as called_service, caller, cluster, is_about, without};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  isthmus graph
+  isthmus graph shop/reviews
+  isthmus graph --dot | dot -Tsvg > graph.svg";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// Only callers and callees of this service: namespace/name
+    #[arg(value_name = "SERVICE")]
+    service: Option<ServiceName>,
+    /// Print the graph in the language of Graphviz
+    #[arg(long)]
+    dot: bool,
+}
+
+pub(super) fn text(args: &Args, traffic: &Traffic) -> String {
+    let mut callers: Callers<'_> = BTreeMap::new();
+    for calls in &traffic.calls {
+        if calls.per_second > 0.0 && is_about(calls, args.service.as_ref()) {
+            let source = [caller(calls), calls.source_cluster.as_deref().unwrap_or_default()];
+            let called = callers.entry(source).or_default();
+            called.entry([called_service(calls), cluster(calls)]).or_default().add(calls);
+        }
+    }
+    // A String takes everything.
+    let mut written = String::new();
+    let _ = if args.dot { dot(&callers, &mut written) } else { list(&callers, &mut written) };
+    if args.dot { written } else { written + &without(&traffic.silent_gateways) }
+}
+
+/// What each caller calls. Both are a name and a cluster.
+type Callers<'a> = BTreeMap<[&'a str; 2], BTreeMap<[&'a str; 2], Sum>>;
+
+fn list(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {
+    if callers.is_empty() {
+        return writeln!(written, "No calls in the last ten seconds.");
+    }
+    let width = |part: usize| {
+        let names = callers.values().flat_map(BTreeMap::keys).map(|called| called[part].chars().count());
+        names.max().unwrap_or(0)
+    };
+    let [name_width, cluster_width] = [0, 1].map(width);
+    for ([caller, cluster], called) in callers {
+        writeln!(written, "{}", format!("{}  {}", printable(caller), cluster).trim_end())?;
+        for ([service, cluster], sum) in called {
+            let (service, rate, errors) = (printable(service), sum.rate(), sum.errors());
+            writeln!(written, "  -> {service:name_width$}  {cluster:cluster_width$}  {rate:>6}/s  {errors:>7} errors")?;
+        }
+    }
+    Ok(())
+}
+
+fn dot(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {
+    // Rust and Graphviz escape quotes and backslashes alike.
+    let node = |[name, cluster]: [&str; 2]| format!("{:?}", format!("{name} {cluster}").trim_end());
+    writeln!(written, "digraph {{\n  rankdir=LR;\n  node [shape=box];")?;
+    for (source, called) in callers {
+        for (service, sum) in called {
+            let label = format!("{}/s, {} errors", sum.rate(), sum.errors());
+            let style = if sum.errors() == "0 %" { "" } else { ", style=dashed" };
+            writeln!(written, "  {} -> {} [label={label:?}{style}];", node(*source), node(*service))?;
+        }
+    }
+    writeln!(written, "}}")
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_api::Calls;
+
+    use super::*;
+
+    #[test]
+    fn callers_are_listed_with_what_they_call() {
+        let calls = |source: Option<&str>, service: &str, failed_per_second| Calls {
+            source: source.map(str::to_owned),
+            source_cluster: source.map(|_| "us-east".to_owned()),
+            service: Some(service.to_owned()),
+            cluster: Some("us-west".to_owned()),
+            per_second: 50.0,
+            failed_per_second,
+            ..Calls::default()
+        };
+        let calls = vec![calls(Some("shop/web"), "shop/reviews", 5.0), calls(None, "shop/web", 0.0)];
+        let traffic = Traffic { step_seconds: 10, calls, silent_gateways: Vec::new() };
+        let shown = |service: Option<&str>, dot| {
+            let service = service.map(|service| service.parse().expect("valid"));
+            text(&Args { service, dot }, &traffic)
+        };
+        let expected = "outside\n  -> shop/web      us-west      50/s      0 % errors\n\
+                        shop/web  us-east\n  -> shop/reviews  us-west      50/s   10.0 % errors\n";
+        assert_eq!(shown(None, false), expected);
+        assert!(!shown(Some("shop/reviews"), false).contains("outside"));
+        let edge = "\"shop/web us-east\" -> \"shop/reviews us-west\" [label=\"50/s, 10.0 % errors\", style=dashed];";
+        assert!(shown(None, true).contains(edge), "{}", shown(None, true));
+    }
+}

@@ -1,0 +1,66 @@
+//! Commands that work on a Kubernetes cluster.
+
+pub(super) mod check;
+pub(super) mod inject;
+pub(super) mod install;
+pub(super) mod uninstall;
+
+mod apply;
+mod changes;
+mod chart;
+mod progress;
+mod settings;
+mod tunnel;
+
+use std::error::Error;
+
+use isthmus_config::kube::NAMESPACE;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::ListParams;
+use kube::config::KubeConfigOptions;
+use kube::{Api, Client, Config, ResourceExt};
+pub(super) use tunnel::{open as open_tunnel, relay as relay_admin};
+
+use super::CliError;
+
+/// A client of the cluster of `context` in the kubeconfig, or of its current context.
+async fn client(context: Option<&str>) -> Result<Client, String> {
+    let options = KubeConfigOptions { context: context.map(str::to_owned), ..KubeConfigOptions::default() };
+    let config = Config::from_kubeconfig(&options).await.map_err(|error| causes(&error))?;
+    Client::try_from(config).map_err(|error| causes(&error))
+}
+
+/// An error with its causes, which the Kubernetes client's own texts leave out.
+fn causes(error: &dyn Error) -> String {
+    let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
+    causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+}
+
+/// Selects pods that have not ended, as those of Jobs do.
+fn running() -> ListParams {
+    ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed")
+}
+
+/// The error for a failed request to the Kubernetes API.
+fn failed(what: impl std::fmt::Display, error: &kube::Error) -> CliError {
+    let reason = match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => causes(other),
+    };
+    CliError::Failed(format!("{what}: {reason}"))
+}
+
+/// Refuses to change what Helm installed: the two would undo each other's changes.
+async fn check_owner(client: &Client, instead: impl Fn(&str) -> String) -> Result<(), CliError> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+    let releases = secrets.list_metadata(&ListParams::default().labels("owner=helm").limit(1)).await;
+    let releases = releases.map_err(|error| failed("cannot look for a Helm release", &error))?;
+    let Some(release) = releases.items.first().and_then(|secret| secret.labels().get("name")) else { return Ok(()) };
+    let instead = instead(release);
+    Err(CliError::Failed(format!("Helm manages this installation; use `{instead} --namespace {NAMESPACE}`")))
+}
+
+/// The context that is used if none is named.
+fn current_context() -> Option<String> {
+    kube::config::Kubeconfig::read().ok()?.current_context
+}

@@ -1,0 +1,238 @@
+//! Writes the chart's objects, and removes those that an earlier version had and this one does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use isthmus_config::kube::NAMESPACE;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
+use kube::discovery::{Scope, pinned_kind};
+use kube::{Api, Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::settings::Settings;
+use super::{changes, chart, failed};
+use crate::table::printable;
+use crate::{CliError, tell};
+
+/// The field manager, and the ConfigMap that lists what was applied.
+pub(super) const INSTALL: &str = "isthmus-install";
+/// The list's place in it, and that of the operator's settings.
+const OBJECTS: &str = "objects";
+const SETTINGS: &str = "settings";
+/// The last release whose gateways became ready.
+const READY: &str = "ready";
+/// The release of the Multi-Cluster Services API that a definition is of.
+const RELEASE_LABEL: &str = "multicluster.x-k8s.io/release-version";
+
+/// Which object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Reference {
+    group: String,
+    version: String,
+    kind: String,
+    namespace: Option<String>,
+    name: String,
+}
+
+/// A rendered chart, and the operator's settings in it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Release {
+    pub(super) rendered: String,
+    pub(super) settings: String,
+}
+
+/// Writes objects into one cluster.
+pub(super) struct Applier {
+    client: Client,
+    /// What the API server calls a kind, and where its objects are.
+    kinds: BTreeMap<(String, String), (ApiResource, Scope)>,
+}
+
+impl Applier {
+    pub(super) fn new(client: Client) -> Self {
+        Self { client, kinds: BTreeMap::new() }
+    }
+
+    /// The namespace, whose pods need no privilege, and definitions that the cluster lacks or has from an older release.
+    pub(super) async fn prepare(&mut self) -> Result<(), CliError> {
+        let labels = json!({ "pod-security.kubernetes.io/enforce": "restricted" });
+        let metadata = json!({ "name": NAMESPACE, "labels": labels });
+        self.apply(json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })).await?;
+        for definition in documents(chart::CRDS)? {
+            let object = read(definition.clone())?;
+            let known = self.api(&reference(&object)).await?.get_metadata_opt(&object.name_any()).await;
+            let known = known.map_err(|error| failed("cannot look for resource definitions", &error))?;
+            // Other software may have brought it. Without a label, nobody knows how old it is.
+            let release = |labels: &BTreeMap<String, String>| labels.get(RELEASE_LABEL).and_then(|text| release(text));
+            if known
+                .is_none_or(|known| release(known.labels()).is_some_and(|known| Some(known) < release(object.labels())))
+            {
+                self.apply(definition).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the operator has set so far.
+    pub(super) async fn settings(&self) -> Result<Settings, CliError> {
+        self.entry(SETTINGS).await?.map_or_else(|| Settings::load(&[]), |json| Settings::former(&json))
+    }
+
+    /// The last release whose gateways became ready.
+    pub(super) async fn last_ready(&self) -> Result<Option<Release>, CliError> {
+        Ok(self.entry(READY).await?.and_then(|release| serde_json::from_str(&release).ok()))
+    }
+
+    /// Applies a release. `ready`: the last one whose gateways became ready.
+    pub(super) async fn apply_release(&mut self, release: &Release, ready: Option<&Release>) -> Result<(), CliError> {
+        let mut applied = BTreeSet::new();
+        for document in documents(&release.rendered)? {
+            applied.insert(self.apply(document).await?);
+        }
+        for gone in self.installed().await?.difference(&applied) {
+            self.delete(gone).await?;
+        }
+        let metadata = json!({ "name": INSTALL, "namespace": NAMESPACE });
+        let data = json!({
+            OBJECTS: json!(applied).to_string(),
+            SETTINGS: release.settings,
+            READY: json!(ready).to_string(),
+        });
+        self.write(json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data }))
+            .await
+            .map(drop)
+    }
+
+    /// Deletes everything that [`apply_release`](Self::apply_release) wrote.
+    pub(super) async fn delete_chart(&mut self) -> Result<(), CliError> {
+        for object in self.installed().await? {
+            self.delete(&object).await?;
+        }
+        let deleted = self.inventory().delete_opt(INSTALL, &DeleteParams::default()).await;
+        deleted.map(drop).map_err(|error| failed("cannot delete the list of what was installed", &error))
+    }
+
+    fn inventory(&self) -> Api<ConfigMap> {
+        Api::namespaced(self.client.clone(), NAMESPACE)
+    }
+
+    /// The objects that the last installation wrote.
+    async fn installed(&self) -> Result<BTreeSet<Reference>, CliError> {
+        let list = self.entry(OBJECTS).await?;
+        Ok(list.and_then(|list| serde_json::from_str(&list).ok()).unwrap_or_default())
+    }
+
+    async fn entry(&self, name: &str) -> Result<Option<String>, CliError> {
+        let map = self.inventory().get_opt(INSTALL).await;
+        let map = map.map_err(|error| failed("cannot read what was installed", &error))?;
+        Ok(map.and_then(|map| map.data?.remove(name)))
+    }
+
+    /// Writes one object, and says what that changed.
+    pub(super) async fn apply(&mut self, object: Value) -> Result<Reference, CliError> {
+        let (reference, before, after) = self.write(object).await?;
+        let what = format!("{} {}", reference.kind, reference.name);
+        match before {
+            None => tell(format_args!("created {what}")),
+            Some(before) if before != after => {
+                // Terminals and logs of pipelines are read by others.
+                let changes = if reference.kind == "Secret" { Vec::new() } else { changes::describe(&before, &after) };
+                let changes: String = changes.iter().map(|line| format!("\n  {}", printable(line))).collect();
+                tell(format_args!("changed {what}{changes}"));
+            }
+            Some(_) => {}
+        }
+        Ok(reference)
+    }
+
+    /// Writes one object. Returns what it was and is.
+    async fn write(&mut self, object: Value) -> Result<(Reference, Option<Value>, Value), CliError> {
+        let object = read(object)?;
+        let reference = reference(&object);
+        let (api, name) = (self.api(&reference).await?, &reference.name);
+        let told = |error| failed(format_args!("cannot apply {} {name}", reference.kind), &error);
+        let before = api.get_opt(name).await.map_err(told)?;
+        let applied =
+            api.patch(name, &PatchParams::apply(INSTALL).force(), &Patch::Apply(&object)).await.map_err(told)?;
+        Ok((reference, before.map(content), content(applied)))
+    }
+
+    async fn delete(&mut self, gone: &Reference) -> Result<(), CliError> {
+        let Reference { kind, name, .. } = gone;
+        let told = |error| failed(format_args!("cannot delete {kind} {name}"), &error);
+        let deleted = self.api(gone).await?.delete_opt(name, &DeleteParams::default()).await.map_err(told)?;
+        if deleted.is_some() {
+            tell(format_args!("deleted {kind} {name}"));
+        }
+        Ok(())
+    }
+
+    async fn api(&mut self, object: &Reference) -> Result<Api<DynamicObject>, CliError> {
+        let gvk = &GroupVersionKind::gvk(&object.group, &object.version, &object.kind);
+        let key = (gvk.api_version(), gvk.kind.clone());
+        if !self.kinds.contains_key(&key) {
+            let found = pinned_kind(&self.client, gvk).await;
+            let found = found.map_err(|error| {
+                let (version, kind) = &key;
+                let remedy = "install what defines it, or switch off the value that needs it";
+                failed(format_args!("the API server has no {kind} ({version}), {remedy}"), &error)
+            })?;
+            self.kinds.insert(key.clone(), (found.0, found.1.scope));
+        }
+        let (resource, scope) = &self.kinds[&key];
+        Ok(match scope {
+            Scope::Namespaced => {
+                let namespace = object.namespace.as_deref().unwrap_or(NAMESPACE);
+                Api::namespaced_with(self.client.clone(), namespace, resource)
+            }
+            Scope::Cluster => Api::all_with(self.client.clone(), resource),
+        })
+    }
+}
+
+fn documents(yaml: &str) -> Result<Vec<Value>, CliError> {
+    serde_saphyr::from_multiple(yaml).map_err(|error| CliError::Failed(format!("the chart is not valid YAML: {error}")))
+}
+
+fn read(object: Value) -> Result<DynamicObject, CliError> {
+    serde_json::from_value(object)
+        .map_err(|error| CliError::Failed(format!("the chart has an invalid object: {error}")))
+}
+
+fn reference(object: &DynamicObject) -> Reference {
+    let types = object.types.clone().unwrap_or_default();
+    let (group, version) = types.api_version.split_once('/').unwrap_or(("", &types.api_version));
+    Reference {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        kind: types.kind.clone(),
+        namespace: object.namespace(),
+        name: object.name_any(),
+    }
+}
+
+/// `v0.5.0` as numbers that can be compared.
+fn release(text: &str) -> Option<Vec<u32>> {
+    text.strip_prefix('v')?.split('.').map(|part| part.parse().ok()).collect()
+}
+
+/// The object without its status and what the API server counts: an empty list that it drops makes a new version each time.
+fn content(mut object: DynamicObject) -> Value {
+    let metadata = &mut object.metadata;
+    (metadata.resource_version, metadata.managed_fields, metadata.generation) = (None, None, None);
+    let mut content = json!(object);
+    content["status"].take();
+    content
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_number() {
+        assert!(release("v0.10.0") > release("v0.5.0"));
+        assert_eq!(release("main"), None);
+    }
+}

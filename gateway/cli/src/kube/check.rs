@@ -1,0 +1,275 @@
+//! `isthmus check`: what is wrong with an installation, or with manifests, and the command that mends it.
+
+mod certificates;
+mod conditions;
+mod pods;
+mod preflight;
+mod problems;
+mod references;
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use isthmus_api::{NameLookup, Status};
+use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, WEBHOOK};
+use isthmus_proxy::config::INBOUND_PORT;
+use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::{DynamicObject, ListParams, PostParams};
+use kube::{Api, Client, ResourceExt, discovery};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{causes, client, current_context, progress};
+use crate::client::{AdminAddress, AdminClient, unreadable};
+use crate::{CliError, Output, print, tell};
+
+pub(crate) const EXAMPLES: &str = "\
+Prints what is wrong, and a command that helps where there is one. Exits with 1 if something is broken.
+
+Examples:
+  isthmus check --context us-east
+  # Also with 1 for warnings
+  isthmus check --context us-east --strict
+  # Before the installation
+  isthmus check --context us-east --pre
+  # Manifests, offline
+  isthmus check -f manifests/
+  # And whether the cluster has the objects that they refer to
+  isthmus check -f manifests/ --context us-east";
+
+/// The Multi-Cluster Services API.
+const MCS_GROUP: &str = "multicluster.x-k8s.io";
+/// Clusters below which the loss of one ends the registry's quorum.
+const VOTERS_WANTED: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Check this manifest, or all in this directory; with --context, also whether the cluster has what they refer to
+    #[arg(short, long, value_name = "FILE|DIR")]
+    file: Option<PathBuf>,
+    /// Check whether Isthmus can be installed in the cluster
+    #[arg(long, conflicts_with = "file")]
+    pre: bool,
+    /// Exit with 1 for warnings too
+    #[arg(long)]
+    strict: bool,
+}
+
+/// A fault or a warning.
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    severity: Severity,
+    what: String,
+    /// The command that corrects it, or what to do.
+    remedy: String,
+}
+
+fn broken(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    Finding { severity: Severity::Error, what: what.into(), remedy: remedy.into() }
+}
+
+fn warning(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    Finding { severity: Severity::Warning, ..broken(what, remedy) }
+}
+
+pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
+    let findings = match &args.file {
+        Some(path) => {
+            // Any name of a cluster does: policies call the own one `cluster.local`.
+            let trust_domain = "own.example.mesh".parse().ok();
+            let options = ReadOptions { has_gateways: true, trust_domain, ..ReadOptions::default() };
+            let checked = isthmus_sources::check(path, &options);
+            let checked = checked.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))?;
+            let finding = |problem: &Problem| Finding { severity: problem.severity, ..broken(problem.to_string(), "") };
+            let mut findings: Vec<Finding> = checked.problems.iter().map(finding).collect();
+            if context.is_some() {
+                let client = client(context).await.map_err(CliError::Failed)?;
+                findings.extend(references::missing(&client, &checked.references).await?);
+            }
+            findings
+        }
+        None if args.pre => before_installation(&client(context).await.map_err(CliError::Failed)?).await?,
+        None => Installation::of(context).await?.check().await?,
+    };
+    match output {
+        Output::Json => print(&format!("{:#}\n", json!({ "findings": findings })))?,
+        Output::Table if findings.is_empty() => print("ok\n")?,
+        Output::Table => print(&findings.iter().map(line).collect::<String>())?,
+    }
+    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+    match (count(Severity::Error), count(Severity::Warning)) {
+        (0, 0) => Ok(()),
+        (0, _) if !args.strict => Ok(()),
+        (errors, warnings) => Err(CliError::Failed(format!("{errors} errors, {warnings} warnings"))),
+    }
+}
+
+/// What is wrong with a cluster for an installation.
+pub(super) async fn before_installation(client: &Client) -> Result<Vec<Finding>, CliError> {
+    preflight::check(client).await.map_err(|error| super::failed("cannot look at the cluster", &error))
+}
+
+/// Tells what is wrong, and fails if something is broken.
+pub(super) fn report(findings: &[Finding]) -> Result<(), CliError> {
+    let broken = findings.iter().any(|finding| finding.severity == Severity::Error);
+    let text: String = findings.iter().map(line).collect();
+    if broken {
+        return Err(CliError::Failed(format!("Isthmus cannot be installed in this cluster:\n{}", text.trim_end())));
+    }
+    if !text.is_empty() {
+        tell(text.trim_end());
+    }
+    Ok(())
+}
+
+fn line(Finding { severity, what, remedy }: &Finding) -> String {
+    let severity = if *severity == Severity::Error { "error" } else { "warning" };
+    let remedy = if remedy.is_empty() { String::new() } else { format!("\n  {remedy}") };
+    format!("{severity}: {what}{remedy}\n")
+}
+
+/// The installation to check.
+struct Installation {
+    client: Client,
+    context: String,
+    gateway: AdminClient,
+}
+
+impl Installation {
+    async fn of(context: Option<&str>) -> Result<Self, CliError> {
+        let client = client(context).await.map_err(CliError::Failed)?;
+        let context = context.map(str::to_owned).or_else(current_context).unwrap_or_default();
+        let gateway = AdminClient::new(AdminAddress::Context(context.clone(), None));
+        Ok(Self { client, context, gateway })
+    }
+
+    async fn check(&self) -> Result<Vec<Finding>, CliError> {
+        let sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), NAMESPACE);
+        let set = sets.get_opt(progress::GATEWAYS).await;
+        let Some(set) = set.map_err(|error| super::failed("cannot read the installation", &error))? else {
+            return Ok(vec![broken("Isthmus is not installed in this cluster", "isthmus install --help")]);
+        };
+        let mut findings = Vec::new();
+        let pod = set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+        let image = pod.and_then(|pod| pod.containers.first()?.image.clone()).unwrap_or_default();
+        if !progress::is_complete(&set) {
+            let status = set.status.unwrap_or_default();
+            let ready = status.ready_replicas.unwrap_or(0);
+            let what = format!("{ready} of {} gateways are ready, or a change is not complete", status.replicas);
+            findings.push(broken(what, format!("kubectl --context {} -n {NAMESPACE} describe pods", self.context)));
+        }
+        findings.extend(self.federation().await?);
+        findings.extend(self.names().await);
+        findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
+        findings.extend(self.webhook().await);
+        findings.extend(other_importer(&self.client).await);
+        findings.extend(conditions::not_met(&self.client).await);
+        findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
+        Ok(findings)
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        serde_json::from_value(self.gateway.get(path).await?).map_err(|error| unreadable(&error))
+    }
+
+    /// What a gateway says of the federation.
+    async fn federation(&self) -> Result<Vec<Finding>, CliError> {
+        let status: Status = match self.ask("/v1/status").await {
+            Ok(status) => status,
+            Err(error) => return Ok(vec![broken(error.to_string(), "")]),
+        };
+        let ask = |command: &str| format!("isthmus --context {} {command}", self.context);
+        let mut findings = match (self.ask("/v1/ca").await, self.ask("/v1/ca/requests").await) {
+            (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
+            (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry status"))],
+        };
+        if status.registry.stale_since.is_some() {
+            findings.push(broken("the registry has no quorum: changes wait", ask("registry status")));
+        }
+        if status.clusters.down > 0 {
+            findings.push(warning(format!("{} clusters do not answer", status.clusters.down), ask("clusters")));
+        }
+        findings.extend(problems::listed(&self.ask("/v1/problems").await?, &ask("problems")));
+        if status.registry.voters.len() < VOTERS_WANTED {
+            let what = format!(
+                "the registry is lost with one cluster, because fewer than {VOTERS_WANTED} have a copy that counts"
+            );
+            let keygen = "isthmus backup keygen --out backup.key";
+            let schedule = format!("{} --set config.backup.recipient=\"$({keygen})\"", self.install());
+            findings.extend((!self.has_backups().await).then(|| warning(what, schedule)));
+        }
+        Ok(findings)
+    }
+
+    /// Whether the gateways write backups.
+    async fn has_backups(&self) -> bool {
+        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
+        let map = maps.get_opt("isthmus-config").await.ok().flatten();
+        let mut files = map.and_then(|map| map.data).unwrap_or_default().into_values();
+        let has_recipient = |file: Value| file["backup"]["recipient"].is_string();
+        files.any(|file| serde_json::from_str(&file).is_ok_and(has_recipient))
+    }
+
+    /// Has a gateway look up a name of the federation, as any pod would.
+    async fn names(&self) -> Option<Finding> {
+        let lookup: NameLookup = self.ask("/v1/names").await.ok()?;
+        let what = format!("pods cannot look up names of other clusters' services: {}", lookup.failure?);
+        let config: Value = self.ask("/v1/config").await.unwrap_or_default();
+        let gateways_do = config["dns"]["configure"] != false;
+        Some(match ClusterDns::new(self.client.clone()).remedy(&self.context, gateways_do).await {
+            Ok(None) => {
+                let remedy =
+                    "wait two minutes for the cluster's DNS to read its new configuration; then see the gateways' logs";
+                warning(what, remedy)
+            }
+            Ok(Some(remedy)) => broken(what, remedy),
+            Err(reason) => broken(what, reason),
+        })
+    }
+
+    fn install(&self) -> String {
+        format!("isthmus install --context {}", self.context)
+    }
+
+    /// Has the API server pretend to create a pod.
+    async fn webhook(&self) -> Option<Finding> {
+        let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
+        if let Ok(None) = webhooks.get_opt(WEBHOOK).await {
+            return Some(broken("new pods get no sidecar: the webhook is not installed", self.install()));
+        }
+        let pod = json!({
+            "metadata": { "generateName": "isthmus-check-", "labels": { INJECT_LABEL: "enabled" } },
+            "spec": { "containers": [{ "name": "check", "image": "check" }] },
+        });
+        let pod: Pod = serde_json::from_value(pod).ok()?;
+        let pods: Api<Pod> = Api::namespaced(self.client.clone(), "default");
+        let created = pods.create(&PostParams { dry_run: true, ..PostParams::default() }, &pod).await;
+        let is_injected = |pod: &Pod| pod.labels().get(SIDECAR_LABEL) == Some(&INBOUND_PORT.to_string());
+        match created {
+            Ok(pod) if is_injected(&pod) => None,
+            Ok(_) => Some(broken("new pods get no sidecar: the webhook was not asked", self.install())),
+            // Or pod security forbids every sidecar there.
+            Err(kube::Error::Api(status)) if status.is_forbidden() => {
+                Some(warning(format!("cannot try whether new pods get a sidecar: {}", status.message), ""))
+            }
+            Err(error) => Some(broken(format!("new pods with a sidecar cannot be created: {}", causes(&error)), "")),
+        }
+    }
+}
+
+/// Another controller of the Multi-Cluster Services API.
+async fn other_importer(client: &Client) -> Option<Finding> {
+    let group = discovery::group(client, MCS_GROUP).await.ok()?;
+    let (resource, _) = group.recommended_kind("ServiceImport")?;
+    let imports: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
+    let imports = imports.list_metadata(&ListParams::default()).await.ok()?.items;
+    let writers = imports.iter().flat_map(ResourceExt::managed_fields).filter_map(|fields| fields.manager.as_ref());
+    // People may annotate them.
+    let other = writers.into_iter().find(|writer| *writer != MANAGER && !writer.starts_with("kubectl"))?;
+    let what = format!("{other:?} writes ServiceImports too: each undoes what the other one writes");
+    Some(warning(what, "remove one of the two controllers of the Multi-Cluster Services API"))
+}

@@ -1,0 +1,115 @@
+//! Objects whose status says that they are not in force, or in conflict.
+
+use std::collections::BTreeSet;
+
+use isthmus_config::kube::CONTROLLER;
+use isthmus_sources::INGRESS;
+use kube::api::{DynamicObject, ListParams};
+use kube::{Api, Client, ResourceExt, discovery};
+use serde_json::Value;
+
+use super::{Finding, warning};
+
+/// Kinds with a status that gateways write: API group and kind.
+const KINDS: [(&str, &str); 19] = [
+    ("multicluster.x-k8s.io", "ServiceExport"),
+    ("multicluster.x-k8s.io", "ServiceImport"),
+    ("gateway.networking.k8s.io", "Gateway"),
+    ("gateway.networking.k8s.io", "GRPCRoute"),
+    ("gateway.networking.k8s.io", "HTTPRoute"),
+    ("gateway.networking.k8s.io", "TLSRoute"),
+    ("gateway.networking.k8s.io", "TCPRoute"),
+    ("gateway.envoyproxy.io", "BackendTrafficPolicy"),
+    ("gateway.envoyproxy.io", "EnvoyExtensionPolicy"),
+    ("gateway.networking.k8s.io", "BackendTLSPolicy"),
+    ("networking.istio.io", "DestinationRule"),
+    ("networking.istio.io", "Gateway"),
+    ("networking.istio.io", "ServiceEntry"),
+    ("networking.istio.io", "VirtualService"),
+    ("security.istio.io", "AuthorizationPolicy"),
+    ("security.istio.io", "PeerAuthentication"),
+    ("security.istio.io", "RequestAuthentication"),
+    ("telemetry.istio.io", "Telemetry"),
+    ("extensions.istio.io", "WasmPlugin"),
+];
+/// Findings of one kind. Who has mended these sees the next.
+const FINDINGS_MAX: usize = 10;
+
+/// Conditions that are not met. Kinds that the user may not list are left out.
+pub(super) async fn not_met(client: &Client) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (group, kind) in KINDS {
+        let Ok(group) = discovery::group(client, group).await else { continue };
+        let Some((resource, _)) = group.recommended_kind(kind) else { continue };
+        let all = Api::<DynamicObject>::all_with(client.clone(), &resource).list(&ListParams::default()).await;
+        let all = all.map(|list| list.items).unwrap_or_default();
+        let found = all.iter().flat_map(|object| {
+            let name = format!("{kind} {}/{}", object.namespace().unwrap_or_default(), object.name_any());
+            troubles(kind, &object.data).into_iter().map(move |trouble| warning(format!("{name}: {trouble}"), ""))
+        });
+        findings.extend(found.take(FINDINGS_MAX));
+    }
+    findings
+}
+
+/// The conditions of ours that are not met.
+fn troubles(kind: &str, object: &Value) -> Vec<String> {
+    // Istio's Gateways have no class.
+    if kind == "Gateway" && object["spec"].get("gatewayClassName").is_some_and(|class| class != INGRESS) {
+        return Vec::new();
+    }
+    let status = &object["status"];
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let parents = list(&status["parents"]).into_iter().chain(list(&status["ancestors"]));
+    let parents = parents.filter(|parent| parent["controllerName"] == CONTROLLER);
+    let places = [status.clone()].into_iter().chain(list(&status["listeners"])).chain(parents);
+    let mut troubles = Vec::new();
+    for place in places {
+        let listener = place["name"].as_str().map(|name| format!("listener {name}: ")).unwrap_or_default();
+        // Several conditions may have one cause.
+        let mut causes = BTreeSet::new();
+        for condition in list(&place["conditions"]) {
+            if let Some((kind, cause)) = trouble(&condition)
+                && causes.insert(cause.clone())
+            {
+                troubles.push(format!("{listener}{kind}: {cause}"));
+            }
+        }
+    }
+    troubles
+}
+
+/// A condition that is not as it should be, and why.
+fn trouble(condition: &Value) -> Option<(String, String)> {
+    let text = |field: &str| condition[field].as_str().unwrap_or_default();
+    let is_bad = if text("type") == "Conflict" { "True" } else { "False" };
+    let cause = Some(text("message")).filter(|message| !message.is_empty()).unwrap_or(text("reason"));
+    (text("status") == is_bad).then(|| (format!("{}={is_bad}", text("type")), cause.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_conditions_that_are_ours_and_bad_are_told() {
+        let condition =
+            |kind: &str, status: &str| json!({ "type": kind, "status": status, "reason": "R", "message": "M" });
+        let told = |kind, status: Value| {
+            troubles(kind, &json!({ "spec": { "gatewayClassName": "isthmus" }, "status": status }))
+        };
+        let export = json!({ "conditions": [condition("Valid", "True"), condition("Conflict", "True")] });
+        assert_eq!(told("ServiceExport", export), ["Conflict=True: M"]);
+        assert!(told("ServiceExport", json!({ "conditions": [condition("Conflict", "False")] })).is_empty());
+        let parent =
+            |controller: &str| json!({ "controllerName": controller, "conditions": [condition("Accepted", "False")] });
+        assert_eq!(
+            told("HTTPRoute", json!({ "parents": [parent(CONTROLLER), parent("other")] })),
+            ["Accepted=False: M"]
+        );
+        let listener = json!({ "name": "https", "conditions": [condition("ResolvedRefs", "False")] });
+        assert_eq!(told("Gateway", json!({ "listeners": [listener] })), ["listener https: ResolvedRefs=False: M"]);
+    }
+}

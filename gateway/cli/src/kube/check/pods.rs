@@ -1,0 +1,157 @@
+//! Pods: whether they have the sidecar that they should have, and who still calls them in plaintext.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use isthmus_api::PlaintextCalls;
+use isthmus_config::kube::{GATEWAY_PODS, INJECT_LABEL, NAMESPACE, SIDECAR_CONTAINER, WEBHOOK, other_mesh, unsuitable};
+use isthmus_sources::SIDECAR_LABEL;
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
+use kube::api::{ListParams, PartialObjectMeta};
+use kube::{Api, ResourceExt};
+use serde_json::json;
+
+use super::{Finding, Installation, broken, warning};
+use crate::client::{AdminAddress, AdminClient};
+use crate::kube::running;
+
+/// How strict a namespace is with its pods.
+const SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
+const PODS_PER_PAGE: u32 = 500;
+/// Plaintext clients of a workload that are named.
+const CLIENTS_NAMED_MAX: usize = 5;
+/// The label that Istio's users have on their namespaces, and the webhook that minds it.
+const ISTIO_LABEL: &str = "istio-injection";
+const ISTIO_WEBHOOK: &str = "istio.inject.isthmus.dev";
+
+impl Installation {
+    /// What is wrong with the cluster's pods. `image` is the one that new sidecars have.
+    pub(super) async fn pods(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
+        let mut findings = self.without_sidecar().await?;
+        findings.extend(self.plaintext().await?);
+        findings.extend(self.sidecars(image).await?);
+        Ok(findings)
+    }
+
+    /// Has the pods of a namespace created anew.
+    fn restart(&self, namespace: &str) -> String {
+        format!("kubectl --context {} -n {namespace} rollout restart deployment,statefulset,daemonset", self.context)
+    }
+
+    /// Pods whose sidecars are not those that new pods get, or not alone.
+    async fn sidecars(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
+        let pods: Api<Pod> = Api::all(self.client.clone());
+        let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
+        let mut page = running().labels(SIDECAR_LABEL).limit(PODS_PER_PAGE);
+        loop {
+            let list = pods.list(&page).await?;
+            for pod in &list.items {
+                let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+                let is_same = |container: &Container| {
+                    container.name == SIDECAR_CONTAINER
+                        && container.image.as_deref() == Some(image)
+                        && container.restart_policy.as_deref() == Some("Always")
+                };
+                let namespace = || pod.namespace().unwrap_or_default();
+                if !containers.into_iter().any(is_same) {
+                    *outdated.entry(namespace()).or_default() += 1;
+                }
+                if other_mesh(&json!(pod.spec)).is_some() {
+                    *doubled.entry(namespace()).or_default() += 1;
+                }
+            }
+            match list.metadata.continue_.filter(|token| !token.is_empty()) {
+                Some(token) => page = page.continue_token(&token),
+                None => break,
+            }
+        }
+        let outdated = outdated.into_iter().map(|(namespace, count)| {
+            let what = format!("{count} pods of namespace {namespace} have a sidecar of another version");
+            warning(what, self.restart(&namespace))
+        });
+        let doubled = doubled.into_iter().map(|(namespace, count)| {
+            let what = format!("{count} pods of namespace {namespace} have sidecars of two meshes");
+            broken(what, "label the namespace for one mesh only, and restart its pods")
+        });
+        Ok(outdated.chain(doubled).collect())
+    }
+
+    /// Workloads with a sidecar that were called in plaintext lately.
+    async fn plaintext(&self) -> Result<Vec<Finding>, kube::Error> {
+        let gateways: Api<Pod> = Api::namespaced(self.client.clone(), NAMESPACE);
+        let gateways = gateways.list_metadata(&running().labels(GATEWAY_PODS)).await?;
+        let mut clients: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+        // Each knows of the sidecars that are attached to it. One that does not answer is a finding already.
+        for gateway in gateways.items {
+            let gateway = AdminClient::new(AdminAddress::Context(self.context.clone(), Some(gateway.name_any())));
+            let calls = gateway.get("/v1/plaintext").await.ok().and_then(|calls| serde_json::from_value(calls).ok());
+            for call in calls.map_or(Vec::new(), |PlaintextCalls { workloads }| workloads) {
+                clients.entry(call.workload).or_default().extend(call.clients);
+            }
+        }
+        let (mut findings, mut names) = (Vec::new(), BTreeMap::new());
+        for (workload, clients) in clients {
+            let mut named: Vec<String> = Vec::new();
+            for client in clients.iter().take(CLIENTS_NAMED_MAX) {
+                if !names.contains_key(client) {
+                    names.insert(*client, self.name_of(*client).await);
+                }
+                named.extend(names.get(client).cloned());
+            }
+            let others = clients.len() - named.len();
+            let others = if others == 0 { String::new() } else { format!(" and {others} others") };
+            let what =
+                format!("{workload} was called in plaintext within the last hour, by {}{others}", named.join(", "));
+            findings.push(warning(what, "add sidecars to these clients before you demand mutual TLS"));
+        }
+        Ok(findings)
+    }
+
+    /// The pod at an address, or the address.
+    async fn name_of(&self, address: IpAddr) -> String {
+        let pods: Api<Pod> = Api::all(self.client.clone());
+        let there = ListParams::default().fields(&format!("status.podIP={address},status.phase=Running"));
+        let there = pods.list_metadata(&there).await.map(|list| list.items).unwrap_or_default();
+        match &there[..] {
+            [pod] => format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any()),
+            _ => address.to_string(),
+        }
+    }
+
+    /// Namespaces that ask for sidecars and do not get them.
+    async fn without_sidecar(&self) -> Result<Vec<Finding>, kube::Error> {
+        let mut findings = Vec::new();
+        for namespace in self.labelled_namespaces().await? {
+            let name = namespace.name_any();
+            if matches!(namespace.labels().get(SECURITY_LABEL).map(String::as_str), Some("baseline" | "restricted")) {
+                let what = format!("pod security of namespace {name} forbids the redirection, which needs NET_ADMIN");
+                findings.push(warning(what, "annotate its pods with isthmus.dev/redirect: none"));
+            }
+            let bare = running().labels(&format!("!{SIDECAR_LABEL},{INJECT_LABEL}!=disabled"));
+            let pods: Api<Pod> = Api::namespaced(self.client.clone(), &name);
+            let could_have_one = |pod: &&Pod| unsuitable(&json!(pod.spec)).is_none();
+            let bare = pods.list(&bare).await?.items.iter().filter(could_have_one).count();
+            if bare > 0 {
+                let restart = self.restart(&name);
+                findings.push(warning(format!("{bare} pods of namespace {name} run without a sidecar"), restart));
+            }
+        }
+        Ok(findings)
+    }
+
+    /// The namespaces whose new pods get a sidecar.
+    async fn labelled_namespaces(&self) -> Result<Vec<PartialObjectMeta<Namespace>>, kube::Error> {
+        let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
+        // Without the right to read it, only namespaces with the own label are checked.
+        let webhooks = webhooks.get_opt(WEBHOOK).await.ok().flatten().and_then(|configuration| configuration.webhooks);
+        let minds_istio = webhooks.unwrap_or_default().iter().any(|webhook| webhook.name == ISTIO_WEBHOOK);
+        let istio = format!("{ISTIO_LABEL}=enabled,!{INJECT_LABEL}");
+        let selectors = [Some(format!("{INJECT_LABEL}=enabled")), minds_istio.then_some(istio)];
+        let (namespaces, mut found) = (Api::<Namespace>::all(self.client.clone()), Vec::new());
+        for selector in selectors.iter().flatten() {
+            found.extend(namespaces.list_metadata(&ListParams::default().labels(selector)).await?.items);
+        }
+        Ok(found)
+    }
+}

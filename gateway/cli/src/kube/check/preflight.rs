@@ -1,0 +1,165 @@
+//! What would keep an installation from working: looked for before anything is installed.
+
+use http::{Request, header};
+use isthmus_api::time::CLOCKS_APART_MAX;
+use isthmus_config::kube::ClusterDns;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec};
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::{ListParams, PostParams};
+use kube::client::Body;
+use kube::{Api, Client, ResourceExt, discovery};
+
+use super::{Finding, MCS_GROUP, broken, other_importer, warning};
+
+/// Kubernetes 1.33 is the first version with all that the chart uses.
+const MINOR_VERSION_MIN: u32 = 33;
+/// The versions of ServiceExports and ServiceImports that gateways read and write.
+const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
+/// OpenShift's rules for pods. They refuse the gateways' user, and the redirection of the sidecars.
+const OPENSHIFT_GROUP: &str = "security.openshift.io";
+/// Marks the StorageClass of volumes that name none.
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// Objects that only some may create: API group and resource.
+const CREATED: [(&str, &str); 5] = [
+    ("", "namespaces"),
+    ("apiextensions.k8s.io", "customresourcedefinitions"),
+    ("rbac.authorization.k8s.io", "clusterroles"),
+    ("admissionregistration.k8s.io", "mutatingwebhookconfigurations"),
+    ("apps", "statefulsets"),
+];
+
+/// Looks at a cluster.
+///
+/// # Errors
+/// When the API server does not answer.
+pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> {
+    let mut findings = versions(client).await?;
+    findings.extend(openshift(client).await?);
+    findings.extend(rights(client).await?);
+    findings.extend(clock(client).await?);
+    // An installation does not need the right to read these.
+    findings.extend(storage(client).await.unwrap_or_default());
+    findings.extend(other_mesh(client).await.unwrap_or_default());
+    findings.extend(other_importer(client).await);
+    findings.extend(definitions(client).await);
+    findings.extend(ClusterDns::new(client.clone()).obstacle().await.map(|reason| {
+        let what = format!("the gateways cannot configure the cluster's DNS: {reason}");
+        warning(what, "after the installation, `isthmus check` prints what to do")
+    }));
+    Ok(findings)
+}
+
+/// The minor version in `1.33` or `v1.33.4+k3s1`. `None` if it is not of Kubernetes 1.
+fn minor(version: &str) -> Option<u32> {
+    let minor = version.trim_start_matches('v').strip_prefix("1.")?;
+    minor.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
+async fn versions(client: &Client) -> Result<Vec<Finding>, kube::Error> {
+    let server = client.apiserver_version().await?.git_version;
+    let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await?.items.into_iter();
+    let nodes = nodes.filter_map(|node| {
+        let name = format!("node {}", node.name_any());
+        Some((name, node.status?.node_info?.kubelet_version))
+    });
+    let is_old = |(_, version): &(_, String)| minor(version).is_some_and(|minor| minor < MINOR_VERSION_MIN);
+    let all = std::iter::once(("the API server".to_owned(), server)).chain(nodes);
+    let old = all.filter(is_old).map(|(who, version)| {
+        let what = format!("{who} runs Kubernetes {version}; Isthmus needs 1.{MINOR_VERSION_MIN} or later");
+        broken(what, "upgrade the cluster first")
+    });
+    Ok(old.collect())
+}
+
+async fn openshift(client: &Client) -> Result<Option<Finding>, kube::Error> {
+    let groups = client.list_api_groups().await?.groups;
+    let is_openshift = groups.iter().any(|group| group.name == OPENSHIFT_GROUP);
+    let what = "this is OpenShift, whose security context constraints refuse Isthmus' pods";
+    let remedy = "run a gateway on a machine of its own: docs/running.md";
+    Ok(is_openshift.then(|| broken(what, remedy)))
+}
+
+async fn rights(client: &Client) -> Result<Option<Finding>, kube::Error> {
+    let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
+    let mut missing = Vec::new();
+    for (group, resource) in CREATED {
+        let text = |text: &str| Some(text.to_owned());
+        let attributes = ResourceAttributes {
+            group: text(group),
+            resource: text(resource),
+            verb: text("create"),
+            ..ResourceAttributes::default()
+        };
+        let spec = SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), ..Default::default() };
+        let review = SelfSubjectAccessReview { spec, ..Default::default() };
+        let answer = reviews.create(&PostParams::default(), &review).await?;
+        if !answer.status.is_some_and(|status| status.allowed) {
+            missing.push(resource);
+        }
+    }
+    let what = format!("you may not create {}", missing.join(", "));
+    Ok((!missing.is_empty()).then(|| broken(what, "install with an account that has the role cluster-admin")))
+}
+
+/// Compares this machine's clock with the API server's.
+async fn clock(client: &Client) -> Result<Option<Finding>, kube::Error> {
+    let Ok(request) = Request::get("/version").body(Body::empty()) else { return Ok(None) };
+    let answer = client.send(request).await?;
+    let date = answer.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+    let Some(server) = date.and_then(|date| DateTimeParser::new().parse_timestamp(date).ok()) else { return Ok(None) };
+    let apart = Timestamp::now().duration_since(server).unsigned_abs();
+    let what = format!("the clocks of this machine and of the API server are {} s apart", apart.as_secs());
+    Ok((apart > CLOCKS_APART_MAX).then(|| warning(what, "synchronize both by NTP")))
+}
+
+async fn storage(client: &Client) -> Result<Option<Finding>, kube::Error> {
+    let classes = Api::<StorageClass>::all(client.clone()).list(&ListParams::default()).await?.items;
+    let is_default = |class: &StorageClass| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true");
+    let what = "no StorageClass is the default one, so that the gateways' volumes may wait for ever";
+    let remedy = "name one: isthmus install --set storage.className=NAME";
+    Ok((!classes.iter().any(is_default)).then(|| warning(what, remedy)))
+}
+
+/// Definitions of the Multi-Cluster Services API that other software has brought, in versions that gateways do not know.
+async fn definitions(client: &Client) -> Option<Finding> {
+    let group = discovery::group(client, MCS_GROUP).await.ok()?;
+    let versions: Vec<&str> = group.versions().collect();
+    let what = format!("the cluster serves {MCS_GROUP} only as {}", versions.join(", "));
+    let remedy = format!("let its definitions also serve {}", MCS_VERSIONS.join(" or "));
+    (!versions.iter().any(|version| MCS_VERSIONS.contains(version))).then(|| broken(what, remedy))
+}
+
+/// Meshes whose sidecars a pod cannot have together with ours.
+async fn other_mesh(client: &Client) -> Result<Option<Finding>, kube::Error> {
+    let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone());
+    let webhooks = webhooks.list_metadata(&ListParams::default()).await?.items;
+    let other = webhooks
+        .iter()
+        .map(ResourceExt::name_any)
+        .find(|name| ["istio-", "linkerd-"].iter().any(|mesh| name.starts_with(mesh)));
+    let what = |name| format!("another mesh adds sidecars in this cluster ({name})");
+    Ok(other.map(|name| warning(what(name), "label each namespace for one of the two only")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_written_in_many_ways() {
+        for (text, expected) in [
+            ("v1.33.4", Some(33)),
+            ("1.32", Some(32)),
+            ("v1.34.1+k3s1", Some(34)),
+            ("v1.33-gke.100", Some(33)),
+            ("v2.0.0", None),
+            ("", None),
+        ] {
+            assert_eq!(minor(text), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! What a gateway reports as `isthmus problems`.
+
+use isthmus_api::{Problem, Problems};
+
+use super::{Finding, warning};
+use crate::table::printable;
+
+/// Problems that are listed one by one.
+const LISTED_MAX: usize = 10;
+
+/// Those of registry, clusters and sidecars one by one. Those of objects are in their status too: they are only counted. `command` lists them.
+pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
+    let serious = problems.iter().filter(|problem| problem.severity != "notice");
+    let (objects, others): (Vec<&Problem>, Vec<_>) = serious.partition(|problem| problem.object.is_some());
+    // No errors: some are reported for a minute after they have passed, such as an API server that restarted.
+    let finding = |problem: &Problem| {
+        let about = problem.about.as_deref().unwrap_or("services");
+        warning(printable(&format!("{about}: {}", problem.reason)), "")
+    };
+    let mut findings: Vec<Finding> = others.into_iter().take(LISTED_MAX).map(finding).collect();
+    if !objects.is_empty() {
+        let count = objects.len() + suppressed;
+        findings.push(warning(format!("{count} problems with objects of this cluster"), command));
+    }
+    findings
+}

@@ -1,0 +1,64 @@
+//! Whether a cluster has the objects that manifests refer to.
+
+use std::collections::BTreeMap;
+
+use isthmus_sources::{Reference, Target};
+use kube::api::DynamicObject;
+use kube::error::DiscoveryError;
+use kube::{Api, Client, Error, discovery};
+
+use super::{Finding, warning};
+use crate::CliError;
+use crate::kube::failed;
+
+/// The references to what the cluster does not have.
+///
+/// # Errors
+/// When the API server does not answer.
+pub(super) async fn missing(client: &Client, references: &[Reference]) -> Result<Vec<Finding>, CliError> {
+    let mut known: BTreeMap<&Target, Result<Option<DynamicObject>, String>> = BTreeMap::new();
+    let mut findings = Vec::new();
+    for Reference { place, from, to, port } in references {
+        if !known.contains_key(to) {
+            known.insert(to, look_up(client, to).await?);
+        }
+        let has_port = |object: &DynamicObject| {
+            let mut ports = object.data["spec"]["ports"].as_array().into_iter().flatten();
+            port.is_none_or(|port| ports.any(|known| known["port"] == port))
+        };
+        let reason = match known.get(to) {
+            Some(Ok(Some(object))) if has_port(object) => continue,
+            Some(Ok(Some(_))) => format!("{to} has no port {}", port.unwrap_or_default()),
+            Some(Err(reason)) => format!("cannot look for {to}: {reason}"),
+            Some(Ok(None)) | None => format!("there is no {to}"),
+        };
+        findings.push(warning(format!("{place}: {from}: {reason}"), ""));
+    }
+    Ok(findings)
+}
+
+/// The object. An error says why nobody knows whether there is one.
+async fn look_up(client: &Client, target: &Target) -> Result<Result<Option<DynamicObject>, String>, CliError> {
+    let found = match get(client, target).await {
+        // Routes may lead to services that only other clusters have.
+        Ok(None) if target.group.is_empty() && target.kind == "Service" => {
+            let (group, kind) = ("multicluster.x-k8s.io".to_owned(), "ServiceImport".to_owned());
+            get(client, &Target { group, kind, ..target.clone() }).await
+        }
+        found => found,
+    };
+    match found {
+        Ok(found) => Ok(Ok(found)),
+        Err(Error::Api(refusal)) => Ok(Err(refusal.message)),
+        Err(error) => Err(failed("cannot look up what the manifests refer to", &error)),
+    }
+}
+
+async fn get(client: &Client, target: &Target) -> Result<Option<DynamicObject>, Error> {
+    let group = match discovery::group(client, &target.group).await {
+        Err(Error::Discovery(DiscoveryError::MissingApiGroup(_))) => return Ok(None),
+        group => group?,
+    };
+    let Some((resource, _)) = group.recommended_kind(&target.kind) else { return Ok(None) };
+    Api::namespaced_with(client.clone(), &target.namespace, &resource).get_opt(&target.name).await
+}

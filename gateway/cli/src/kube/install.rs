@@ -1,0 +1,349 @@
+//! `isthmus install`.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use isthmus_api::{Clusters, Grant, Invitation, Status, TokenCreated, TokenRequest};
+use isthmus_config::duration;
+use isthmus_config::kube::{JOIN_SECRET, NAMESPACE, TOKEN_KEY};
+use isthmus_model::name::{ClusterName, FederationDomain};
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Node, Secret};
+use kube::api::{DeleteParams, ListParams};
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::apply::{Applier, Release};
+use super::settings::Settings;
+use super::{chart, check, check_owner, client, current_context, failed, progress};
+use crate::client::{AdminAddress, AdminClient, unreadable};
+use crate::root_source::RootArgs;
+use crate::{Asker, CliError, Output, ca, clusters, print, tell};
+
+pub(crate) const EXAMPLES: &str = "\
+Run it again to change settings, or with a newer `isthmus` to upgrade. What was set before stays until it is set again; null removes a setting.
+
+Examples:
+  # The first cluster of a federation
+  isthmus install --context us-east --federation acme.mesh --cluster us-east --found
+  # Another one
+  isthmus install --context us-west --cluster us-west --join-via us-east
+  # With a root or intermediate CA of your own
+  isthmus install --context us-east --federation acme.mesh --cluster us-east --found --root-cert ca.crt --root-key ca.key
+  # Later: another image, and one more gateway
+  isthmus install --context us-west --image registry.example/isthmus:0.3.0 --set replicas=3
+  # Without load balancers, as in kind
+  isthmus install --context kind-a --federation acme.mesh --cluster a --found --set eastWest.type=NodePort
+  # For a repository that Argo CD or Flux applies
+  isthmus install --print --values values.yaml > isthmus.yaml";
+
+/// The chart's value that has namespaces count which were labelled for Istio.
+const ISTIO_LABEL: &str = "inject.istioLabel";
+const KIALI_MARK: &str = "inject.kialiMark";
+/// How long the join token works.
+const TOKEN_TTL: Duration = Duration::from_secs(3600);
+/// How often to ask a gateway that is not ready for an answer.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The federation's domain
+    #[arg(long, value_name = "DOMAIN")]
+    federation: Option<FederationDomain>,
+    /// The cluster's name in the federation
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<ClusterName>,
+    /// Found the federation with this cluster
+    #[arg(long)]
+    found: bool,
+    /// Join the federation of this kubeconfig context's cluster
+    #[arg(long, value_name = "CONTEXT", conflicts_with = "found")]
+    join_via: Option<String>,
+    #[command(flatten)]
+    root: RootArgs,
+    /// The image of the gateways
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
+    /// A file with values of the Helm chart; the last one counts
+    #[arg(short = 'f', long, value_name = "FILE")]
+    values: Vec<PathBuf>,
+    /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
+    #[arg(long, value_name = "PATH=VALUE")]
+    set: Vec<String>,
+    /// Print the objects and change nothing
+    #[arg(long, conflicts_with_all = ["root", "root_cert"])]
+    print: bool,
+    /// How long the gateways may take to become ready
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
+    let deadline = Instant::now() + args.timeout;
+    let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
+    let given = settings(&args)?;
+    if args.print && via.is_none() && given.config("locality").is_some() {
+        return print(&rendered(&given.checked()?, true)?);
+    }
+    let client = client(context).await.map_err(CliError::Failed)?;
+    if !args.print {
+        check_owner(&client, |release| format!("helm upgrade {release} deploy/chart")).await?;
+    }
+    let mut applier = Applier::new(client.clone());
+    // What is printed depends on the arguments alone.
+    let mut settings = if args.print { given } else { applier.settings().await?.with(given) };
+    let federation = complete(&mut settings, via.as_ref(), &client).await?;
+    args.check_root(&federation)?;
+    // Istio may come later: that it is not there is looked up each time.
+    let to_keep = settings.to_json();
+    match settings.get(ISTIO_LABEL).and_then(Value::as_bool) {
+        None if !has_istio(&client).await? => {
+            tell("namespaces with the label istio-injection=enabled get sidecars too, because there is no Istio");
+            settings.set(ISTIO_LABEL, true.into());
+        }
+        Some(true) if has_istio(&client).await? => {
+            let why = "Istio adds its own sidecars to namespaces with the label istio-injection=enabled";
+            return Err(CliError::Usage(format!("{ISTIO_LABEL} cannot be true: {why}")));
+        }
+        _ => {}
+    }
+    if settings.get(KIALI_MARK) == Some(&true.into()) && has_istio(&client).await? {
+        let why = "Istio, which is installed here, would take the sidecars for its own";
+        return Err(CliError::Usage(format!("{KIALI_MARK} cannot be true: {why}")));
+    }
+    let cluster = settings.config("cluster").unwrap_or_default().to_owned();
+    let values = settings.checked()?;
+    if args.print {
+        return print(&rendered(&values, true)?);
+    }
+    let is_running = is_running(&client).await?;
+    if !is_running {
+        check::report(&check::before_installation(&client).await?)?;
+    }
+    if !is_running && via.is_none() && values["config"]["found"] != true && !has_token(&client).await? {
+        return Err(CliError::Usage(format!(
+            "how is the cluster to become a member? Give --found or --join-via CONTEXT, or put a token into Secret {JOIN_SECRET} \
+             (namespace {NAMESPACE}, key `{TOKEN_KEY}`)"
+        )));
+    }
+    applier.prepare().await?;
+    if let Some(via) = via.filter(|_| !is_running) {
+        let token = create_token(&via, &cluster, deadline).await?;
+        let metadata = json!({ "name": JOIN_SECRET, "namespace": NAMESPACE });
+        let data = json!({ TOKEN_KEY: token });
+        applier
+            .apply(json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data }))
+            .await?;
+    }
+    let release = Release { rendered: rendered(&values, false)?, settings: to_keep };
+    put_into_effect(&mut applier, &client, &release, args.timeout).await?;
+    // The gateways are members. Left alone, the token would be tried by one that loses its volume.
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+    let deleted = secrets.delete_opt(JOIN_SECRET, &DeleteParams::default()).await;
+    deleted.map_err(|error| failed(format_args!("cannot delete Secret {JOIN_SECRET}"), &error))?;
+    if args.root.is_given() {
+        let context = context.map(str::to_owned).or_else(current_context).unwrap_or_default();
+        let client = AdminClient::new(AdminAddress::Context(context, None));
+        ca::use_root(&Asker { client, output: Output::Table }, args.root, &federation).await?;
+    }
+    show_members(context, &cluster, deadline).await
+}
+
+impl Args {
+    /// Finds out before anything is changed whether the files of a root can be used.
+    fn check_root(&self, federation: &FederationDomain) -> Result<(), CliError> {
+        if self.root.is_given() && !self.found {
+            let why = "--root and --root-cert need --found; `isthmus --context NAME ca rotate` changes the root later";
+            return Err(CliError::Usage(why.to_owned()));
+        }
+        self.root.read(federation).map(drop)
+    }
+}
+
+/// Finds out what was not set: the federation, whose domain is returned, and where the cluster is.
+async fn complete(
+    settings: &mut Settings,
+    via: Option<&AdminClient>,
+    client: &Client,
+) -> Result<FederationDomain, CliError> {
+    if let Some(via) = via
+        && settings.config("federation").is_none()
+    {
+        let status: Status = ask(via, "/v1/status").await?;
+        settings.set("config.federation", status.federation.to_string().into());
+    }
+    for name in ["cluster", "federation"] {
+        if settings.config(name).is_none() {
+            return Err(CliError::Usage(format!("a first installation needs --{name}")));
+        }
+    }
+    if settings.config("locality").is_none() {
+        let locality = locality(client, settings.config("cluster").unwrap_or_default()).await?;
+        tell(format_args!("locality: {locality}"));
+        settings.set("config.locality", locality.into());
+    }
+    let federation = settings.config("federation").unwrap_or_default().parse();
+    federation.map_err(|error| CliError::Usage(format!("config.federation: {error}")))
+}
+
+/// Applies a release and waits for the gateways. If they do not become ready, the last release that did comes back.
+async fn put_into_effect(
+    applier: &mut Applier,
+    client: &Client,
+    release: &Release,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let former = applier.last_ready().await?;
+    applier.apply_release(release, former.as_ref()).await?;
+    let Err(error) = progress::wait(client, Instant::now() + timeout).await else {
+        return applier.apply_release(release, Some(release)).await;
+    };
+    let Some(former) = former.filter(|former| former != release) else { return Err(error) };
+    tell(format_args!("{error}\ngoing back to the last version and settings that worked"));
+    applier.apply_release(&former, Some(&former)).await?;
+    // A StatefulSet waits for its broken pod for ever.
+    progress::delete_unready(client).await?;
+    progress::wait(client, Instant::now() + timeout).await?;
+    Err(CliError::Failed(
+        "the gateways did not become ready. The former version runs again, with its settings".to_owned(),
+    ))
+}
+
+fn settings(args: &Args) -> Result<Settings, CliError> {
+    let mut settings = Settings::load(&args.values)?;
+    let named = [
+        ("config.federation", args.federation.as_ref().map(ToString::to_string)),
+        ("config.cluster", args.cluster.as_ref().map(ToString::to_string)),
+        ("image", args.image.clone()),
+    ];
+    for (path, value) in named {
+        if let Some(value) = value {
+            settings.set(path, value.into());
+        }
+    }
+    if args.found {
+        settings.set("config.found", true.into());
+    }
+    for assignment in &args.set {
+        settings.assign(assignment)?;
+    }
+    Ok(settings)
+}
+
+/// The chart's objects; for a reader also what [`Applier::prepare`] creates.
+fn rendered(values: &Value, with_definitions: bool) -> Result<String, CliError> {
+    let objects = chart::render(values).map_err(|error| CliError::Failed(error.to_string()))?;
+    Ok(if with_definitions { format!("{}---\n{objects}", chart::CRDS) } else { objects })
+}
+
+async fn ask<T: serde::de::DeserializeOwned>(gateway: &AdminClient, path: &str) -> Result<T, CliError> {
+    serde_json::from_value(gateway.get(path).await?).map_err(|error| unreadable(&error))
+}
+
+/// Where the cluster is: in the region of most of its nodes, and in a zone if all of them are in it. Without such labels, clusters count as
+/// regions of their own.
+async fn locality(client: &Client, cluster: &str) -> Result<String, CliError> {
+    let nodes = Api::<Node>::all(client.clone()).list_metadata(&ListParams::default()).await;
+    let nodes = nodes.map_err(|error| failed("cannot list the nodes; set config.locality", &error))?;
+    let places = nodes.items.iter().filter_map(|node| {
+        let labels = node.labels();
+        Some((labels.get("topology.kubernetes.io/region")?.clone(), labels.get("topology.kubernetes.io/zone").cloned()))
+    });
+    Ok(usual_place(places).unwrap_or_else(|| cluster.to_owned()))
+}
+
+fn usual_place(places: impl Iterator<Item = (String, Option<String>)>) -> Option<String> {
+    let mut regions: BTreeMap<String, Vec<Option<String>>> = BTreeMap::new();
+    for (region, zone) in places {
+        regions.entry(region).or_default().push(zone);
+    }
+    let (region, zones) = regions.into_iter().max_by_key(|(_, zones)| zones.len())?;
+    let first = zones.first().cloned().flatten();
+    let zone = first.filter(|first| zones.iter().all(|zone| zone.as_ref() == Some(first)));
+    Some(zone.map_or(region.clone(), |zone| format!("{region}/{zone}")))
+}
+
+/// Whether Istio adds its own sidecars in this cluster.
+async fn has_istio(client: &Client) -> Result<bool, CliError> {
+    let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone()).list_metadata(&ListParams::default()).await;
+    let webhooks = webhooks.map_err(|error| failed("cannot look for Istio", &error))?;
+    Ok(webhooks.items.iter().any(|webhook| webhook.name_any().starts_with("istio-")))
+}
+
+/// Whether a gateway runs already, which needs no token.
+async fn is_running(client: &Client) -> Result<bool, CliError> {
+    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
+    let set = sets.get_opt(progress::GATEWAYS).await.map_err(|error| failed("cannot look for gateways", &error))?;
+    Ok(set.and_then(|set| set.status?.ready_replicas).unwrap_or(0) > 0)
+}
+
+/// Whether an operator created the Secret with a join token.
+async fn has_token(client: &Client) -> Result<bool, CliError> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+    let secret =
+        secrets.get_metadata_opt(JOIN_SECRET).await.map_err(|error| failed("cannot look for a join token", &error))?;
+    Ok(secret.is_some())
+}
+
+/// A token for one gateway of the cluster. It waits for the address that the token names.
+async fn create_token(via: &AdminClient, cluster: &str, deadline: Instant) -> Result<String, CliError> {
+    let cluster = cluster.parse().map_err(|error| CliError::Failed(format!("config.cluster: {error}")))?;
+    let grant = Grant::Join(Invitation { cluster: Some(cluster), region: None, from: None, uses: 1 });
+    let request = TokenRequest { grant, ttl_seconds: TOKEN_TTL.as_secs() };
+    loop {
+        match via.post("/v1/tokens", &request).await {
+            Ok(answer) => {
+                let created: TokenCreated = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
+                return Ok(created.token);
+            }
+            Err(CliError::Unavailable(_)) if Instant::now() < deadline => sleep(ASK_INTERVAL).await,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Prints the federation's clusters, once this one is among them.
+async fn show_members(context: Option<&str>, own: &str, deadline: Instant) -> Result<(), CliError> {
+    let Some(context) = context.map(str::to_owned).or_else(current_context) else { return Ok(()) };
+    let gateway = AdminClient::new(AdminAddress::Context(context, None));
+    loop {
+        let members = ask::<Clusters>(&gateway, "/v1/clusters").await;
+        match members {
+            Ok(members) if members.clusters.iter().any(|cluster| cluster.name.as_str() == own) => {
+                return print(&clusters::table(&members));
+            }
+            Err(CliError::Unreachable { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+                tell(
+                    "the gateways are ready. You may not run commands in their pods, so that the clusters are not listed",
+                );
+                return Ok(());
+            }
+            Ok(_) | Err(CliError::Unreachable { .. } | CliError::Unavailable(_)) if Instant::now() < deadline => {
+                sleep(ASK_INTERVAL).await;
+            }
+            Ok(_) => {
+                return Err(CliError::Failed("the gateways run, but the federation does not list them yet".to_owned()));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_where_most_nodes_are() {
+        let place = |nodes: &[(&str, &str)]| {
+            usual_place(nodes.iter().map(|(region, zone)| ((*region).to_owned(), Some((*zone).to_owned()))))
+        };
+        assert_eq!(place(&[("r1", "a"), ("r1", "a")]).as_deref(), Some("r1/a"));
+        assert_eq!(place(&[("r1", "a"), ("r2", "c"), ("r1", "b")]).as_deref(), Some("r1"));
+        assert_eq!(place(&[]), None);
+    }
+}

@@ -1,0 +1,95 @@
+//! Waits for the gateways' pods, and says what they wait for.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{DeleteParams, ListParams, LogParams};
+use kube::{Api, Client, ResourceExt};
+use tokio::time::{Instant, sleep};
+
+use super::failed;
+use super::tunnel::is_ready;
+use crate::{CliError, tell};
+
+/// The gateways' StatefulSet.
+pub(super) const GATEWAYS: &str = "isthmus";
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Waits until every gateway runs the latest configuration and is ready.
+pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliError> {
+    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
+    let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
+    let mut told: BTreeMap<String, String> = BTreeMap::new();
+    loop {
+        let is_late = Instant::now() > deadline;
+        // A request may fail once: the deadline decides.
+        let unread = match sets.get(GATEWAYS).await {
+            Ok(set) if is_complete(&set) => return Ok(()),
+            Ok(_) => None,
+            Err(error) => Some(failed("cannot read the gateways' StatefulSet", &error)),
+        };
+        if let Some(error) = unread.filter(|_| is_late) {
+            return Err(error);
+        }
+        let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await;
+        for pod in list.iter().flat_map(|list| &list.items) {
+            let state = if is_ready(pod) { "ready".to_owned() } else { state(&pods, pod).await };
+            if told.get(&pod.name_any()) != Some(&state) {
+                tell(format_args!("{}: {state}", pod.name_any()));
+                told.insert(pod.name_any(), state);
+            }
+        }
+        if is_late {
+            return Err(CliError::Failed(format!(
+                "the gateways are not ready in time. See `kubectl -n {NAMESPACE} describe pod` and `kubectl -n {NAMESPACE} logs`"
+            )));
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}
+
+/// Deletes the gateways' pods that are not ready, so that they are created anew.
+pub(super) async fn delete_unready(client: &Client) -> Result<(), CliError> {
+    let told = |error: kube::Error| failed("cannot replace the gateways' pods", &error);
+    let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
+    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(told)?;
+    for pod in list.items.iter().filter(|pod| !is_ready(pod)) {
+        pods.delete_opt(&pod.name_any(), &DeleteParams::default()).await.map_err(told)?;
+    }
+    Ok(())
+}
+
+pub(super) fn is_complete(set: &StatefulSet) -> bool {
+    let wanted = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+    set.status.as_ref().is_some_and(|status| {
+        status.observed_generation == set.metadata.generation
+            && status.ready_replicas == Some(wanted)
+            && status.updated_replicas.unwrap_or(0) == wanted
+    })
+}
+
+/// What a pod that is not ready waits for: what the cluster says of it, or the last line that it wrote.
+async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
+    let Some(status) = &pod.status else { return "it was not seen by the cluster yet".to_owned() };
+    let conditions = status.conditions.as_deref().unwrap_or_default();
+    let unscheduled =
+        conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status != "True");
+    if let Some(condition) = unscheduled {
+        return format!("not scheduled: {}", condition.message.as_deref().unwrap_or("no reason given"));
+    }
+    let containers = status.container_statuses.as_deref().unwrap_or_default();
+    let waiting = containers.iter().find_map(|container| container.state.as_ref()?.waiting.as_ref());
+    let is_restarted = containers.iter().any(|container| container.restart_count > 0);
+    if let Some(waiting) = waiting.filter(|_| !is_restarted) {
+        let reason = waiting.reason.as_deref().unwrap_or("waiting");
+        return waiting.message.as_ref().map_or(reason.to_owned(), |message| format!("{reason}: {message}"));
+    }
+    let last = LogParams { tail_lines: Some(1), previous: waiting.is_some(), ..LogParams::default() };
+    let line = pods.logs(&pod.name_any(), &last).await.unwrap_or_default();
+    // After the time stamp, which would make each line another one.
+    let line = line.trim().split_once(' ').map_or("", |(_, line)| line.trim());
+    if line.is_empty() { "starting".to_owned() } else { line.to_owned() }
+}

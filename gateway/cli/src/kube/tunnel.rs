@@ -1,0 +1,102 @@
+//! `--context`: the admin API of a gateway in a pod, through the Kubernetes API.
+//!
+//! `isthmus admin-relay` in the pod connects its standard input and output with the admin socket. Who may run commands in the gateways' pods
+//! may thus use it, and files that a command reads or writes are on the operator's machine.
+
+use std::io;
+use std::path::Path;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use http::StatusCode;
+use isthmus_config::GatewayConfig;
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{AttachParams, AttachedProcess, ListParams};
+use kube::client::UpgradeConnectionError;
+use kube::{Api, ResourceExt};
+use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, ReadHalf, SimplexStream, WriteHalf, copy_bidirectional, join};
+use tokio::net::UnixStream;
+
+use super::{causes, client};
+use crate::CliError;
+
+/// The command in the gateways' image.
+const RELAY: [&str; 4] = ["/usr/local/bin/isthmus", "admin-relay", "--config", "/etc/isthmus/gateway.yaml"];
+/// What is read ahead of an answer.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A connection to an admin socket.
+pub(crate) struct Tunnel {
+    stream: Join<ReadHalf<SimplexStream>, WriteHalf<SimplexStream>>,
+    /// Ends with it.
+    _relay: AttachedProcess,
+}
+
+/// Connects to the gateway in a pod of the cluster of `context`, or to any that is ready.
+pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel> {
+    let client = client(Some(context)).await.map_err(io::Error::other)?;
+    let told = |error: kube::Error| {
+        let is_refused = match &error {
+            kube::Error::Api(status) => status.is_forbidden(),
+            kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
+                *status == StatusCode::FORBIDDEN
+            }
+            _ => false,
+        };
+        io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
+    };
+    let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
+    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(told)?;
+    let is_meant = |known: &&Pod| is_ready(known) && pod.is_none_or(|pod| known.name_any() == pod);
+    let pod = list.items.iter().find(is_meant);
+    let Some(pod) = pod else {
+        let why = if list.items.is_empty() { "there is no gateway" } else { "no gateway is ready" };
+        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+    };
+    let buffer = Some(BUFFER_BYTES);
+    let streams = AttachParams { stdin: true, stderr: false, ..AttachParams::default() };
+    let streams = AttachParams { max_stdin_buf_size: buffer, max_stdout_buf_size: buffer, ..streams };
+    let mut relay = pods.exec(&pod.name_any(), RELAY, &streams).await.map_err(told)?;
+    let (Some(output), Some(input)) = (relay.stdout(), relay.stdin()) else {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    };
+    Ok(Tunnel { stream: join(output, input), _relay: relay })
+}
+
+pub(super) fn is_ready(pod: &Pod) -> bool {
+    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// `isthmus admin-relay`, which runs in the pod.
+pub(crate) async fn relay(config: &Path) -> Result<(), CliError> {
+    let socket = GatewayConfig::load(config)?.admin_socket();
+    let mut gateway = UnixStream::connect(socket).await?;
+    copy_bidirectional(&mut join(tokio::io::stdin(), tokio::io::stdout()), &mut gateway).await?;
+    Ok(())
+}
+
+impl AsyncRead for Tunnel {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Tunnel {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

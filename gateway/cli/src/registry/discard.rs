@@ -1,0 +1,52 @@
+//! `isthmus registry discard`.
+
+use std::path::PathBuf;
+
+use isthmus_config::GatewayConfig;
+use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::member::{self, Discarded};
+use serde_json::json;
+
+use crate::{CliError, Output, print};
+
+pub(super) const EXAMPLES: &str = "\
+For a gateway of a federation that was restored from a backup, or recovered, on another one. It keeps its
+identity, and gets the new registry when it starts. It must not run. Its old registry is put aside, and it
+never takes part in that one again: where nothing was restored, join with an empty data directory instead.
+If the data directory was rolled back, for example with a snapshot of the virtual machine, `isthmus problems`
+says so. This command then removes the gateway's membership, and it has to join again with a new token.
+
+Examples:
+  isthmus registry discard --config gateway.yaml
+  isthmus gateway --config gateway.yaml";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The gateway's configuration
+    #[arg(short, long, value_name = "FILE")]
+    config: PathBuf,
+}
+
+pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
+    let config = GatewayConfig::load(&args.config)?;
+    let failed = |error: &dyn std::fmt::Display| CliError::Failed(error.to_string());
+    let data = DataDir::open(&config.data_dir).map_err(|error| failed(&error))?;
+    let name = config.gateway_name(config.advertised(config.listen.east_west));
+    let discarded = member::discard(&name, &data).map_err(|error| failed(&error))?;
+    let (directory, file, cluster) = (config.data_dir.display(), args.config.display(), &config.cluster);
+    match (output, discarded) {
+        (Output::Json, _) => {
+            let joins_again = discarded == Discarded::Membership;
+            print(&format!("{:#}\n", json!({ "data_dir": directory.to_string(), "joins_again": joins_again })))
+        }
+        (Output::Table, Discarded::Registry) => print(&format!(
+            "the registry in {directory} is put aside\nStart the gateway: isthmus gateway --config {file}\n"
+        )),
+        (Output::Table, Discarded::Membership) => print(&format!(
+            "{directory} was rolled back to an earlier state: the gateway's membership is moved aside, and it has to join again\n\
+             Create a token at another gateway of {cluster}, or in a cluster that administers the federation:\n\
+             isthmus token create --cluster {cluster}\n\
+             Start the gateway with it: isthmus gateway --config {file} --join @TOKEN_FILE\n"
+        )),
+    }
+}

@@ -1,0 +1,182 @@
+//! `isthmus setup`: a gateway or a sidecar on this machine by one command, for systemd.
+//!
+//! Each command makes a [`Plan`], which `--print` shows. Everything that is written begins with [`MARK`] or stands in a place of its own, so
+//! that `undo` can take it back.
+
+mod gateway;
+mod plan;
+mod resolver;
+mod sidecar;
+mod undo;
+mod units;
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::path::Path;
+use std::process::Command as Process;
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use ipnet::IpNet;
+use plan::Plan;
+
+use super::{Asker, CliError, tell};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  isthmus setup gateway --federation acme.mesh --cluster us-east
+  isthmus setup sidecar shop/reviews --port 9080
+  isthmus setup undo
+
+Needs root and systemd. --print shows what a command would do, and changes nothing.";
+
+/// The first line of files that `undo` removes.
+const MARK: &str = "# Written by `isthmus setup`; `isthmus setup undo` removes it.\n";
+/// Where configurations are.
+const DIRECTORY: &str = "/etc/isthmus";
+/// Where units are that no package brought, and what changes those of packages.
+const UNITS: &str = "/etc/systemd/system";
+/// What a unit does beside what its package says.
+const DROP_IN: &str = "setup.conf";
+/// Addresses of services, unless the operator names others: the same for all machines of a cluster.
+const VIP_RANGE: &str = "10.11.0.0/16";
+/// How long a first start may take: a join, or a sidecar's first certificate.
+const READY_WITHIN: Duration = Duration::from_secs(90);
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The lines of the log that are shown if it does not start.
+const LOG_LINES: &str = "20";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Run a gateway on this machine: the first of a federation, or one that joins
+    #[command(after_help = gateway::EXAMPLES)]
+    Gateway(gateway::Args),
+    /// Run a sidecar beside an application on this machine
+    #[command(after_help = sidecar::EXAMPLES)]
+    Sidecar(sidecar::Args),
+    /// Take back what the other two have changed on this machine
+    #[command(after_help = undo::EXAMPLES)]
+    Undo(undo::Args),
+}
+
+/// What gateways and sidecars have in common.
+#[derive(Debug, clap::Args)]
+struct Common {
+    /// This machine's address, for other machines
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// The addresses of services, which must be free in your network. The same for all machines of a cluster
+    #[arg(long, value_name = "NETWORK", default_value = VIP_RANGE)]
+    vip_range: IpNet,
+    /// Leave this machine's DNS alone
+    #[arg(long)]
+    no_dns: bool,
+    /// Show what would be done, and change nothing
+    #[arg(long)]
+    print: bool,
+}
+
+impl Common {
+    /// This machine's address.
+    fn address(&self) -> Result<IpAddr, CliError> {
+        let address = match self.address {
+            Some(address) => address,
+            None => own_address().ok_or_else(|| {
+                CliError::Usage(
+                    "this machine has no route to other networks: give its address with --address".to_owned(),
+                )
+            })?,
+        };
+        if self.vip_range.contains(&address) {
+            let text =
+                format!("{address} is in {}: give another --vip-range, on all machines of the cluster", self.vip_range);
+            return Err(CliError::Usage(text));
+        }
+        Ok(address)
+    }
+}
+
+/// The address from which this machine reaches others. Nothing is sent for that.
+fn own_address() -> Option<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    // An address for documentation (RFC 5737), to which only the default route leads.
+    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
+    socket.local_addr().ok().map(|address| address.ip())
+}
+
+pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Gateway(args) => gateway::run(args),
+        Command::Sidecar(args) => sidecar::run(asker, args).await,
+        Command::Undo(args) => undo::run(&args),
+    }
+}
+
+/// Does what the plan says, or shows it. Returns whether it was done.
+fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
+    if is_shown {
+        super::print(&plan.to_string())?;
+        return Ok(false);
+    }
+    if !rustix::process::geteuid().is_root() {
+        return Err(CliError::Failed("only root can do this: use sudo, or --print to see what it is".to_owned()));
+    }
+    if !Path::new("/run/systemd/system").is_dir() {
+        let text = "systemd does not run here: --print shows the files, and docs/running.md how to start the programs";
+        return Err(CliError::Failed(text.to_owned()));
+    }
+    // The gateway's user reads these files.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    plan.execute().map_err(CliError::Failed)?;
+    Ok(true)
+}
+
+/// Whether `isthmus setup` has written a file.
+fn is_marked(file: &Path) -> bool {
+    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
+}
+
+/// Whether a command ends well.
+fn is_ok(program: &str, args: &[&str]) -> bool {
+    Process::new(program).args(args).output().is_ok_and(|output| output.status.success())
+}
+
+/// What [`start`] would do.
+fn show_start(unit: &str) -> Result<(), CliError> {
+    super::print(&format!("$ systemctl enable {unit}\n$ systemctl restart {unit}\n\n"))
+}
+
+/// Enables and starts a unit, and waits until it says at `address` that it is ready.
+fn start(unit: &str, address: SocketAddr) -> Result<(), CliError> {
+    let failed = |why: &str| {
+        let log = Process::new("journalctl").args(["-u", unit, "-n", LOG_LINES, "--no-pager", "-o", "cat"]).output();
+        let log = log.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+        CliError::Failed(format!("{unit} {why}; its log ends with:\n{}", log.trim_end()))
+    };
+    // It may run already, with what it had before.
+    if !is_ok("systemctl", &["enable", unit]) || !is_ok("systemctl", &["restart", unit]) {
+        return Err(failed("does not start"));
+    }
+    let end = Instant::now() + READY_WITHIN;
+    loop {
+        let answer = ask_ready(address);
+        match answer {
+            Ok(answer) if answer.starts_with("HTTP/1.1 200") => return Ok(()),
+            _ if Instant::now() < end => std::thread::sleep(LOOK_EVERY),
+            answer => {
+                let said = |text: String| text.lines().last().unwrap_or_default().to_owned();
+                let said = answer.map_or_else(|error| error.to_string(), said);
+                return Err(failed(&format!("is not ready after {} s: {said}", READY_WITHIN.as_secs())));
+            }
+        }
+    }
+}
+
+fn ask_ready(address: SocketAddr) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.write_all(format!("GET /readyz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    let mut answer = String::new();
+    stream.take(4_096).read_to_string(&mut answer)?;
+    Ok(answer)
+}

@@ -1,0 +1,205 @@
+//! `isthmus setup sidecar`.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use isthmus_api::{Grant, TokenCreated, TokenRequest};
+use isthmus_config::machine::SIDECARS;
+use isthmus_identity::BearerToken;
+use isthmus_model::spiffe::WorkloadName;
+use isthmus_proxy::config::{METRICS_PORT, OUTBOUND_PORT};
+
+use super::resolver::{self, Resolver};
+use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
+use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, show_start, start};
+use crate::gateway::TokenArgument;
+use crate::{Asker, CliError, client, tell};
+
+pub(super) const EXAMPLES: &str = "\
+Calls of the machine to services go through the sidecar, and calls to the named ports. Everything else, such as SSH, stays as it is.
+
+Examples:
+  # On a gateway's machine, which creates the token
+  isthmus setup sidecar shop/reviews --port 9080
+  # Elsewhere, with a token from `isthmus token create --workload shop/reviews --ttl 24h` at a gateway
+  isthmus setup sidecar shop/reviews --port 9080 --token @reviews.token";
+
+const UNIT: &str = "isthmus-sidecar@.service";
+/// How long a token works that is made here: for the first start.
+const TOKEN_TTL: Duration = Duration::from_secs(3_600);
+/// How long a gateway may take to answer a question.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The workload: namespace/service-account
+    #[arg(value_name = "NAMESPACE/NAME")]
+    workload: WorkloadName,
+    /// The application's ports
+    #[arg(long, value_name = "PORT", value_delimiter = ',', required = true)]
+    port: Vec<u16>,
+    /// A token for the workload, or @FILE with one. A gateway on this machine can do without
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<TokenArgument>,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// The sidecar's unit, by the name of its configuration.
+pub(super) fn unit(name: &str) -> String {
+    UNIT.replace('@', &format!("@{name}"))
+}
+
+/// The sidecar's configuration. Redirected connections arrive on loopback. Plaintext clients are let in, as they were before.
+fn config(workload: &WorkloadName, address: IpAddr, vip_range: IpNet) -> String {
+    let name = &workload.service_account;
+    let loopback = if vip_range.addr().is_ipv6() { "[::1]" } else { "127.0.0.1" };
+    format!(
+        "{}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
+         token_file: {name}.token\nworkload_address: \"{address}\"\nstate_dir: /var/lib/isthmus-sidecar/{name}\n\
+         outbound: \"{loopback}:{OUTBOUND_PORT}\"\ninbound_mode: permissive\nservice_cidrs: [\"{vip_range}\"]\n",
+        title(workload)
+    )
+}
+
+/// How the configuration of a workload's sidecar begins.
+fn title(workload: &WorkloadName) -> String {
+    format!("{MARK}# The sidecar of {workload}.\n")
+}
+
+/// The rules exist as long as the sidecar runs, also if it crashes.
+fn drop_in(program: &Path, ports: &[u16], vip_range: IpNet) -> String {
+    let (program, ports) = (program.display(), ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
+    format!(
+        "{MARK}[Service]\nExecStartPost=+{program} redirect --to {vip_range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER}\n\
+         ExecStopPost=+{program} redirect --remove\n"
+    )
+}
+
+pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
+    let (name, address) = (args.workload.service_account.as_str(), args.common.address()?);
+    let directory = Path::new(DIRECTORY).join(SIDECARS);
+    if let Some(other) = other_sidecar(&directory, name) {
+        let text = format!(
+            "this machine has a sidecar for {other}, and rules for one: docs/sidecars.md says how to run another"
+        );
+        return Err(CliError::Failed(text));
+    }
+    let (file, token_file) = (directory.join(format!("{name}.yaml")), directory.join(format!("{name}.token")));
+    if fs::read_to_string(&file).is_ok_and(|text| !text.starts_with(&title(&args.workload))) {
+        let text = format!("{} is for another workload, or not from `isthmus setup`: remove it first", file.display());
+        return Err(CliError::Failed(text));
+    }
+    let mut plan = plan(&args, name, address)?;
+    let token = match &args.token {
+        Some(token) => token.read("--token")?,
+        None if args.common.print => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
+        // A sidecar that has its certificate by another token would not know it any more.
+        None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
+        None => own_token(asker, &args.workload).await?,
+    };
+    plan.write_secret(&token_file, format!("{token}\n"), SIDECAR_USER);
+    plan.run(["systemctl", "daemon-reload"]);
+    let unit = unit(name);
+    let gateways: Vec<SocketAddr> = token.contacts.iter().filter_map(|contact| dns_of(contact.ip())).collect();
+    let left = match args.common.no_dns {
+        true => None,
+        false if gateways.is_empty() => Some("no gateway answers DNS queries of this machine"),
+        false => Resolver::find().wire(&mut plan, &gateways),
+    };
+    if carry_out(&plan, args.common.print)? {
+        start(&unit, SocketAddr::new(address, METRICS_PORT))?;
+        tell(format_args!("the sidecar of {} runs at {address}", args.workload));
+        left.into_iter().for_each(|left| tell(format_args!("DNS is left as it is: {left}")));
+        let (port, workload) = (args.port[0], &args.workload);
+        tell(format_args!("next, at a gateway: isthmus service add {workload} --port {port} --at {address} --sidecar"));
+        return Ok(());
+    }
+    show_start(&unit)
+}
+
+/// What does not need the token.
+fn plan(args: &Args, name: &str, address: IpAddr) -> Result<Plan, CliError> {
+    let (mut plan, vip_range) = (Plan::default(), args.common.vip_range);
+    let program = SIDECAR.prepare(&mut plan)?;
+    plan.write(
+        Path::new(DIRECTORY).join(SIDECARS).join(format!("{name}.yaml")),
+        config(&args.workload, address, vip_range),
+    );
+    let drop_in = drop_in(&program, &args.port, vip_range);
+    plan.write(Path::new(UNITS).join(format!("{}.d/{DROP_IN}", unit(name))), drop_in);
+    Ok(plan)
+}
+
+/// Another sidecar that was set up here.
+fn other_sidecar(directory: &Path, name: &str) -> Option<String> {
+    let files = fs::read_dir(directory).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
+    let mut names = files.filter_map(|file| file.strip_suffix(".yaml").map(str::to_owned));
+    names.find(|other| other != name)
+}
+
+/// A token from the gateway on this machine.
+async fn own_token(asker: &Asker, workload: &WorkloadName) -> Result<BearerToken, CliError> {
+    let request =
+        TokenRequest { grant: Grant::Workload { workload: workload.clone() }, ttl_seconds: TOKEN_TTL.as_secs() };
+    let answer = asker.client.post("/v1/tokens", &request).await.map_err(|error| match error {
+        CliError::Unreachable { .. } => {
+            let create = format!("isthmus token create --workload {workload} --ttl 24h");
+            CliError::Usage(format!(
+                "no gateway runs on this machine: give --token, with one from `{create}` at a gateway"
+            ))
+        }
+        other => other,
+    })?;
+    let created: TokenCreated = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
+    created.token.parse().map_err(|error| CliError::Failed(format!("the gateway's token: {error}")))
+}
+
+/// Where a gateway answers DNS queries.
+fn dns_of(gateway: IpAddr) -> Option<SocketAddr> {
+    // For the SOA record of clusterset.local.
+    const QUERY: &[u8] = b"\x49\x73\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0aclusterset\x05local\x00\x00\x06\x00\x01";
+    let answers = |address: &SocketAddr| {
+        let socket = UdpSocket::bind(if gateway.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+        socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+        socket.connect(address)?;
+        socket.send(QUERY)?;
+        let mut answer = [0; 512];
+        let length = socket.recv(&mut answer)?;
+        std::io::Result::Ok(answer[..length].starts_with(&QUERY[..2]) && answer[3] & 0x0f == 0)
+    };
+    [resolver::PORT, resolver::GATEWAY_PORT]
+        .map(|port| SocketAddr::new(gateway, port))
+        .into_iter()
+        .find(|address| answers(address).unwrap_or(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_has_the_rules_as_long_as_the_sidecar_runs() {
+        let vip_range = "10.11.0.0/16".parse().expect("valid");
+        let text = drop_in(Path::new("/usr/bin/isthmus-proxy"), &[9080, 9090], vip_range);
+        let rules = "redirect --to 10.11.0.0/16 --port 9080,9090 --uid isthmus,isthmus-sidecar\n";
+        assert!(
+            text.contains(rules) && text.contains("ExecStopPost=+/usr/bin/isthmus-proxy redirect --remove\n"),
+            "{text}"
+        );
+        assert_eq!(unit("reviews"), "isthmus-sidecar@reviews.service");
+        let token = BearerToken::mint(
+            "acme.mesh".parse().expect("valid"),
+            Some("us-east".parse().expect("valid")),
+            vec![([10, 0, 0, 5], 15012).into()],
+            isthmus_model::registry::token::Digest([7; 32]),
+        );
+        let written = config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range)
+            .replace("token_file: reviews.token", &format!("token: {token}"));
+        let config = isthmus_proxy::config::SidecarConfig::parse(Path::new("reviews.yaml"), &written).expect("valid");
+        assert_eq!((config.outbound, config.service_cidrs), (([127, 0, 0, 1], 15001).into(), vec![vip_range]));
+    }
+}

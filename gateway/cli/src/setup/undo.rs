@@ -1,0 +1,129 @@
+//! `isthmus setup undo`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use isthmus_config::machine::SIDECARS;
+
+use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
+use crate::{CliError, tell};
+
+pub(super) const EXAMPLES: &str = "\
+Stops the gateway and the sidecars, and removes their configurations, units and rules. Files that `isthmus setup` did not write stay, and so do
+the manifests.
+
+Examples:
+  isthmus setup undo --print
+  isthmus setup undo
+  # With the gateway's keys and registry: do this only after `isthmus cluster leave`, or when the federation is given up
+  isthmus setup undo --data";
+
+const GATEWAY_DATA: &str = "/var/lib/isthmus";
+/// With a directory for each sidecar.
+const SIDECAR_DATA: &str = "/var/lib/isthmus-sidecar";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Remove the gateway's data and the sidecars' identities, too
+    #[arg(long)]
+    data: bool,
+    /// Show what would be done, and change nothing
+    #[arg(long)]
+    print: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<(), CliError> {
+    let plan = plan(Path::new(DIRECTORY), Path::new(UNITS), args.data);
+    if plan.is_empty() {
+        tell("nothing was set up here");
+        return Ok(());
+    }
+    if carry_out(&plan, args.print)? && !args.data {
+        tell(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
+    }
+    Ok(())
+}
+
+fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
+    let mut plan = Plan::default();
+    // First, because nobody answers after the next steps.
+    resolver::unwire(&mut plan);
+    let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
+    let names = marked(&sidecars).filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned()));
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    for name in &names {
+        stop(&mut plan, units, &sidecar::unit(name));
+        remove(&mut plan, ["yaml", "token"].map(|kind| sidecars.join(format!("{name}.{kind}"))));
+        if removes_data {
+            remove(&mut plan, [Path::new(SIDECAR_DATA).join(name)]);
+        }
+    }
+    if is_marked(&config) {
+        stop(&mut plan, units, gateway::UNIT);
+        remove(&mut plan, [config.clone(), directory.join(gateway::TOKEN)]);
+    }
+    let own_units: Vec<PathBuf> = marked(units).map(|file| units.join(file)).collect();
+    if !own_units.is_empty() || !plan.is_empty() {
+        remove(&mut plan, own_units);
+        plan.run(["systemctl", "daemon-reload"]);
+    }
+    // An operator's own gateway keeps its data.
+    if removes_data && (is_marked(&config) || !config.exists()) {
+        remove(&mut plan, [GATEWAY_DATA.into()]);
+    }
+    plan
+}
+
+/// Ends a unit, which may be gone with its package, and removes what was added to it. What the operator has added stays.
+fn stop(plan: &mut Plan, units: &Path, unit: &str) {
+    plan.try_to_run(["systemctl", "disable", "--now", unit]);
+    let directory = units.join(format!("{unit}.d"));
+    remove(plan, [directory.join(DROP_IN)]);
+    plan.remove_empty(directory);
+}
+
+/// Removes those that exist.
+fn remove(plan: &mut Plan, paths: impl IntoIterator<Item = PathBuf>) {
+    paths.into_iter().filter(|path| path.exists()).for_each(|path| plan.remove(path));
+}
+
+/// The names of files in a directory that `isthmus setup` has written.
+fn marked(directory: &Path) -> impl Iterator<Item = String> {
+    let files = fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
+    files.filter(|file| is_marked(&file.path())).filter_map(|file| file.file_name().into_string().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::MARK;
+    use super::*;
+
+    #[test]
+    fn only_what_setup_wrote_is_removed() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (directory, units) = (root.path().join("isthmus"), root.path().join("units"));
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().expect("it has one")).expect("made");
+            fs::write(path, text).expect("written");
+        };
+        write("isthmus/gateway.yaml", "federation: acme.mesh\n");
+        write("units/other.service", "[Service]\n");
+        assert!(plan(&directory, &units, false).is_empty(), "the operator's own");
+        write("isthmus/sidecars/reviews.yaml", MARK);
+        write("isthmus/sidecars/reviews.token", "isthmus1.a");
+        write("units/isthmus-sidecar@.service", MARK);
+        write("units/isthmus-sidecar@reviews.service.d/setup.conf", MARK);
+        let text = plan(&directory, &units, false).to_string();
+        for expected in [
+            "disable --now isthmus-sidecar@reviews",
+            "reviews.token",
+            "reviews.service.d/setup.conf",
+            "units/isthmus-sidecar@.service\n",
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        assert!(!text.contains("gateway.yaml") && !text.contains("other.service"), "{text}");
+    }
+}

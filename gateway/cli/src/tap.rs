@@ -1,0 +1,189 @@
+//! `isthmus tap`: the requests that a service gets, as they come.
+
+use std::hash::{BuildHasher, RandomState};
+use std::str::FromStr;
+use std::time::Duration;
+
+use isthmus_api::{TapRequest, Tapped};
+use isthmus_config::duration;
+use isthmus_model::name::ServiceName;
+use isthmus_model::telemetry::LogFilter;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::table::printable;
+use super::{Asker, CliError, Output, client, print, tell};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  isthmus tap shop/reviews
+  isthmus tap shop/reviews --from shop/productpage --code 5xx
+  isthmus tap shop/reviews --path /api --slower 500ms --for 1m
+  isthmus tap shop/reviews --header x-request-id -o json | jq .duration
+
+It shows at most 100 requests a second of each sidecar, and ends after ten minutes or with Ctrl-C.";
+
+/// How often new requests are asked for.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The longest tap.
+const LASTS_MAX: Duration = Duration::from_secs(600);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// The service whose requests to show: namespace/name
+    #[arg(value_name = "SERVICE")]
+    service: ServiceName,
+    /// Only requests of this caller: namespace/name of a workload, app or service account
+    #[arg(long, value_name = "CALLER")]
+    from: Option<String>,
+    /// Only this method
+    #[arg(long, value_parser = quotable)]
+    method: Option<String>,
+    /// Only paths that begin like this
+    #[arg(long, value_name = "PREFIX", value_parser = quotable)]
+    path: Option<String>,
+    /// Only this status: 404 or 5xx
+    #[arg(long)]
+    code: Option<Code>,
+    /// Only requests that take longer: 500ms, 2s
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    slower: Option<Duration>,
+    /// Also show this request header. The gateway's configuration says which can be shown
+    #[arg(long = "header", value_name = "NAME")]
+    headers: Vec<http::HeaderName>,
+    /// How long to watch: ten minutes at most
+    #[arg(long = "for", value_name = "DURATION", default_value = "10m", value_parser = lasting)]
+    lasts: Duration,
+}
+
+/// The first and last status that are meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Code(u16, u16);
+
+impl FromStr for Code {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        let class = text.strip_suffix("xx").and_then(|class| class.parse::<u16>().ok());
+        match (class.filter(|class| (1..=5).contains(class)), text.parse()) {
+            (Some(class), _) => Ok(Self(class * 100, class * 100 + 99)),
+            (None, Ok(code @ 0..=599)) => Ok(Self(code, code)),
+            _ => Err("write a status such as 404 or 5xx"),
+        }
+    }
+}
+
+/// A text as it can stand in a filter.
+fn quotable(text: &str) -> Result<String, &'static str> {
+    if text.contains(['"', '\\']) { Err("it can have no quotes and backslashes") } else { Ok(text.to_owned()) }
+}
+
+fn lasting(text: &str) -> Result<Duration, String> {
+    let lasts = duration::parse(text).map_err(|error| error.to_string())?;
+    if lasts <= LASTS_MAX { Ok(lasts) } else { Err("ten minutes are the longest".to_owned()) }
+}
+
+impl Args {
+    fn filter(&self) -> Result<LogFilter, CliError> {
+        let method = self.method.as_ref().map(|method| format!("request.method == \"{method}\""));
+        let path = self.path.as_ref().map(|path| format!("request.url_path.startsWith(\"{path}\")"));
+        let code = self.code.map(|Code(first, last)| format!("response.code >= {first} && response.code <= {last}"));
+        let slower = self.slower.map(|slower| format!("request.duration > duration(\"{}ms\")", slower.as_millis()));
+        let conditions: Vec<String> = [method, path, code, slower].into_iter().flatten().collect();
+        if conditions.is_empty() {
+            return Ok(LogFilter::All);
+        }
+        conditions.join(" && ").parse().map_err(|error| CliError::Usage(format!("the filter: {error}")))
+    }
+}
+
+pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
+    let request = TapRequest {
+        id: RandomState::new().hash_one(0),
+        filter: args.filter()?,
+        service: args.service,
+        from: args.from,
+        headers: args.headers.iter().map(ToString::to_string).collect(),
+    };
+    let mut stopped = std::pin::pin!(tokio::signal::ctrl_c());
+    let (ends, mut shown, mut seen, mut is_over) = (Instant::now() + args.lasts, 0, 0, false);
+    let last = loop {
+        let answer = asker.client.post("/v1/tap", &request).await?;
+        let last: Tapped = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
+        seen += last.seen;
+        shown += last.requests.len();
+        for tapped in &last.requests {
+            print(&match asker.output {
+                Output::Json => format!("{tapped}\n"),
+                Output::Table => line(tapped, &request.headers) + "\n",
+            })?;
+        }
+        if is_over {
+            break last;
+        }
+        // What came meanwhile is shown, too.
+        is_over = tokio::select! {
+            () = sleep(INTERVAL) => Instant::now() >= ends,
+            _ = stopped.as_mut() => true,
+        };
+    };
+    let shown = if shown == 0 { "none".to_owned() } else { shown.to_string() };
+    tell(format_args!("{} of {} sidecars answered; {seen} requests seen, {shown} shown", last.answered, last.sidecars));
+    Ok(())
+}
+
+/// A request in a line.
+fn line(request: &Value, headers: &[String]) -> String {
+    let text = |key: &str| request[key].as_str().unwrap_or("-");
+    let time = text("start_time").get(11..23).unwrap_or_default();
+    let flag = match text("response_flags") {
+        "-" => String::new(),
+        flag => format!(" {flag}"),
+    };
+    let mut line = format!(
+        "{time} {} {} {} {}{flag} {} ms",
+        text("source_workload"),
+        text("method"),
+        text("path"),
+        request["response_code"],
+        request["duration"],
+    );
+    for name in headers {
+        line += &format!(" {name}={}", text(&format!("header.{name}")));
+    }
+    printable(&line)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn options_make_one_filter() {
+        let args = Args {
+            service: "shop/reviews".parse().expect("valid"),
+            from: None,
+            method: Some("GET".to_owned()),
+            path: Some("/api".to_owned()),
+            code: Some("5xx".parse().expect("valid")),
+            slower: Some(Duration::from_millis(500)),
+            headers: Vec::new(),
+            lasts: Duration::from_secs(1),
+        };
+        let expected = "request.method == \"GET\" && request.url_path.startsWith(\"/api\") \
+                        && response.code >= 500 && response.code <= 599 && request.duration > duration(\"500ms\")";
+        assert_eq!(args.filter().expect("valid").to_string(), expected);
+        assert!("6xx".parse::<Code>().is_err() && "abc".parse::<Code>().is_err() && quotable("a\"b").is_err());
+    }
+
+    #[test]
+    fn a_line_has_what_people_look_for() {
+        let request = json!({
+            "start_time": "2026-01-02T03:04:05.678Z", "source_workload": "web-1", "method": "GET", "path": "/a",
+            "response_code": 503, "response_flags": "UF", "duration": 12, "header.x-id": "7",
+        });
+        assert_eq!(line(&request, &["x-id".to_owned()]), "03:04:05.678 web-1 GET /a 503 UF 12 ms x-id=7");
+    }
+}

@@ -1,0 +1,50 @@
+//! An installation in Kubernetes: the names of its objects, the pods that can have a sidecar, and its entries in the
+//! cluster's DNS. Gateways write these, and `isthmus install`, `check` and `uninstall` read and remove them.
+
+mod corefile;
+mod dns;
+mod sidecar;
+mod stub_domains;
+
+pub use corefile::ZONE;
+pub use dns::{ClusterDns, Configured};
+use kube::api::{ApiResource, GroupVersionKind};
+pub use sidecar::{SIDECAR_CONTAINER, SIDECAR_USER, container_index, other_mesh, unsuitable};
+
+/// The namespace of everything that the chart creates.
+pub const NAMESPACE: &str = isthmus_sources::GATEWAY_NAMESPACE;
+/// Selects the objects that gateways write.
+pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
+/// Selects the gateways' pods.
+pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
+/// The operator's Secret, for the cluster's first gateway.
+pub const JOIN_SECRET: &str = "isthmus-join";
+/// The token's place in a Secret.
+pub const TOKEN_KEY: &str = "token";
+/// Says by which key the federation was founded here. A gateway that lost its disk must not begin a second federation.
+pub const FOUNDER_MAP: &str = "isthmus-federation";
+/// The Lease of the gateway that writes.
+pub const LEASE: &str = "isthmus-leader";
+/// The controller's name in entries.
+pub const CONTROLLER: &str = "isthmus.dev/gateway";
+/// Who writes them, as the API server records it.
+pub const MANAGER: &str = "isthmus.dev";
+/// What the API server selects pods by, for the webhook.
+pub const INJECT_LABEL: &str = "isthmus.dev/inject";
+/// The name of the MutatingWebhookConfiguration.
+pub const WEBHOOK: &str = "isthmus";
+/// The webhook's default port.
+pub const WEBHOOK_PORT: u16 = 10_250;
+
+/// The kind `GatewayClass` of the Gateway API.
+#[must_use]
+pub fn gateway_class() -> ApiResource {
+    let kind = GroupVersionKind::gvk("gateway.networking.k8s.io", "v1", "GatewayClass");
+    ApiResource::from_gvk_with_plural(&kind, "gatewayclasses")
+}
+
+/// What the API server said, with its causes, which the client's own text leaves out.
+#[must_use]
+pub fn cause(error: kube::Error) -> String {
+    format!("{:#}", anyhow::Error::from(error))
+}

@@ -1,0 +1,193 @@
+//! The change to a CoreDNS configuration that makes the cluster's pods find services of the federation. Pure.
+//!
+//! A server block forwards `clusterset.local` to the gateways. It stands before everything else, between two marker lines, so that taking it
+//! out leaves the file byte for byte as it was.
+
+use std::net::IpAddr;
+
+/// The zone of the federation's names.
+pub const ZONE: &str = "clusterset.local";
+const BEGIN: &str = "# BEGIN isthmus: services of other clusters. `isthmus uninstall` removes this block.\n";
+const END: &str = "# END isthmus\n";
+
+/// Why the file is left alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unsuitable {
+    #[error("another server block has the zone {ZONE}: remove it, if no other software needs it")]
+    ZoneIsTaken,
+    #[error("there is no server block for the root zone")]
+    NoRoot,
+    #[error("the root zone's block has a `bind` with a block of its own: write the addresses instead")]
+    Bind,
+}
+
+/// The block that forwards the zone. `listen` has the directives that say at which addresses it listens.
+pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String {
+    format!("{ZONE}{port} {{\n    errors\n{listen}    forward . {gateways}\n}}\n")
+}
+
+/// The file with the block in it, whatever block of ours it had.
+pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Unsuitable> {
+    let rest = without_zone(corefile);
+    check_others(&rest)?;
+    let all = servers(&rest);
+    let named = all.iter().flat_map(|server| server.names.iter().map(move |name| (name, &server.bind)));
+    let (root, bind) = named.into_iter().find(|(name, _)| zone(name) == ".").ok_or(Unsuitable::NoRoot)?;
+    if bind.contains(&"{") {
+        return Err(Unsuitable::Bind);
+    }
+    let port = root.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let port = port.map(|(_, port)| format!(":{port}")).unwrap_or_default();
+    let listen = if bind.is_empty() { String::new() } else { format!("    bind {}\n", bind.join(" ")) };
+    Ok(format!("{BEGIN}{}{END}{rest}", server_block(&port, &listen, gateways)))
+}
+
+/// Whether other blocks leave the zone to us: CoreDNS does not start with two blocks for one.
+pub(super) fn check_others(corefile: &str) -> Result<(), Unsuitable> {
+    let mut names = self::servers(corefile).into_iter().flat_map(|server| server.names);
+    let is_taken = names.any(|name| zone(name).eq_ignore_ascii_case(ZONE));
+    if is_taken { Err(Unsuitable::ZoneIsTaken) } else { Ok(()) }
+}
+
+/// The file without our block.
+pub(super) fn without_zone(corefile: &str) -> String {
+    let Some((before, block)) = corefile.split_once(BEGIN) else { return corefile.to_owned() };
+    let Some((_, after)) = block.split_once(END) else { return corefile.to_owned() };
+    format!("{before}{after}")
+}
+
+/// Whether the file takes in server blocks from `coredns-custom`, as those of AKS and k3s do.
+pub(super) fn has_custom_servers(corefile: &str) -> bool {
+    let mut lines = corefile.lines().map(str::trim);
+    lines.any(|line| line.strip_prefix("import ").is_some_and(|path| path.trim().ends_with("custom/*.server")))
+}
+
+/// A server block.
+#[derive(Default)]
+struct Server<'a> {
+    /// What stands before the opening brace: zones with their schemes and ports.
+    names: Vec<&'a str>,
+    /// The addresses at which it listens, if not at all. Caches on the nodes have some.
+    bind: Vec<&'a str>,
+}
+
+fn servers(corefile: &str) -> Vec<Server<'_>> {
+    let (mut servers, mut server, mut depth) = (Vec::new(), Server::default(), 0_usize);
+    for line in corefile.lines() {
+        let line = line.split('#').next().unwrap_or_default().trim();
+        if depth == 0 {
+            // Names may be separated by commas, and stand on lines of their own before the brace.
+            let names = line.split(['{', ',', ' ', '\t']);
+            server.names.extend(names.filter(|name| !name.is_empty() && *name != "}"));
+        } else if let Some(addresses) = line.strip_prefix("bind").filter(|rest| rest.starts_with([' ', '\t'])) {
+            server.bind.extend(addresses.split_whitespace());
+        }
+        depth = (depth + line.matches('{').count()).saturating_sub(line.matches('}').count());
+        if depth == 0 && line.ends_with('}') {
+            servers.push(std::mem::take(&mut server));
+        }
+    }
+    servers.push(server);
+    servers
+}
+
+/// The zone of `dns://example.org:1053`.
+fn zone(name: &str) -> &str {
+    let name = name.split_once("://").map_or(name, |(_, name)| name);
+    let zone = name.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(name, |(zone, _)| zone);
+    if zone == "." { zone } else { zone.strip_suffix('.').unwrap_or(zone) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GATEWAYS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+    /// As kubeadm writes it.
+    const USUAL: &str = ".:53 {
+    errors
+    health {
+       lameduck 5s
+    }
+    kubernetes cluster.local in-addr.arpa ip6.arpa {
+       fallthrough in-addr.arpa ip6.arpa
+    }
+    forward . /etc/resolv.conf {
+       max_concurrent 1000
+    }
+    cache 30
+}
+";
+
+    #[test]
+    fn the_change_can_be_taken_back_exactly() {
+        for before in [USUAL, &USUAL.replace('\n', "\r\n"), USUAL.trim_end(), &format!("{USUAL}\n\n# mine")] {
+            let changed = with_zone(before, GATEWAYS).expect("suitable");
+            assert!(changed.contains("clusterset.local:53 {\n    errors\n    forward . 10.0.0.9\n}\n"), "{changed}");
+            assert_eq!(without_zone(&changed), before);
+            assert_eq!(with_zone(&changed, GATEWAYS), Ok(changed.clone()), "a second time changes nothing");
+            let moved = with_zone(&changed, [10, 0, 0, 8].into()).expect("suitable");
+            assert_eq!(without_zone(&moved), before);
+        }
+    }
+
+    #[test]
+    fn the_block_listens_where_the_root_zone_does() {
+        for (root, block) in [(". {\n}\n", "clusterset.local {"), ("dns://.:1053 {\n}", "clusterset.local:1053 {")] {
+            assert!(with_zone(root, GATEWAYS).expect("suitable").contains(block), "{root}");
+        }
+    }
+
+    #[test]
+    fn the_block_has_the_addresses_of_a_cache_on_the_nodes() {
+        let cache = "cluster.local:53 {
+    errors
+    bind 169.254.25.10
+    forward . 10.0.0.10 {
+        force_tcp
+    }
+}
+.:53 {
+    bind 169.254.20.10
+    bind\t10.0.0.10
+    forward . /etc/resolv.conf
+}
+example.org {
+    bind 10.1.1.1
+}
+";
+        let changed = with_zone(cache, GATEWAYS).expect("suitable");
+        let block = "clusterset.local:53 {\n    errors\n    bind 169.254.20.10 10.0.0.10\n    forward . 10.0.0.9\n}\n";
+        assert!(changed.contains(block), "{changed}");
+        assert_eq!(without_zone(&changed), cache);
+        let with_block = cache.replace("bind 169.254.20.10", "bind eth0 {\n        except 10.1.1.1\n    }");
+        assert_eq!(with_zone(&with_block, GATEWAYS), Err(Unsuitable::Bind));
+    }
+
+    #[test]
+    fn files_that_others_wrote_for_the_zone_are_left_alone() {
+        for taken in ["clusterset.local:53 {\n  forward . 10.1.1.1\n}", "a.org, ClusterSet.local. {\n}"] {
+            assert_eq!(with_zone(&format!("{USUAL}{taken}"), GATEWAYS), Err(Unsuitable::ZoneIsTaken), "{taken}");
+        }
+        // Not a block of its own, as some MCS controllers have it.
+        let inside = USUAL.replace("cluster.local in-addr", "cluster.local clusterset.local in-addr");
+        assert!(with_zone(&inside, GATEWAYS).is_ok());
+        assert_eq!(with_zone("example.org {\n}\n", GATEWAYS), Err(Unsuitable::NoRoot));
+    }
+
+    #[test]
+    fn custom_servers_are_recognised() {
+        assert!(has_custom_servers("import custom/*.override\nimport custom/*.server\n"));
+        assert!(has_custom_servers("  import /etc/coredns/custom/*.server"));
+        assert!(!has_custom_servers(USUAL));
+    }
+
+    #[test]
+    fn no_text_makes_it_fail() {
+        bolero::check!().with_type::<String>().for_each(|text| {
+            if let Ok(changed) = with_zone(text, GATEWAYS) {
+                assert_eq!(without_zone(&changed), without_zone(text));
+            }
+        });
+    }
+}

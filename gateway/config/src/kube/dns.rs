@@ -1,0 +1,227 @@
+//! The entries of a cluster's DNS configuration that forward the federation's names to the gateways.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, Client};
+use serde_json::json;
+
+use super::corefile::{ZONE, check_others, has_custom_servers, server_block, with_zone, without_zone};
+use super::{NAMESPACE, cause, stub_domains};
+
+/// The gateways' DNS service.
+const DNS_SERVICE: &str = "isthmus-dns";
+/// The namespace of the cluster's DNS.
+const DNS_NAMESPACE: &str = "kube-system";
+/// The names that CoreDNS's configuration has: usually, and in RKE2.
+const MAPS: [&str; 2] = ["coredns", "rke2-coredns-rke2-coredns"];
+const COREFILE: &str = "Corefile";
+/// Further server blocks, in AKS and k3s.
+const CUSTOM_MAP: &str = "coredns-custom";
+const CUSTOM_KEY: &str = "isthmus.server";
+/// Caches on the nodes, which pods ask instead of CoreDNS: as Kubernetes and as Kubespray name their configuration.
+const NODE_CACHE_MAPS: [&str; 2] = ["node-local-dns", "nodelocaldns"];
+/// The configuration of kube-dns, as GKE has it. Its cache on the nodes reads it too.
+const KUBE_DNS_MAP: &str = "kube-dns";
+const STUB_DOMAINS: &str = "stubDomains";
+
+const UNKNOWN_DNS: &str = "this cluster has neither CoreDNS nor kube-dns";
+
+/// The cluster's DNS configuration.
+pub struct ClusterDns {
+    client: Client,
+}
+
+/// What came of writing the zone.
+#[derive(Default)]
+pub struct Configured {
+    /// Whether an entry was changed.
+    pub is_new: bool,
+    /// Why parts of the configuration do not have it.
+    pub failures: Vec<String>,
+}
+
+/// An entry of a ConfigMap, which may have to be created.
+struct Change {
+    name: &'static str,
+    map: Option<ConfigMap>,
+    key: &'static str,
+    value: String,
+}
+
+impl Change {
+    fn is_made(&self) -> bool {
+        entry(self.map.as_ref(), self.key) == Some(&self.value)
+    }
+}
+
+fn entry<'a>(map: Option<&'a ConfigMap>, key: &str) -> Option<&'a String> {
+    map?.data.as_ref()?.get(key)
+}
+
+impl ClusterDns {
+    /// The DNS configuration of the cluster that `client` reaches.
+    #[must_use]
+    pub fn new(client: Client) -> Self {
+        Self { client }
+    }
+
+    fn maps(&self) -> Api<ConfigMap> {
+        Api::namespaced(self.client.clone(), DNS_NAMESPACE)
+    }
+
+    /// Adds the zone where it is missing.
+    ///
+    /// # Errors
+    /// When the configuration cannot be read, or the cluster has another DNS server.
+    pub async fn configure(&self) -> Result<Configured, String> {
+        let address = self.service_address().await?;
+        let changes = self.changes(address).await?;
+        if changes.is_empty() {
+            return Err(format!("{UNKNOWN_DNS}: forward {ZONE} to {address} in its DNS server"));
+        }
+        let mut configured = Configured::default();
+        for change in changes {
+            let set = match change {
+                Ok(Change { name, map, key, value }) => self.set(name, map, key, Some(value)).await,
+                Err(reason) => Err(reason),
+            };
+            match set {
+                Ok(is_new) => configured.is_new |= is_new,
+                Err(reason) => configured.failures.push(reason),
+            }
+        }
+        Ok(configured)
+    }
+
+    /// The entries that forward the zone to `gateways`, or why one cannot be written. None if the cluster has another DNS server.
+    async fn changes(&self, gateways: IpAddr) -> Result<Vec<Result<Change, String>>, String> {
+        for name in MAPS {
+            if let Some(map) = self.map(name).await? {
+                let mut changes = vec![self.of_coredns(name, map, gateways).await];
+                for name in NODE_CACHE_MAPS {
+                    if let Some(map) = self.map(name).await? {
+                        changes.push(of_corefile(name, map, gateways));
+                    }
+                }
+                return Ok(changes);
+            }
+        }
+        let Some(map) = self.map(KUBE_DNS_MAP).await? else { return Ok(Vec::new()) };
+        let domains = entry(Some(&map), STUB_DOMAINS).map_or("{}", String::as_str);
+        let value = stub_domains::with_zone(domains, gateways);
+        let change = match value {
+            Ok(value) => Ok(Change { name: KUBE_DNS_MAP, map: Some(map), key: STUB_DOMAINS, value }),
+            Err(reason) => Err(format!("ConfigMap {KUBE_DNS_MAP}: {reason}")),
+        };
+        Ok(vec![change])
+    }
+
+    async fn of_coredns(&self, name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<Change, String> {
+        let corefile = entry(Some(&map), COREFILE).cloned().unwrap_or_default();
+        if !has_custom_servers(&corefile) {
+            return of_corefile(name, map, gateways);
+        }
+        check_others(&corefile).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
+        let map = self.map(CUSTOM_MAP).await?;
+        // Other entries are parts of the root zone's block.
+        let is_server = |key: &str| key.ends_with(".server") && key != CUSTOM_KEY;
+        for (key, servers) in map.iter().flat_map(|map| map.data.iter().flatten()) {
+            if is_server(key) {
+                check_others(servers).map_err(|reason| format!("ConfigMap {CUSTOM_MAP}: {key}: {reason}"))?;
+            }
+        }
+        Ok(Change { name: CUSTOM_MAP, map, key: CUSTOM_KEY, value: server_block(":53", "", gateways) })
+    }
+
+    /// Why gateways cannot configure this cluster's DNS, if they cannot.
+    pub async fn obstacle(&self) -> Option<String> {
+        match self.changes(Ipv4Addr::UNSPECIFIED.into()).await {
+            Ok(changes) if changes.is_empty() => Some(UNKNOWN_DNS.to_owned()),
+            Ok(changes) => changes.into_iter().find_map(Result::err),
+            Err(reason) => Some(reason),
+        }
+    }
+
+    /// What an operator has to do so that the cluster's DNS forwards the federation's names. `None` if its configuration says so, which it may
+    /// not have read.
+    ///
+    /// # Errors
+    /// Why the configuration cannot be read or changed.
+    pub async fn remedy(&self, context: &str, gateways_do: bool) -> Result<Option<String>, String> {
+        let address = self.service_address().await?;
+        let changes: Vec<Change> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
+        if !changes.is_empty() && changes.iter().all(Change::is_made) {
+            return Ok(None);
+        }
+        // If the gateways changed it, and took that back, kube-dns is not what answers the pods.
+        let of_kube_dns = changes.iter().find(|change| change.key == STUB_DOMAINS && !gateways_do);
+        let Some(Change { value, .. }) = of_kube_dns else {
+            return Ok(Some(format!("forward {ZONE} to {address} in the cluster's DNS server")));
+        };
+        let patch = json!({ "data": { STUB_DOMAINS: value } }).to_string().replace('\'', r"'\''");
+        Ok(Some(format!(
+            "kubectl --context {context} -n {DNS_NAMESPACE} patch configmap {KUBE_DNS_MAP} --type merge -p '{patch}'"
+        )))
+    }
+
+    async fn service_address(&self) -> Result<IpAddr, String> {
+        let services: Api<Service> = Api::namespaced(self.client.clone(), NAMESPACE);
+        let service = services.get(DNS_SERVICE).await.map_err(cause)?;
+        let address = service.spec.and_then(|spec| spec.cluster_ip?.parse::<IpAddr>().ok());
+        address.ok_or_else(|| format!("Service {DNS_SERVICE} has no address"))
+    }
+
+    /// Takes the change back, wherever it is.
+    ///
+    /// # Errors
+    /// Why the configuration could not be read or written.
+    pub async fn restore(&self) -> Result<(), String> {
+        for name in MAPS.into_iter().chain(NODE_CACHE_MAPS) {
+            let map = self.map(name).await?;
+            if let Some(restored) = entry(map.as_ref(), COREFILE).map(|corefile| without_zone(corefile)) {
+                self.set(name, map, COREFILE, Some(restored)).await?;
+            }
+        }
+        let map = self.map(KUBE_DNS_MAP).await?;
+        if let Some(restored) = entry(map.as_ref(), STUB_DOMAINS).map(|domains| stub_domains::without_zone(domains)) {
+            // It may not have been there before.
+            self.set(KUBE_DNS_MAP, map, STUB_DOMAINS, (restored != "{}").then_some(restored)).await?;
+        }
+        self.set(CUSTOM_MAP, self.map(CUSTOM_MAP).await?, CUSTOM_KEY, None).await.map(drop)
+    }
+
+    async fn map(&self, name: &str) -> Result<Option<ConfigMap>, String> {
+        self.maps().get_opt(name).await.map_err(cause)
+    }
+
+    /// Sets or removes one entry of a ConfigMap that was just read. False if it was so. Fails if somebody else has changed the map since.
+    async fn set(&self, name: &str, map: Option<ConfigMap>, key: &str, value: Option<String>) -> Result<bool, String> {
+        if entry(map.as_ref(), key) == value.as_ref() {
+            return Ok(false);
+        }
+        let exists = map.is_some();
+        let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
+        let mut map = map.unwrap_or(ConfigMap { metadata, ..ConfigMap::default() });
+        let data = map.data.get_or_insert_with(BTreeMap::new);
+        match value {
+            Some(value) => drop(data.insert(key.to_owned(), value)),
+            None => drop(data.remove(key)),
+        }
+        let params = PostParams::default();
+        let written = if exists {
+            self.maps().replace(name, &params, &map).await
+        } else {
+            self.maps().create(&params, &map).await
+        };
+        written.map(|_| true).map_err(cause)
+    }
+}
+
+fn of_corefile(name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<Change, String> {
+    let corefile = entry(Some(&map), COREFILE).map_or("", String::as_str);
+    let value = with_zone(corefile, gateways).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
+    Ok(Change { name, map: Some(map), key: COREFILE, value })
+}

@@ -1,0 +1,42 @@
+//! The conditions under which a pod can have a sidecar.
+
+use serde_json::Value;
+
+/// The sidecar's container.
+pub const SIDECAR_CONTAINER: &str = "isthmus-proxy";
+/// The user that the sidecar runs as; its connections are not redirected.
+pub const SIDECAR_USER: i64 = 1337;
+/// Sidecars of other meshes. Two in one pod would redirect each other.
+const OTHER_MESHES: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
+
+/// The index of the container `name` in a list of a pod's specification.
+#[must_use]
+pub fn container_index(containers: &Value, name: &str) -> Option<usize> {
+    containers.as_array()?.iter().position(|container| container["name"] == name)
+}
+
+/// The sidecar of another mesh.
+#[must_use]
+pub fn other_mesh(spec: &Value) -> Option<&'static str> {
+    let is_there =
+        |name: &&str| ["containers", "initContainers"].iter().any(|list| container_index(&spec[*list], name).is_some());
+    OTHER_MESHES.into_iter().find(is_there)
+}
+
+/// Why a pod cannot have a sidecar.
+#[must_use]
+pub fn unsuitable(spec: &Value) -> Option<String> {
+    if spec["os"]["name"] == "windows" || spec["nodeSelector"]["kubernetes.io/os"] == "windows" {
+        return Some("the pod is for Windows".to_owned());
+    }
+    if spec["hostNetwork"] == true {
+        return Some("the pod uses its node's network (hostNetwork)".to_owned());
+    }
+    if let Some(other) = other_mesh(spec) {
+        return Some(format!("the pod has another mesh's, {other}"));
+    }
+    let containers = spec["containers"].as_array().into_iter().flatten();
+    let users = containers.map(|container| &container["securityContext"]["runAsUser"]);
+    let uses_ours = users.chain([&spec["securityContext"]["runAsUser"]]).any(|user| *user == SIDECAR_USER);
+    uses_ours.then(|| format!("the pod runs as user {SIDECAR_USER}, which is the sidecar's"))
+}

@@ -1,0 +1,412 @@
+//! The gateway's configuration: one YAML file, read and validated once, then passed down as values.
+//!
+//! Every problem of a file is told at once, each with its line; a field that is not known is a problem, not a
+//! comment. Nothing is read from the environment, and nothing is reloaded: what changes at run time is in the
+//! manifests and in the registry. [`GatewayConfig`] prints itself as a file that means the same.
+
+mod backup;
+mod display;
+pub mod duration;
+pub mod kube;
+pub mod machine;
+mod objects;
+mod pod;
+mod providers;
+mod read;
+pub mod size;
+mod telemetry;
+mod timing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+pub use backup::BackupSchedule;
+use ipnet::IpNet;
+use isthmus_federation::member::GatewayName;
+use isthmus_federation::snapshot::RATE_DEFAULT;
+use isthmus_federation::{Timing, Voting};
+use isthmus_model::locality::Locality;
+use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
+use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::view::Site;
+use isthmus_model::voters::VOTERS_DEFAULT;
+pub use isthmus_proxy::config::section::ConfigError;
+use isthmus_proxy::config::section::read_text;
+pub use isthmus_proxy::config::tree::Problem;
+use isthmus_proxy::net::limits::ClientLimits;
+use isthmus_sources::{OwnListeners, ReadOptions};
+pub use objects::{FetchHost, ObjectSettings};
+pub use pod::{OutboundPolicy, Pod};
+pub use providers::ExtensionProviders;
+use serde::Serialize;
+pub use telemetry::{AccessLog, Prometheus, Tracing};
+
+/// Where sidecars of this machine are served without a token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ControlSocketConfig {
+    /// The socket. Whoever can write to its directory can take its place.
+    pub path: PathBuf,
+    /// Whose processes are which workload.
+    pub workloads: Users,
+}
+
+/// Which workload the processes of a user are, by user id.
+pub type Users = BTreeMap<u32, WorkloadName>;
+
+/// A validated configuration. Serializes to the shape of the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct GatewayConfig {
+    /// The federation's domain.
+    pub federation: FederationDomain,
+    /// The cluster that the gateway stands for.
+    pub cluster: ClusterName,
+    /// The gateway's name within the cluster.
+    pub gateway: Label,
+    /// Where the cluster stands.
+    pub locality: Locality,
+    /// Whether the gateway founds the federation when its data directory is empty and it has no token.
+    pub found: bool,
+    /// Keys, certificates, the registry's log and the admin socket.
+    pub data_dir: PathBuf,
+    /// Where the cluster's services are read from.
+    #[serde(flatten)]
+    pub source: CatalogSource,
+    /// The settings for objects of the catalog.
+    #[serde(flatten)]
+    pub objects: ObjectSettings,
+    /// What it listens on.
+    pub listen: Listen,
+    /// Who stands before a listener and says whose connections it passes on.
+    pub proxy_protocol: ProxyProtocol,
+    /// Where sidecars of this machine are served without a token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub control_socket: Option<ControlSocketConfig>,
+    /// Where others reach the east-west port, when that is not where it listens.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<SocketAddr>,
+    /// The range of virtual addresses; without one, services have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vip_range: Option<IpNet>,
+    /// Ports of the own services whose bytes are not looked at when their Service does not say what they are.
+    pub opaque_ports: BTreeSet<u16>,
+    /// Where requests from outside are taken.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Ingress>,
+    /// What one client without a sidecar may have.
+    pub client_limits: ClientLimits,
+    /// Proxies whose `X-Forwarded-*` fields are kept.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Clients of the forward proxy.
+    pub egress_sources: Vec<IpNet>,
+    /// Where other clusters' pods are: connections to their instances of headless services lead there.
+    pub pod_networks: BTreeMap<IpNet, ClusterName>,
+    /// Names of others.
+    pub dns: Dns,
+    /// Services that can decide about requests.
+    #[serde(rename = "extensionProviders")]
+    pub providers: ExtensionProviders,
+    /// Whether the admin port shows the dashboard.
+    pub dashboard: bool,
+    /// Which requests are logged.
+    pub access_log: AccessLog,
+    /// Where spans go.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tracing: Option<Tracing>,
+    /// Where older calls are kept, for the dashboard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prometheus: Option<Prometheus>,
+    /// When backups are written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSchedule>,
+    /// How long a workload's certificate is good for.
+    #[serde(with = "duration::text")]
+    pub workload_certificate_ttl: Duration,
+    /// The registry's timing.
+    pub raft: Raft,
+    /// How long joining may take.
+    pub join: Join,
+    /// How long open requests may finish after a signal to stop.
+    #[serde(with = "duration::text")]
+    pub drain: Duration,
+}
+
+impl GatewayConfig {
+    /// For other processes, whose working directory may be another one: the directory of manifests is absolute.
+    #[must_use]
+    pub fn for_others(&self) -> Self {
+        let mut config = self.clone();
+        if let CatalogSource::Manifests(directory) = &mut config.source
+            && let Ok(absolute) = std::path::absolute(&directory)
+        {
+            *directory = absolute;
+        }
+        config
+    }
+}
+
+/// Where a cluster's services are read from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub enum CatalogSource {
+    /// A directory of manifests.
+    #[serde(rename = "manifests")]
+    Manifests(PathBuf),
+    /// An API server.
+    #[serde(rename = "source")]
+    Api(ApiServer),
+}
+
+/// An API server that has objects like those in manifests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ApiServer {
+    /// That of the surrounding cluster, or of the current context of `KUBECONFIG`.
+    Kubernetes,
+}
+
+/// The listeners. Port 0 lets the kernel choose.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Listen {
+    /// Between clusters: gateways and sidecars of other clusters (15443).
+    pub east_west: SocketAddr,
+    /// DNS over UDP and TCP (15053).
+    pub dns: SocketAddr,
+    /// Identity and views for sidecars (15012).
+    pub control: SocketAddr,
+    /// The forward proxy for clients without a sidecar (15001).
+    pub egress: SocketAddr,
+    /// The read-only admin API; loopback only (15000).
+    pub admin: SocketAddr,
+    /// Metrics (15020).
+    pub metrics: SocketAddr,
+    /// Readiness (15021).
+    pub readiness: SocketAddr,
+}
+
+impl Listen {
+    /// Every listener by its name in the file.
+    #[must_use]
+    pub fn all(&self) -> [(&'static str, SocketAddr); 7] {
+        [
+            ("east_west", self.east_west),
+            ("dns", self.dns),
+            ("control", self.control),
+            ("egress", self.egress),
+            ("admin", self.admin),
+            ("metrics", self.metrics),
+            ("readiness", self.readiness),
+        ]
+    }
+}
+
+/// Requests from outside: by HTTPRoutes to services of the federation.
+///
+/// Addresses and keys belong to the machine, so that its operator configures them here. Routes belong to applications and change with
+/// them, so that they are manifests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Ingress {
+    /// The name by which HTTPRoutes ask for it (`parentRefs.name`).
+    pub gateway: String,
+    /// Over TLS: the listener `https`.
+    pub https: SocketAddr,
+    /// In the clear: the listener `http`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http: Option<SocketAddr>,
+    /// The directory of certificates and keys: `NAME.crt` and `NAME.key`, PEM.
+    pub certificates: PathBuf,
+    /// How long nothing may move on a request and its response until they are given up.
+    #[serde(with = "duration::text")]
+    pub stream_idle_timeout: Duration,
+}
+
+/// Load balancers that send the PROXY protocol, by the listener that they stand before. They are trusted in what they say,
+/// and nothing else is taken from their addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ProxyProtocol {
+    /// Before the east-west port.
+    pub east_west: Vec<IpNet>,
+    /// Before the listeners for clients from outside.
+    pub ingress: Vec<IpNet>,
+}
+
+/// DNS for names that are not the federation's.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Dns {
+    /// Resolvers to ask. None: such names are refused.
+    pub upstreams: Vec<SocketAddr>,
+    /// Clients for whom they are asked; others are refused.
+    pub forward_for: Vec<IpNet>,
+    /// Whether the cluster's DNS is made to forward the federation's names, where the gateway runs in a pod.
+    pub configure: bool,
+}
+
+/// The registry's timing. The defaults fit a WAN whose round trips stay under 400 ms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Raft {
+    /// How often the leader makes itself heard, and how long it waits for an answer: longer than the longest round trip,
+    /// or nothing can be agreed.
+    #[serde(with = "duration::text")]
+    pub heartbeat: Duration,
+    /// The shortest silence of the leader after which a follower stands for election.
+    #[serde(with = "duration::text")]
+    pub election_min: Duration,
+    /// The longest such silence; each follower draws its own between the two.
+    #[serde(with = "duration::text")]
+    pub election_max: Duration,
+    /// Gateways that vote at most: 1, 3, 5 or 7. The leader's configuration counts.
+    pub voters: usize,
+    /// How long a voter may be silent before another gateway takes its seat.
+    #[serde(with = "duration::text")]
+    pub voter_replace_after: Duration,
+    /// Bytes a second at which this gateway sends snapshots of the registry, all together.
+    #[serde(with = "size::text")]
+    pub snapshot_rate: NonZeroU64,
+}
+
+impl Default for Raft {
+    fn default() -> Self {
+        let Timing { heartbeat, election_min, election_max } = Timing::default();
+        Self {
+            heartbeat,
+            election_min,
+            election_max,
+            voters: VOTERS_DEFAULT,
+            voter_replace_after: Voting::default().replace_after,
+            snapshot_rate: RATE_DEFAULT,
+        }
+    }
+}
+
+/// How long joining may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Join {
+    /// For one attempt at one contact.
+    #[serde(with = "duration::text")]
+    pub attempt: Duration,
+    /// For all attempts, until the gateway gives up and exits.
+    #[serde(with = "duration::text")]
+    pub deadline: Duration,
+}
+
+impl Default for Join {
+    fn default() -> Self {
+        Self { attempt: Duration::from_secs(5), deadline: Duration::from_secs(60) }
+    }
+}
+
+impl GatewayConfig {
+    /// Reads and validates a file. Relative paths in it are relative to the file.
+    ///
+    /// # Errors
+    /// Every problem of the file; a file that cannot be read has its one problem at line 1.
+    pub fn load(file: &Path) -> Result<Self, ConfigError> {
+        Self::load_in(None, file)
+    }
+
+    /// The same for a gateway in a pod, whose name and address all gateways of a cluster leave out of the file that they share.
+    ///
+    /// # Errors
+    /// Like [`load`](Self::load).
+    pub fn load_in(pod: Option<&Pod>, file: &Path) -> Result<Self, ConfigError> {
+        let fail = |problems| ConfigError { file: file.to_owned(), problems };
+        let text = read_text(file).map_err(|problem| fail(vec![problem]))?;
+        let base = file.parent().unwrap_or(Path::new(""));
+        read::read(&text, base, pod).map_err(fail)
+    }
+
+    /// Validates the text of a file in the directory `base`.
+    ///
+    /// # Errors
+    /// Every problem of the text, by line.
+    pub fn parse(text: &str, base: &Path) -> Result<Self, Vec<Problem>> {
+        read::read(text, base, None)
+    }
+
+    /// Where the gateway stands.
+    #[must_use]
+    pub fn site(&self) -> Site {
+        Site { federation: self.federation.clone(), cluster: self.cluster.clone(), locality: self.locality.clone() }
+    }
+
+    /// Who the gateway is, with the address at which others reach it.
+    #[must_use]
+    pub fn gateway_name(&self, east_west: SocketAddr) -> GatewayName {
+        GatewayName {
+            federation: self.federation.clone(),
+            cluster: self.cluster.clone(),
+            gateway: self.gateway.clone(),
+            locality: self.locality.clone(),
+            east_west,
+            control: self.control_contact(),
+        }
+    }
+
+    /// Where sidecars on other machines reach the control port. None when only the kernel knows the port, or when only
+    /// this machine reaches it and others reach the gateway.
+    #[must_use]
+    pub fn control_contact(&self) -> Option<SocketAddr> {
+        let (mut control, east_west) = (self.listen.control, self.advertised(self.listen.east_west));
+        if control.ip().is_unspecified() {
+            control.set_ip(east_west.ip());
+        }
+        let reachable = is_loopback(east_west.ip()) || !is_loopback(control.ip());
+        (reachable && control.port() != 0).then_some(control)
+    }
+
+    /// The address to tell others for the east-west port, given the one that was bound.
+    #[must_use]
+    pub fn advertised(&self, bound: SocketAddr) -> SocketAddr {
+        self.advertise.unwrap_or(bound)
+    }
+
+    /// What manifests may say of endpoints here. A listener on every address is on the advertised one, as far as this
+    /// can know.
+    #[must_use]
+    pub fn manifest_rules(&self) -> ReadOptions {
+        let advertised = self.advertise.map(|advertised| advertised.ip());
+        let listeners = self.listen.all().map(|(_, listener)| match advertised {
+            Some(ip) if listener.ip().is_unspecified() => SocketAddr::new(ip, listener.port()),
+            _ => listener,
+        });
+        let mut own = OwnListeners::default();
+        for (slot, listener) in own.iter_mut().zip(listeners.into_iter().chain(self.advertise)) {
+            *slot = Some(listener);
+        }
+        let allow_loopback = is_loopback(self.listen.east_west.ip());
+        let ingress = self.ingress.as_ref().map(|ingress| ingress.gateway.clone());
+        let trust_domain = TrustDomain { cluster: self.cluster.clone(), federation: self.federation.clone() };
+        let (trust_domain, opaque_ports) = (Some(trust_domain), self.opaque_ports.clone());
+        let (locality, providers) = (Some(self.locality.clone()), self.providers.0.clone());
+        ReadOptions {
+            allow_loopback,
+            own,
+            trust_domain,
+            ingress,
+            has_gateways: false,
+            opaque_ports,
+            locality,
+            providers,
+            trusted: self.objects.trusted_namespaces.clone(),
+        }
+    }
+
+    /// The socket of the admin API that takes changes.
+    #[must_use]
+    pub fn admin_socket(&self) -> PathBuf {
+        self.data_dir.join(ADMIN_SOCKET)
+    }
+}
+
+/// The admin socket's name in the data directory.
+pub const ADMIN_SOCKET: &str = "admin.sock";
+
+/// Whether only processes of this machine can reach an address: 127.0.0.0/8 or ::1.
+#[must_use]
+pub fn is_loopback(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,142 @@
+//! Settings that limit the objects of the catalog: their use of other namespaces, servers, files and memory.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use isthmus_model::name::Label;
+use isthmus_model::rules::http::HostPattern;
+use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_proxy::config::section::Section;
+use isthmus_wire::plugin::MEMORY_MAX;
+use serde::{Serialize, Serializer};
+
+use super::display::{listed, quoted};
+use super::{CatalogSource, size};
+
+/// Namespaces in one list.
+const NAMESPACES_MAX: usize = 256;
+/// The least memory with which a small plug-in compiles and runs.
+const PLUGIN_MEMORY_MIN: u64 = 64 << 20;
+/// Two plug-ins that compile with so much fit the chart's limit of 1 GiB, beside the gateway and the cluster's programs.
+const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
+/// Entries of `fetch_hosts`.
+const FETCH_HOSTS_MAX: usize = 256;
+
+/// These settings, which stand at the top of the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ObjectSettings {
+    /// The directory of the programs that WasmPlugins name by `file`.
+    pub plugins: PathBuf,
+    /// The memory that the process of each of its plug-ins may have, also while it compiles.
+    #[serde(with = "size::text")]
+    pub plugin_memory: NonZeroU64,
+    /// Namespaces whose objects may concern clients of others.
+    pub trusted_namespaces: TrustedNamespaces,
+    /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fetch_hosts: Option<Arc<[FetchHost]>>,
+}
+
+pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSource>) -> ObjectSettings {
+    let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
+    ObjectSettings {
+        plugins: top.scalar("plugins", path).map_or_else(|| base.join("plugins"), |plugins| plugins.value),
+        plugin_memory: plugin_memory(top, source),
+        trusted_namespaces: trusted_namespaces(top, source),
+        fetch_hosts: top
+            .list("fetch_hosts", FETCH_HOSTS_MAX, str::parse)
+            .map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
+    }
+}
+
+fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
+    let amount = |text: &str| match size::parse(text) {
+        Ok(bytes) if (PLUGIN_MEMORY_MIN..=MEMORY_MAX).contains(&bytes.get()) => Ok(bytes),
+        Ok(_) => Err(format!(
+            "{text} is out of bounds: from {}MiB to {}GiB is allowed",
+            PLUGIN_MEMORY_MIN >> 20,
+            MEMORY_MAX >> 30
+        )),
+        Err(error) => Err(error.to_string()),
+    };
+    let default = if matches!(source, Some(CatalogSource::Api(_))) { PLUGIN_MEMORY_IN_POD } else { MEMORY_MAX };
+    top.scalar("plugin_memory", amount).map_or(NonZeroU64::new(default).expect("not zero"), |bytes| bytes.value)
+}
+
+/// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
+fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
+    let namespace = |text: &str| match text {
+        TrustedNamespaces::ALL => Ok(None),
+        text => text.parse::<Label>().map(Some),
+    };
+    let Some(listed) = top.list("trusted_namespaces", NAMESPACES_MAX, namespace) else {
+        let is_shared = matches!(source, Some(CatalogSource::Api(_)));
+        return if is_shared { TrustedNamespaces::default() } else { TrustedNamespaces::All };
+    };
+    // One `*` among them is all.
+    let listed: Option<BTreeSet<Label>> = listed.into_iter().map(|namespace| namespace.value).collect();
+    listed.map_or(TrustedNamespaces::All, TrustedNamespaces::Listed)
+}
+
+impl fmt::Display for ObjectSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "plugins: {}", quoted(&self.plugins.to_string_lossy()))?;
+        writeln!(f, "plugin_memory: {}", size::format(self.plugin_memory))?;
+        writeln!(f, "trusted_namespaces: {}", listed(Vec::<String>::from(self.trusted_namespaces.clone())))?;
+        if let Some(hosts) = &self.fetch_hosts {
+            writeln!(f, "fetch_hosts: {}", listed(hosts.iter()))?;
+        }
+        Ok(())
+    }
+}
+
+/// An entry of `fetch_hosts`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FetchHost {
+    /// Servers with this name, wherever they are.
+    Name(HostPattern),
+    /// Servers in this network, whatever they are called.
+    Network(IpNet),
+}
+
+impl FetchHost {
+    /// Whether it means the server `host` at `address`.
+    #[must_use]
+    pub fn admits(&self, host: &str, address: IpAddr) -> bool {
+        match self {
+            Self::Name(name) => name.matches(&host.trim_end_matches('.').to_ascii_lowercase()),
+            Self::Network(network) => network.contains(&address.to_canonical()),
+        }
+    }
+}
+
+impl FromStr for FetchHost {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let network = text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+        let host = network.map(Self::Network).or_else(|| text.to_ascii_lowercase().parse().ok().map(Self::Name));
+        host.ok_or("write a host (idp.example.com), all below one (*.example.com), an address or a network")
+    }
+}
+
+impl fmt::Display for FetchHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => name.fmt(f),
+            Self::Network(network) => network.fmt(f),
+        }
+    }
+}
+
+impl Serialize for FetchHost {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}

@@ -1,0 +1,41 @@
+//! The pod that a gateway runs in.
+
+use std::net::IpAddr;
+
+use clap::ValueEnum;
+use isthmus_model::name::Label;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The pod, as the kubelet describes it on the command line.
+#[derive(Clone, Debug)]
+pub struct Pod {
+    /// Its name, which is the gateway's too.
+    pub name: Label,
+    /// Its address.
+    pub ip: IpAddr,
+    /// Its node's address.
+    pub node_ip: IpAddr,
+    /// The webhook's port.
+    pub webhook_port: u16,
+    /// The image of sidecars for new pods.
+    pub sidecar_image: Option<String>,
+    /// The Secrets for its registry, as in a pod's `imagePullSecrets`.
+    pub sidecar_pull_secrets: Value,
+    /// Which external hosts pods with a sidecar can call.
+    pub sidecar_outbound_policy: OutboundPolicy,
+    /// Whether pods with a sidecar are marked for Kiali.
+    pub sidecar_kiali_mark: bool,
+}
+
+/// Which external hosts pods with a sidecar can call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, ValueEnum)]
+#[serde(rename_all = "camelCase")]
+#[value(rename_all = "camelCase")]
+pub enum OutboundPolicy {
+    /// Any
+    #[default]
+    AllowAny,
+    /// Those that a ServiceEntry lists
+    RegistryOnly,
+}

@@ -1,0 +1,84 @@
+//! A small HTTP/1 server with limits, for the admin API, metrics and the webhook.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::http::header::CONNECTION;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use isthmus_proxy::http::head::check_framing;
+use isthmus_proxy::net::accept::{Listener, accept_each};
+use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Connections to one listener at a time. Operators and scrapers are few; when there are more, the oldest makes room, so that those
+/// who say nothing keep nobody out.
+const CONNECTIONS_MAX: usize = 64;
+/// How long a request's head may take. It comes from the same machine or from a scraper next door.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connection may last. Longer than any answer takes, so that silent ones do not use up the limit.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
+/// What a request's head may take up.
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+
+/// Serves a small HTTP API within bounds, until told to stop and then until open requests are answered.
+pub(crate) async fn serve_http<L>(mut listener: L, router: Router, shutdown: CancellationToken)
+where
+    L: Listener<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
+{
+    let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
+    let router = router.layer(middleware::from_fn(refuse_other_codings));
+    let connections = TaskTracker::new();
+    accept_each(&mut listener, &shutdown, async |stream, _| {
+        // Where they come from does not matter: of a socket in the file system, nobody knows.
+        let entry = gate.enter_when_left(Ipv4Addr::UNSPECIFIED.into()).await;
+        let (pending, router, shutdown) = (entry.pend(), router.clone(), shutdown.clone());
+        connections.spawn(async move {
+            let _entry = entry;
+            let served = tokio::select! {
+                served = tokio::time::timeout(CONNECTION_AGE_MAX, serve_connection(stream, router, shutdown)) => served,
+                () = pending.displaced() => return,
+            };
+            if let Ok(Err(error)) = served {
+                tracing::debug!(%error, "a connection to the admin API or metrics broke");
+            }
+        });
+    })
+    .await;
+    connections.close();
+    connections.wait().await;
+}
+
+/// Refuses what is framed in a way that is not understood, as the data plane does: hyper takes any list of codings that ends in
+/// `chunked`.
+async fn refuse_other_codings(request: Request, next: Next) -> Response {
+    match check_framing(request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(error) => (StatusCode::BAD_REQUEST, [(CONNECTION, "close")], format!("{error}\n")).into_response(),
+    }
+}
+
+/// Serves the requests of one connection until `shutdown`.
+pub(crate) async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    router: Router,
+    shutdown: CancellationToken,
+) -> hyper::Result<()> {
+    let mut http = hyper::server::conn::http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    let serving = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let mut serving = std::pin::pin!(serving);
+    tokio::select! {
+        served = serving.as_mut() => return served,
+        () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
+    }
+    serving.await
+}

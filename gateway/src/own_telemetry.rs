@@ -1,0 +1,54 @@
+//! The gateway's own part: what its data plane logs, traces and counts, and what happens around it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_model::telemetry::Settings;
+use isthmus_model::view::{PolicyTarget, View};
+use isthmus_proxy::DataPlane;
+use tokio::sync::watch;
+use tokio::time::interval;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::state::AdminState;
+
+/// How often it is looked whether there are other problems.
+const PROBLEMS_EVERY: Duration = Duration::from_secs(10);
+
+/// Starts to follow it, until `shutdown`.
+pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, shutdown: &CancellationToken) {
+    let spawn = |work| tasks.spawn(shutdown.clone().run_until_cancelled_owned(work));
+    spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
+    spawn(Box::pin(state.live.clone().follow(plane.clone())));
+    spawn(Box::pin(state.live.events().clone().follow(state.snapshots.clone(), state.attached.clone())));
+    spawn(Box::pin(date_problems(state.clone())));
+    let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());
+    tasks.spawn(async move { plane.export_spans(ended).await });
+}
+
+/// Looks at the present problems again and again, so that it is known since when there are any.
+async fn date_problems(state: AdminState) {
+    let mut look = interval(PROBLEMS_EVERY);
+    loop {
+        look.tick().await;
+        state.problems();
+    }
+}
+
+type Work = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Has the data plane log and trace as `Telemetry` objects for all workloads, and those for the ingress, say.
+async fn follow_settings(usual: Settings, state: AdminState, plane: DataPlane) {
+    let mut view: watch::Receiver<Arc<View>> = state.snapshots;
+    let own = state.config.listen.east_west.ip();
+    loop {
+        let current = view.borrow_and_update().clone();
+        let targets = [PolicyTarget::Workload(None, own), PolicyTarget::Ingress(&[])];
+        let objects = targets.into_iter().flat_map(|target| current.telemetry_about(target));
+        plane.telemetry().follow(Arc::new(usual.with(objects)));
+        if view.changed().await.is_err() {
+            return;
+        }
+    }
+}

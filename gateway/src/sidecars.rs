@@ -1,0 +1,41 @@
+//! The gateway's records about the sidecars of its cluster: attached ones, refused ones, and their plaintext callers.
+//! The control port writes them.
+
+pub(crate) mod attached;
+mod plaintext;
+mod refused;
+
+use std::time::Duration;
+
+pub use attached::{Attached, AttachedSidecar, Requirement};
+use isthmus_api as api;
+use isthmus_model::name::Label;
+use isthmus_model::registry::token::Digest;
+use isthmus_model::time::UnixMillis;
+use isthmus_wire::observe::PluginState;
+pub use plaintext::PlaintextCalls;
+pub use refused::RefusedSidecars;
+
+/// The sidecars that are attached to this gateway.
+pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Proxy> {
+    let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let proxy = |sidecar: AttachedSidecar| api::Proxy {
+        workload: sidecar.identity.as_workload().map(ToString::to_string).unwrap_or_default(),
+        address: sidecar.address,
+        attached_for_ms: millis(sidecar.attached_for),
+        behind_for_ms: sidecar.behind_for.map(millis),
+        certificate_ends: sidecar.certificate_ends.map(UnixMillis::from),
+        gateway: Some(gateway.clone()),
+        version: sidecar.software.map(String::from),
+        silent_for_ms: sidecar.silent_for.map(millis),
+        clock_ahead_ms: sidecar.clock_ahead,
+        plugins: sidecar.plugins.into_iter().map(plugin).collect(),
+    };
+    attached.list().into_iter().map(proxy).collect()
+}
+
+fn plugin(state: PluginState) -> api::RunningPlugin {
+    let PluginState { name, url, digest, problem, .. } = state;
+    let digest = digest.try_into().ok().map(Digest);
+    api::RunningPlugin { name, url, digest, problem: Some(problem).filter(|problem| !problem.is_empty()) }
+}

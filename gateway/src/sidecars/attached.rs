@@ -1,0 +1,513 @@
+//! The sidecars that are attached: what each is known to trust, and by which authority it is certified. A rotation of
+//! the root waits for them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use isthmus_federation::caller::Proof;
+use isthmus_model::name::ServiceName;
+use isthmus_model::registry::token::Digest;
+use isthmus_model::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::time::UnixMillis;
+use isthmus_model::view::View;
+use isthmus_wire::observe::{PluginState, Probe, Probed};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Sidecars of one workload that one gateway serves. Each takes 25 KB here, and whoever has a workload token can attach as
+/// many as it likes. A workload with more instances needs further gateways.
+pub(crate) const PER_WORKLOAD_MAX: usize = 1_024;
+
+/// After this long without a sign of life, a sidecar counts as silent: two reports are missing.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// Sidecars that stopped answering, and how long they are listed.
+const LOST_MAX: usize = 1_024;
+const LOST_FOR: Duration = Duration::from_secs(15 * 60);
+/// The longest version of software that is kept.
+const SOFTWARE_LEN_MAX: usize = 32;
+
+/// The attached sidecars. Clones share them. Each connection can have two of them at most.
+#[derive(Clone, Default)]
+pub struct Attached {
+    seats: Arc<Mutex<Seats>>,
+    /// The authority, by its key, that every sidecar shall have its certificate of; `None` while any will do.
+    issuer: watch::Sender<Option<Digest>>,
+}
+
+#[derive(Default)]
+struct Seats {
+    next: u64,
+    taken: BTreeMap<u64, Sidecar>,
+    /// How many of `taken` each identity has; those without any are taken out.
+    by_identity: HashMap<SpiffeId, usize>,
+    /// Sidecars whose stream has ended, and since when they say nothing. Those that close their connection have left; the others have
+    /// stopped answering. The end of the stream comes first.
+    ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, Proof)>,
+}
+
+impl Seats {
+    /// The number of the seat, or `None` when the workload has as many as it may.
+    fn take(&mut self, sidecar: Sidecar) -> Option<u64> {
+        let of_workload = self.by_identity.entry(sidecar.identity.clone()).or_default();
+        if *of_workload >= PER_WORKLOAD_MAX {
+            return None;
+        }
+        *of_workload += 1;
+        self.ended.remove(&(sidecar.identity.clone(), sidecar.address));
+        self.next += 1;
+        self.taken.insert(self.next, sidecar);
+        Some(self.next)
+    }
+
+    /// Forgets those that have left by themselves, and those that were lost a while ago.
+    fn forget_left(&mut self) {
+        self.ended.retain(|_, (_, since, proof)| !proof.has_closed() && since.elapsed() < LOST_FOR);
+    }
+
+    fn leave(&mut self, number: u64, proof: &Proof) {
+        let Some(sidecar) = self.taken.remove(&number) else { return };
+        self.forget_left();
+        if self.ended.len() < LOST_MAX {
+            let since = sidecar.heard.unwrap_or_else(Instant::now);
+            let known = (sidecar.describe(), since, proof.clone());
+            self.ended.insert((sidecar.identity.clone(), sidecar.address), known);
+        }
+        let identity = sidecar.identity;
+        if let Some(of_workload) = self.by_identity.get_mut(&identity) {
+            *of_workload -= 1;
+            if *of_workload == 0 {
+                self.by_identity.remove(&identity);
+            }
+        }
+    }
+}
+
+/// What a gateway knows of a sidecar that is attached to it, or was until it stopped answering.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AttachedSidecar {
+    /// The workload's identity.
+    pub identity: SpiffeId,
+    /// The workload's address.
+    pub address: IpAddr,
+    /// For how long it has been attached.
+    pub attached_for: Duration,
+    /// How long ago it acknowledged a view, or was sent the first one that it did not acknowledge. `None` if it has the latest.
+    pub behind_for: Option<Duration>,
+    /// When its certificate ends, if it has one.
+    pub certificate_ends: Option<SystemTime>,
+    /// The version of its software, if it tells.
+    pub software: Option<Box<str>>,
+    /// For how long it has been silent, if it gives signs of life and that is too long.
+    pub silent_for: Option<Duration>,
+    /// How many milliseconds its machine's clock is ahead, if it tells.
+    pub clock_ahead: Option<i64>,
+    /// Its plug-ins.
+    pub plugins: Vec<PluginState>,
+}
+
+/// One attached sidecar.
+struct Sidecar {
+    identity: SpiffeId,
+    address: IpAddr,
+    since: Instant,
+    /// The generation of the last view that it was sent.
+    sent: u64,
+    /// Since when it has not acknowledged that.
+    behind_since: Option<Instant>,
+    certificate_ends: Option<SystemTime>,
+    /// The roots of the last view that it acknowledged.
+    roots: Arc<[Vec<u8>]>,
+    /// The key of the authority that signed its last certificate on this stream.
+    issuer: Option<Digest>,
+    /// Identifies the sidecar in its `Observe` stream.
+    ticket: Digest,
+    software: Option<Box<str>>,
+    /// When the second stream last told something.
+    heard: Option<Instant>,
+    clock_ahead: Option<i64>,
+    plugins: Vec<PluginState>,
+    /// Takes what it is to try, if it can.
+    probes: Option<mpsc::Sender<Question>>,
+    detach: CancellationToken,
+}
+
+/// A probe, and who takes the answer.
+pub(crate) type Question = (Probe, oneshot::Sender<Probed>);
+
+impl Sidecar {
+    fn describe(&self) -> AttachedSidecar {
+        AttachedSidecar {
+            identity: self.identity.clone(),
+            address: self.address,
+            attached_for: self.since.elapsed(),
+            behind_for: self.behind_since.map(|since| since.elapsed()),
+            certificate_ends: self.certificate_ends,
+            software: self.software.clone(),
+            silent_for: self.heard.map(|heard| heard.elapsed()).filter(|silence| *silence > SILENCE_MAX),
+            clock_ahead: self.clock_ahead,
+            plugins: self.plugins.clone(),
+        }
+    }
+}
+
+/// What is asked of every sidecar.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    /// That it trusts this root (DER).
+    Trust(Vec<u8>),
+    /// That it has a certificate of the authority with this key.
+    CertifiedBy(Digest),
+}
+
+impl Requirement {
+    fn is_had_by(&self, sidecar: &Sidecar) -> bool {
+        match self {
+            Self::Trust(root) => sidecar.roots.contains(root),
+            Self::CertifiedBy(key) => sidecar.issuer == Some(*key),
+        }
+    }
+}
+
+impl Attached {
+    /// Takes a seat for a sidecar that just attached; `None` when its workload has [`PER_WORKLOAD_MAX`].
+    pub(crate) fn sit_down(
+        &self,
+        identity: SpiffeId,
+        address: IpAddr,
+        certificate_ends: Option<SystemTime>,
+        (ticket, proof): (Digest, Proof),
+    ) -> Option<Seat> {
+        let detach = CancellationToken::new();
+        let sidecar = Sidecar {
+            identity,
+            address,
+            since: Instant::now(),
+            sent: 0,
+            behind_since: None,
+            certificate_ends,
+            roots: Arc::from([]),
+            issuer: None,
+            ticket,
+            software: None,
+            heard: None,
+            clock_ahead: None,
+            plugins: Vec::new(),
+            probes: None,
+            detach: detach.clone(),
+        };
+        let number = self.seats().take(sidecar)?;
+        Some(Seat { number, proof, detach, issuer: self.issuer.subscribe(), attached: self.clone() })
+    }
+
+    fn seats(&self) -> MutexGuard<'_, Seats> {
+        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All of them, by identity and address, with those that stopped answering a while ago.
+    #[must_use]
+    pub fn list(&self) -> Vec<AttachedSidecar> {
+        let mut seats = self.seats();
+        seats.forget_left();
+        let lost = seats.ended.values().map(|(sidecar, since, _)| {
+            let silent_for = Some(since.elapsed());
+            AttachedSidecar { silent_for, ..sidecar.clone() }
+        });
+        let mut list: Vec<_> = seats.taken.values().map(Sidecar::describe).chain(lost).collect();
+        drop(seats);
+        list.sort_by(|one, other| (&one.identity, one.address).cmp(&(&other.identity, other.address)));
+        list
+    }
+
+    /// How many of them run plug-ins on a kernel without Landlock.
+    #[must_use]
+    pub fn without_landlock(&self) -> usize {
+        let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
+        self.seats().taken.values().filter(lacks).count()
+    }
+
+    /// Whether a sidecar has this ticket.
+    pub(crate) fn has(&self, ticket: &[u8]) -> bool {
+        self.seats().taken.values().any(|sidecar| sidecar.ticket.0 == *ticket)
+    }
+
+    /// The sidecar whose second stream begins with this ticket, and what it is to try.
+    pub(crate) fn watch(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
+        let mut seats = self.seats();
+        let (number, sidecar) = seats.taken.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
+        let (probes, asked) = mpsc::channel(1);
+        sidecar.probes = Some(probes);
+        let watched = Watched {
+            number: *number,
+            identity: sidecar.identity.clone(),
+            address: sidecar.address,
+            detach: sidecar.detach.clone(),
+            attached: self.clone(),
+        };
+        Some((watched, asked))
+    }
+
+    /// Has the sidecar of `workload` at `address` try something. `None` if there is none that answers such questions.
+    pub async fn probe(&self, workload: &WorkloadName, address: IpAddr, probe: Probe) -> Option<Probed> {
+        let is_meant =
+            |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
+        let probes = self.seats().taken.values().filter(is_meant).find_map(|sidecar| sidecar.probes.clone())?;
+        let (answer, answered) = oneshot::channel();
+        probes.send((probe, answer)).await.ok()?;
+        answered.await.ok()
+    }
+
+    /// How many sidecars of a service tell what they see.
+    #[must_use]
+    pub fn watchable(&self, view: &View, service: &ServiceName) -> u32 {
+        let is_there = |sidecar: &&Sidecar| view.has_instance(service, sidecar.address);
+        let watchable = self.seats().taken.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
+        u32::try_from(watchable).unwrap_or(u32::MAX)
+    }
+
+    /// Asks every sidecar, also those that come later, for a certificate of the authority with that key.
+    pub fn ask_for(&self, issuer: Option<Digest>) {
+        self.issuer.send_if_modified(|known| {
+            let news = *known != issuer;
+            *known = issuer;
+            news
+        });
+    }
+
+    /// How many sidecars lack what is wanted.
+    #[must_use]
+    pub fn lacking(&self, wanted: &Requirement) -> usize {
+        self.seats().taken.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
+    }
+
+    /// Detaches those that lack what is wanted and had `patience` for it. They come back and start over.
+    pub fn detach_lacking(&self, wanted: &Requirement, patience: Duration) {
+        let is_stuck = |sidecar: &&Sidecar| {
+            !wanted.is_had_by(sidecar) && sidecar.since.elapsed() >= patience && !sidecar.detach.is_cancelled()
+        };
+        let stuck = |sidecar: &Sidecar| (sidecar.identity.clone(), sidecar.detach.clone());
+        let stuck: Vec<_> = self.seats().taken.values().filter(is_stuck).map(stuck).collect();
+        for (identity, detach) in stuck {
+            tracing::warn!(%identity, "a sidecar does not follow the new root; it is detached");
+            detach.cancel();
+        }
+    }
+}
+
+/// An attached sidecar's place; given back when dropped.
+pub(crate) struct Seat {
+    number: u64,
+    /// Tells whether the sidecar has closed its connection.
+    proof: Proof,
+    detach: CancellationToken,
+    issuer: watch::Receiver<Option<Digest>>,
+    attached: Attached,
+}
+
+impl Seat {
+    fn note(&self, note: impl FnOnce(&mut Sidecar)) {
+        self.attached.seats().taken.get_mut(&self.number).map(note);
+    }
+
+    /// The sidecar acknowledged a view with these roots.
+    pub(crate) fn trusts(&self, roots: Arc<[Vec<u8>]>) {
+        self.note(|sidecar| sidecar.roots = roots);
+    }
+
+    /// The sidecar was sent the view of this generation.
+    pub(crate) fn sent(&self, generation: u64) {
+        self.note(|sidecar| {
+            sidecar.sent = generation;
+            sidecar.behind_since.get_or_insert_with(Instant::now);
+        });
+    }
+
+    /// The sidecar acknowledged a view.
+    pub(crate) fn acknowledged(&self, generation: u64) {
+        self.note(|sidecar| sidecar.behind_since = (generation < sidecar.sent).then(Instant::now));
+    }
+
+    /// The sidecar was given a certificate of the authority with this key.
+    pub(crate) fn certified(&self, issuer: Digest, ends: SystemTime) {
+        self.note(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
+    }
+
+    /// Whether the sidecar has to be told to renew its certificate.
+    pub(crate) fn has_to_renew(&mut self) -> bool {
+        let wanted = self.issuer.borrow_and_update().map(Requirement::CertifiedBy);
+        let lacks = |wanted: Requirement| {
+            let seats = self.attached.seats();
+            seats.taken.get(&self.number).is_some_and(|sidecar| !wanted.is_had_by(sidecar))
+        };
+        wanted.is_some_and(lacks)
+    }
+
+    /// Returns when something else is asked of the sidecar than before.
+    pub(crate) async fn asked(&mut self) {
+        if self.issuer.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Cancelled when the sidecar is to be detached.
+    pub(crate) fn detached(&self) -> CancellationToken {
+        self.detach.clone()
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        // Its second stream ends, too.
+        self.detach.cancel();
+        self.attached.seats().leave(self.number, &self.proof);
+    }
+}
+
+/// An attached sidecar as its second stream knows it.
+pub(crate) struct Watched {
+    number: u64,
+    pub(crate) identity: SpiffeId,
+    pub(crate) address: IpAddr,
+    detach: CancellationToken,
+    attached: Attached,
+}
+
+impl Watched {
+    /// The sidecar told something: its machine's time, and first also its version.
+    pub(crate) fn heard(&self, clock: UnixMillis, software: Option<String>) {
+        if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
+            sidecar.heard = Some(Instant::now());
+            let now = UnixMillis::from(SystemTime::now());
+            let clocks = i64::try_from(clock.0).ok().zip(i64::try_from(now.0).ok());
+            // 0: it does not tell.
+            sidecar.clock_ahead = clocks.filter(|(its, _)| *its > 0).map(|(its, own)| its - own);
+            if let Some(software) = software {
+                sidecar.software = Some(software.chars().take(SOFTWARE_LEN_MAX).collect());
+            }
+        }
+    }
+
+    /// The sidecar told what became of its plug-ins.
+    pub(crate) fn has_plugins(&self, plugins: Vec<PluginState>) {
+        if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
+            sidecar.plugins = plugins;
+        }
+    }
+
+    /// Returns when the sidecar is not attached any more.
+    pub(crate) async fn detached(&self) {
+        self.detach.cancelled().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity() -> SpiffeId {
+        "spiffe://us-east.acme.mesh/ns/shop/sa/reviews".parse().expect("valid")
+    }
+
+    fn attach(attached: &Attached) -> Seat {
+        attached.sit_down(identity(), [10, 0, 0, 9].into(), None, (Digest([7; 32]), Proof::default())).expect("a seat")
+    }
+
+    #[test]
+    fn one_workload_takes_no_more_seats_than_its_own() {
+        let attached = Attached::default();
+        let mut seats: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
+        assert!(
+            attached.sit_down(identity(), [10, 0, 0, 9].into(), None, (Digest([8; 32]), Proof::default())).is_none()
+        );
+        let other = "spiffe://us-east.acme.mesh/ns/shop/sa/details".parse().expect("valid");
+        assert!(
+            attached.sit_down(other, [10, 0, 0, 9].into(), None, (Digest([9; 32]), Proof::default())).is_some(),
+            "another workload has its own"
+        );
+        seats.pop();
+        seats.push(attach(&attached));
+        drop(seats);
+        assert!(attached.seats().by_identity.is_empty());
+    }
+
+    #[test]
+    fn a_sidecar_lacks_a_root_until_it_acknowledges_it_and_nothing_once_it_is_gone() {
+        let attached = Attached::default();
+        let seat = attach(&attached);
+        let wanted = Requirement::Trust(vec![2]);
+        assert_eq!(attached.lacking(&wanted), 1);
+        seat.trusts(Arc::from([vec![1]]));
+        assert_eq!(attached.lacking(&wanted), 1);
+        seat.trusts(Arc::from([vec![1], vec![2]]));
+        assert_eq!(attached.lacking(&wanted), 0);
+        assert_eq!(attached.lacking(&Requirement::Trust(vec![3])), 1);
+        drop(seat);
+        assert_eq!(attached.lacking(&Requirement::Trust(vec![3])), 0);
+    }
+
+    #[test]
+    fn sidecars_renew_while_they_have_no_certificate_of_the_authority_that_is_asked_for() {
+        let attached = Attached::default();
+        let mut early = attach(&attached);
+        assert!(!early.has_to_renew());
+        attached.ask_for(Some(Digest([2; 32])));
+        let mut late = attach(&attached);
+        early.certified(Digest([1; 32]), SystemTime::now());
+        assert!(early.has_to_renew() && late.has_to_renew());
+        late.certified(Digest([2; 32]), SystemTime::now());
+        assert!(!late.has_to_renew());
+        assert_eq!(attached.lacking(&Requirement::CertifiedBy(Digest([2; 32]))), 1);
+        attached.ask_for(None);
+        assert!(!early.has_to_renew());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sidecar_is_behind_until_it_acknowledges_the_latest_view() {
+        let attached = Attached::default();
+        let seat = attach(&attached);
+        let behind = || attached.list()[0].behind_for.map(|behind| behind.as_secs());
+        seat.sent(1);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        seat.sent(2);
+        assert_eq!(behind(), Some(2));
+        seat.acknowledged(1);
+        assert_eq!(behind(), Some(0), "an older acknowledgement restarts the time");
+        seat.acknowledged(2);
+        assert_eq!(behind(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sidecar_whose_second_stream_says_nothing_is_silent() {
+        let attached = Attached::default();
+        let seat = attach(&attached);
+        let silent = || attached.list()[0].silent_for.is_some();
+        tokio::time::advance(SILENCE_MAX * 2).await;
+        assert!(!silent() && attached.watch(&[0; 32]).is_none(), "earlier versions give no sign of life");
+        let (watched, _asked) = attached.watch(&[7; 32]).expect("attached");
+        watched.heard(SystemTime::now().into(), Some("1.2.3".to_owned()));
+        assert!(!silent() && attached.list()[0].software.as_deref() == Some("1.2.3"));
+        tokio::time::advance(SILENCE_MAX * 2).await;
+        assert!(silent());
+        drop(seat);
+        watched.detached().await;
+        let lost = attached.list();
+        assert!(lost.len() == 1 && lost[0].silent_for > Some(SILENCE_MAX), "it has not closed its connection");
+        let _back = attach(&attached);
+        assert_eq!(attached.list().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_who_had_time_enough_is_detached() {
+        let attached = Attached::default();
+        let patience = Duration::from_secs(30);
+        let (slow, fine) = (attach(&attached), attach(&attached));
+        fine.trusts(Arc::from([vec![2]]));
+        tokio::time::advance(patience).await;
+        let late = attach(&attached);
+        attached.detach_lacking(&Requirement::Trust(vec![2]), patience);
+        let detached = [&slow, &fine, &late].map(|seat| seat.detached().is_cancelled());
+        assert_eq!(detached, [true, false, false]);
+    }
+}

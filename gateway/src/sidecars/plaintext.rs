@@ -1,0 +1,66 @@
+//! Who calls workloads in plaintext, as their sidecars report it, for `isthmus check`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use isthmus_model::spiffe::WorkloadName;
+use tokio::time::Instant;
+
+/// How long a report counts. Sidecars repeat theirs every ten minutes.
+const REPORTED_FOR: Duration = Duration::from_secs(3600);
+const WORKLOADS_MAX: usize = 1_024;
+/// Clients of one workload. More would not tell an operator more.
+const CLIENTS_MAX: usize = 64;
+
+/// Clients by workload. Clones share them.
+#[derive(Clone, Default)]
+pub struct PlaintextCalls(Arc<Mutex<Calls>>);
+
+type Calls = BTreeMap<WorkloadName, BTreeMap<IpAddr, Instant>>;
+
+impl PlaintextCalls {
+    /// Records a client of `workload`.
+    pub(crate) fn record(&self, workload: &WorkloadName, client: IpAddr) {
+        let mut calls = self.recent();
+        if calls.len() >= WORKLOADS_MAX && !calls.contains_key(workload) {
+            return;
+        }
+        let clients = calls.entry(workload.clone()).or_default();
+        if clients.len() < CLIENTS_MAX || clients.contains_key(&client) {
+            clients.insert(client, Instant::now());
+        }
+    }
+
+    /// Those of the last hour.
+    #[must_use]
+    pub fn current(&self) -> BTreeMap<WorkloadName, Vec<IpAddr>> {
+        let recent = self.recent();
+        recent.iter().map(|(workload, clients)| (workload.clone(), clients.keys().copied().collect())).collect()
+    }
+
+    fn recent(&self) -> MutexGuard<'_, Calls> {
+        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        calls.retain(|_, clients| {
+            clients.retain(|_, at| at.elapsed() <= REPORTED_FOR);
+            !clients.is_empty()
+        });
+        calls
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_expire_and_are_bounded() {
+        let calls = PlaintextCalls::default();
+        let workload = "shop/reviews".parse().expect("valid");
+        (0..200).for_each(|last| calls.record(&workload, [10, 0, 0, last].into()));
+        assert_eq!(calls.current()[&workload].len(), CLIENTS_MAX);
+        tokio::time::advance(REPORTED_FOR + Duration::from_secs(1)).await;
+        assert!(calls.current().is_empty());
+    }
+}

@@ -1,0 +1,130 @@
+//! The watched state of a running gateway, which the admin API, the dashboard, metrics and backups read.
+
+#[cfg(any(test, feature = "fixture"))]
+pub mod fixture;
+mod reading;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::Arc;
+
+use isthmus_config::GatewayConfig;
+use isthmus_federation::replicas::Replicas;
+use isthmus_federation::{Handle, ProposeError, RegistryStatus};
+use isthmus_identity::OpeningKey;
+use isthmus_model::command::{Command, Outcome};
+use isthmus_model::health::PeerTable;
+use isthmus_model::name::{ClusterName, NamespacedName};
+use isthmus_model::registry::Registry;
+use isthmus_model::view::View;
+use isthmus_proxy::data_plane::EmptyServices;
+use isthmus_proxy::plugins::PluginState;
+use isthmus_sources::SourceState;
+pub(crate) use reading::{Reading, is_offline, reach};
+use tokio::sync::watch;
+
+use crate::fetch::problems::FetchProblems;
+use crate::kube::{InPod, Injector};
+use crate::live::Live;
+use crate::peers::OtherGateways;
+use crate::plugins::Programs;
+use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::vips::BoundListeners;
+
+/// The keys and programs that gateways fetch for objects. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Fetched {
+    /// The programs of plug-ins.
+    pub(crate) programs: Programs,
+    /// Objects that go without.
+    pub(crate) problems: FetchProblems,
+}
+
+/// Everything that the admin API reads, and its way to change the registry. Cheap to clone.
+#[derive(Clone)]
+pub struct AdminState {
+    /// The effective configuration.
+    pub config: Arc<GatewayConfig>,
+    /// What data planes see.
+    pub snapshots: watch::Receiver<Arc<View>>,
+    /// What is agreed.
+    pub registry: watch::Receiver<Arc<Registry>>,
+    /// How the registry stands.
+    pub status: watch::Receiver<RegistryStatus>,
+    /// What the own cluster has.
+    pub source: watch::Receiver<Arc<SourceState>>,
+    /// What other gateways tell.
+    pub peers: watch::Receiver<Arc<PeerTable>>,
+    /// Which virtual addresses are served.
+    pub vips: watch::Receiver<Arc<BoundListeners>>,
+    /// Writes to the registry.
+    pub proposals: Proposals,
+    /// Sidecars that this gateway refused recently.
+    pub refused: RefusedSidecars,
+    /// Services that were called and have no instance.
+    pub empty_services: EmptyServices,
+    /// The sidecars that are attached to this gateway.
+    pub attached: Attached,
+    /// The recent calls that data planes report, and what happened meanwhile.
+    pub live: Live,
+    /// The other gateways, which know of further calls and sidecars. `None` without a federation, in tests.
+    pub others: Option<OtherGateways>,
+    /// Who calls workloads in plaintext.
+    pub plaintext: PlaintextCalls,
+    /// The keys and programs that objects refer to.
+    pub(crate) fetched: Fetched,
+    /// The plug-ins that this gateway runs.
+    pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
+    /// Clusters that answer this gateway and do not reach it.
+    pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
+    /// Takes a look at the registry's replicas.
+    pub replicas: ReplicasReader,
+    /// Opens what is sealed to this gateway: the root's key, for a backup.
+    pub opening_key: OpeningKey,
+    /// The gateway's pod, if it runs in one.
+    pub pod: Option<InPod>,
+}
+
+impl AdminState {
+    /// Adds sidecars to pods, if the gateway runs in one.
+    pub(crate) fn injector(&self) -> Option<Injector> {
+        Some(Injector {
+            pod: self.pod.clone()?,
+            domain: self.config.site().trust_domain(),
+            registry: self.registry.clone(),
+            status: self.status.clone(),
+        })
+    }
+}
+
+/// Returns the present state of the registry's replicas.
+pub type ReplicasReader = Arc<dyn Fn() -> Replicas + Send + Sync>;
+
+type Proposal = Pin<Box<dyn Future<Output = Result<Outcome, ProposeError>> + Send>>;
+
+/// Where changes to the registry are proposed: a running replica, or a registry in memory.
+#[derive(Clone)]
+pub struct Proposals(Arc<dyn Fn(Command) -> Proposal + Send + Sync>);
+
+impl Proposals {
+    /// Proposes by calling `propose`.
+    pub fn new<F>(propose: impl Fn(Command) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Outcome, ProposeError>> + Send + 'static,
+    {
+        Self(Arc::new(move |command| Box::pin(propose(command))))
+    }
+
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        (self.0)(command).await
+    }
+}
+
+impl From<Handle> for Proposals {
+    fn from(handle: Handle) -> Self {
+        Self::new(move |command| {
+            let handle = handle.clone();
+            async move { handle.propose(command).await }
+        })
+    }
+}

@@ -1,0 +1,335 @@
+//! Ends sessions when a sidecar's workload leaves a service, or a gateway of its cluster stops.
+//!
+//! Callers in other clusters keep their sessions, which come through a gateway unopened: only this sidecar can tell them to open new ones,
+//! which that gateway, or another one, leads elsewhere. Requests that are under way are answered. Callers of the own cluster see each
+//! instance, and leave by themselves.
+//!
+//! Callers learn a moment later than this sidecar that its workload left a service. What they send until then is still served, by the rules
+//! that held when the workload was there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use http::{Method, Request};
+use isthmus_model::catalog::Endpoint;
+use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::name::ServiceName;
+use isthmus_model::selection::Selection;
+use isthmus_model::shared::DiffItem;
+use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::view::{Service, View};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::data_plane::DataPlane;
+use crate::http::Body;
+
+/// How long requests for a service are served after the workload left it. Its callers know within a fraction of that.
+const SERVED_FOR: Duration = Duration::from_secs(2);
+/// How long a caller may be ahead of this sidecar's view, which does not have its workload as ready yet.
+const READY_WITHIN: Duration = Duration::from_secs(2);
+/// Services that are remembered for having been left. Of more, the first are forgotten.
+const LEFT_MAX: usize = 64;
+/// The host of a request by which a gateway ends the sessions that come through it. No session is for such a service, so that sidecars that do
+/// not know it refuse the request.
+const HOST: &str = "retire.isthmus";
+/// How long a sidecar may take to answer that.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// What sessions from other clusters depend on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Presence {
+    /// The services that the workload takes work for.
+    services: BTreeSet<ServiceName>,
+    /// How often each gateway has said that it stops, by the address that it connects from.
+    stopped: BTreeMap<IpAddr, u32>,
+}
+
+/// A service that the workload has left.
+#[derive(Debug)]
+struct Left {
+    service: ServiceName,
+    /// The last view with the workload there.
+    view: Arc<View>,
+    at: Instant,
+}
+
+/// Where a sidecar's workload is present, and where it was a moment ago.
+#[derive(Debug, Default)]
+pub(crate) struct Departures {
+    presence: watch::Sender<Presence>,
+    left: Mutex<Vec<Left>>,
+    /// Whether `left` has to be looked at: each request asks.
+    has_left: AtomicBool,
+}
+
+impl Departures {
+    /// Follows the services that have an instance at `address`. Never returns.
+    pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>, address: IpAddr) {
+        let mut last = views.borrow_and_update().clone();
+        let all = last.services.values().filter(|service| takes_work(service, address));
+        let all = all.map(|service| service.name.clone()).collect();
+        self.presence.send_modify(|presence| presence.services = all);
+        loop {
+            let has_left = self.has_left.load(Ordering::Acquire);
+            // Views are large, and nobody else may ask any more.
+            let longest = if has_left { SERVED_FOR } else { Duration::MAX };
+            match timeout(longest, views.changed()).await {
+                Ok(Ok(())) => {
+                    let next = views.borrow_and_update().clone();
+                    self.compare(&last, &next, address);
+                    last = next;
+                }
+                Ok(Err(_)) => return std::future::pending().await,
+                Err(_) => self.has_left.store(!self.lock().is_empty(), Ordering::Release),
+            }
+        }
+    }
+
+    fn compare(&self, last: &Arc<View>, next: &View, address: IpAddr) {
+        let (mut come, mut gone) = (Vec::new(), Vec::new());
+        for item in last.services.diff(&next.services) {
+            let (name, was, is) = match item {
+                DiffItem::Add(name, is) => (name, None, Some(is)),
+                DiffItem::Remove(name, was) => (name, Some(was), None),
+                DiffItem::Update { old: (name, was), new: (_, is) } => (name, Some(was), Some(is)),
+            };
+            let takes_work = |service: &Arc<Service>| takes_work(service, address);
+            match (was.is_some_and(takes_work), is.is_some_and(takes_work)) {
+                (false, true) => come.push(name.clone()),
+                (true, false) => gone.push(name.clone()),
+                _ => {}
+            }
+            let is_at = |service: &Arc<Service>| is_at(service, address);
+            if was.is_some_and(is_at) && !is.is_some_and(is_at) {
+                self.lock().push(Left { service: name.clone(), view: last.clone(), at: Instant::now() });
+                self.has_left.store(true, Ordering::Release);
+            }
+        }
+        self.presence.send_if_modified(|presence| {
+            presence.services.retain(|name| !gone.contains(name));
+            let has_changed = !gone.is_empty() || !come.is_empty();
+            presence.services.extend(come);
+            has_changed
+        });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Left>> {
+        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        left.retain(|left| left.at.elapsed() < SERVED_FOR);
+        let surplus = left.len().saturating_sub(LEFT_MAX);
+        left.drain(..surplus);
+        left
+    }
+
+    /// The last view with the workload in a service that it has just left. `None` if requests for it belong elsewhere by now.
+    pub(crate) fn last_view(&self, service: &ServiceName) -> Option<Arc<View>> {
+        if !self.has_left.load(Ordering::Acquire) {
+            return None;
+        }
+        let left = self.lock();
+        self.has_left.store(!left.is_empty(), Ordering::Release);
+        left.iter().rev().find(|left| left.service == *service).map(|left| left.view.clone())
+    }
+
+    /// Resolves when the session of a peer in another cluster should end: its service was left, or the gateway at `source`, through which it
+    /// comes, stops. `selection`: which instances it is for.
+    pub(crate) async fn ended(&self, service: &ServiceName, selection: Option<&Selection>, source: IpAddr) {
+        let mut presence = self.presence.subscribe();
+        let stops = |presence: &Presence| presence.stopped.get(&source).copied().unwrap_or(0);
+        let before = presence.borrow_and_update().stopped.get(&source).copied().unwrap_or(0);
+        let is_present = |presence: &Presence| presence.services.contains(service);
+        // Members of a database find each other before they are ready.
+        let names_instance = matches!(selection, Some(Selection::Instance(_)));
+        if !names_instance {
+            let arriving = presence.wait_for(|presence| is_present(presence) || stops(presence) != before);
+            let _ = timeout(READY_WITHIN, arriving).await;
+        }
+        let is_over = |presence: &Presence| stops(presence) != before || !(names_instance || is_present(presence));
+        if presence.wait_for(is_over).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Whether a request is the notice of a gateway that it stops, which counts for the sessions from its own address.
+    pub(crate) fn take_notice<B>(
+        &self,
+        request: &Request<B>,
+        peer: &SpiffeId,
+        own: Option<&SpiffeId>,
+        source: IpAddr,
+    ) -> bool {
+        let is_notice = request.uri().authority().is_some_and(|authority| authority == HOST);
+        let is_gateway = peer.is_gateway() && own.is_some_and(|own| own.trust_domain == peer.trust_domain);
+        if is_notice && is_gateway {
+            self.presence.send_modify(|presence| *presence.stopped.entry(source).or_default() += 1);
+        }
+        is_notice && is_gateway
+    }
+}
+
+fn is_at(service: &Service, address: IpAddr) -> bool {
+    service.endpoints.iter().any(|endpoint| endpoint.address == address)
+}
+
+/// Whether the instance is ready, by whichever of its addresses the cluster calls it.
+fn takes_work(service: &Service, address: IpAddr) -> bool {
+    service.endpoints.iter().any(|endpoint| endpoint.address == address && endpoint.ready)
+}
+
+/// Resolves soon if a session was opened for another instance: its gateway did not know that one yet.
+pub(crate) async fn belongs_elsewhere(
+    plane: &DataPlane,
+    service: &ServiceName,
+    selection: Option<&Selection>,
+    address: IpAddr,
+) {
+    let Some(selection @ Selection::Sidecar { .. }) = selection else { return std::future::pending().await };
+    sleep(READY_WITHIN).await;
+    let is_elsewhere = {
+        let view = plane.view();
+        let service = view.services.get(service);
+        // One of several addresses of this instance may be meant.
+        let is_own = |endpoint: &Endpoint| endpoint.address == address && !endpoint.secondary;
+        service.is_some_and(|service| {
+            let meant = service.selected(&view.site.cluster, selection);
+            service.endpoints.iter().any(is_own)
+                && meant.endpoints.iter().any(|endpoint| endpoint.address != address && endpoint.takes_work())
+        })
+    };
+    if !is_elsewhere {
+        std::future::pending::<()>().await;
+    }
+}
+
+impl DataPlane {
+    /// Has a sidecar of the own cluster end the sessions that come to it through this gateway. One of an earlier version refuses.
+    pub async fn retire_sessions(&self, sidecar: std::net::SocketAddr) {
+        let view = self.view();
+        let endpoint = view.at(sidecar.ip()).find_map(|service| {
+            let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == sidecar.ip());
+            Some((there.find(|endpoint| endpoint.sidecar_port == Some(sidecar.port()))?.clone(), service.name.clone()))
+        });
+        // The sidecar of an instance that has left all services has ended them by itself.
+        let Some((endpoint, service)) = endpoint else { return };
+        let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
+        let telling = async {
+            let lease = self.sessions().lease(&destination, &key, &service, &view.site).await;
+            let lease = lease.map_err(|error| error.to_string())?;
+            let mut request = Request::new(Body::empty());
+            *request.method_mut() = Method::OPTIONS;
+            *request.uri_mut() = format!("http://{HOST}/").parse().expect("a URI");
+            lease.send(request, None).await.map(drop).map_err(|error| error.to_string())
+        };
+        let told = timeout(ANSWER_WITHIN, telling).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
+        if let Err(error) = told {
+            tracing::debug!(%sidecar, error, "a sidecar does not know that this gateway stops");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use isthmus_model::view::{Coverage, Site};
+
+    use super::*;
+
+    const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    const GATEWAY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+
+    fn reviews() -> ServiceName {
+        "shop/reviews".parse().expect("valid")
+    }
+
+    /// `ready`: `None` if the workload is not in the service.
+    fn view(ready: Option<bool>) -> Arc<View> {
+        let site = Site {
+            federation: "acme.mesh".parse().expect("valid"),
+            cluster: "us-east".parse().expect("valid"),
+            locality: "r1".parse().expect("valid"),
+        };
+        let endpoint = |ready| Endpoint {
+            address: OWN,
+            ports: BTreeMap::from([(80, 8080)]),
+            sidecar_port: Some(15006),
+            workload: "shop/reviews".parse().expect("valid"),
+            ready,
+            silent: BTreeSet::new(),
+            secondary: false,
+            unconfirmed: false,
+            place: None,
+            labels: None,
+        };
+        let service = Service { endpoints: ready.map(endpoint).into_iter().collect(), ..Service::new(reviews()) };
+        Arc::new(View::empty(site, Coverage::Complete).with([service]))
+    }
+
+    /// A workload whose service changes as the sender says.
+    fn followed(ready: Option<bool>) -> (Arc<Departures>, watch::Sender<Arc<View>>) {
+        let (publish, views) = watch::channel(view(ready));
+        let departures = Arc::new(Departures::default());
+        let following = departures.clone();
+        tokio::spawn(async move { following.follow(views, OWN).await });
+        (departures, publish)
+    }
+
+    async fn ends_after(departures: &Departures, selection: Option<&Selection>) -> Option<Duration> {
+        let began = Instant::now();
+        let ended = timeout(Duration::from_secs(60), departures.ended(&reviews(), selection, GATEWAY)).await;
+        ended.is_ok().then(|| began.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_end_when_the_workload_takes_no_more_work() {
+        for next in [Some(false), None] {
+            let (departures, publish) = followed(Some(true));
+            assert_eq!(ends_after(&departures, None).await, None, "while it is ready");
+            let (ended, _) = tokio::join!(ends_after(&departures, None), async { publish.send_replace(view(next)) });
+            assert_eq!(ended, Some(Duration::ZERO));
+            let instance = Selection::Instance("db-0".parse().expect("valid"));
+            assert_eq!(ends_after(&departures, Some(&instance)).await, None, "it was named");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_may_know_first_that_the_workload_is_ready() {
+        let (departures, publish) = followed(Some(false));
+        assert_eq!(ends_after(&departures, None).await, Some(READY_WITHIN));
+        let (ended, _) = tokio::join!(ends_after(&departures, None), async { publish.send_replace(view(Some(true))) });
+        assert_eq!(ended, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_service_that_was_left_is_served_for_a_moment() {
+        let (departures, publish) = followed(Some(true));
+        tokio::task::yield_now().await;
+        publish.send_replace(view(None));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let last = departures.last_view(&reviews()).expect("it was there");
+        assert!(is_at(&last.services[&reviews()], OWN));
+        tokio::time::sleep(SERVED_FOR).await;
+        assert!(departures.last_view(&reviews()).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_gateway_of_the_own_cluster_ends_sessions_and_only_its_own() {
+        let (departures, _publish) = followed(Some(true));
+        let id = |text: &str| -> SpiffeId { text.parse().expect("valid") };
+        let own = id("spiffe://us-east.acme.mesh/ns/shop/sa/reviews");
+        let request = |host: &str| Request::options(format!("http://{host}/")).body(()).expect("a request");
+        let hears = |host, peer: &str, source| departures.take_notice(&request(host), &id(peer), Some(&own), source);
+        let gateway = "spiffe://us-east.acme.mesh/gateway/isthmus-0";
+        assert!(!hears("reviews.shop.svc.clusterset.local", gateway, GATEWAY));
+        assert!(!hears(HOST, "spiffe://us-west.acme.mesh/gateway/isthmus-0", GATEWAY));
+        assert!(!hears(HOST, "spiffe://us-east.acme.mesh/ns/shop/sa/reviews", GATEWAY));
+        let (ended, _) = tokio::join!(ends_after(&departures, None), async { hears(HOST, gateway, OWN) });
+        assert_eq!(ended, None, "of another gateway");
+        let (ended, _) = tokio::join!(ends_after(&departures, None), async { hears(HOST, gateway, GATEWAY) });
+        assert_eq!(ended, Some(Duration::ZERO));
+    }
+}

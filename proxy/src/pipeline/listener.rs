@@ -1,0 +1,215 @@
+//! A listener as the stages see it: its role, and the state that its connections share.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use isthmus_identity::PublicCertificates;
+use isthmus_identity::tls::ClientAuth;
+use isthmus_model::name::ServiceName;
+use isthmus_model::rules::http::Scheme;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use tokio_rustls::TlsAcceptor;
+
+use super::authorize::Workload;
+use super::departures::Departures;
+use super::external::ExternalResolver;
+use super::identify::{ClientSources, Peer};
+use super::passthrough::Passthrough;
+use super::respond::Error;
+use crate::agent::ANSWER_WITHIN;
+use crate::data_plane::DataPlane;
+use crate::metrics::{Direction, DirectionLabels};
+use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use crate::net::preface::LoadBalancers;
+
+/// How long a workload or a client without a sidecar may leave its response unread: as long as Envoy lets a stream be idle.
+const UNREAD_MAX: Duration = Duration::from_secs(300);
+/// The same for clients from outside: nginx's `send_timeout`.
+const UNREAD_PUBLIC_MAX: Duration = Duration::from_secs(60);
+/// The same for peers, who read on behalf of many.
+pub(crate) const UNREAD_PEER_MAX: Duration = Duration::from_secs(30);
+/// The wait for an address that is outside the networks of services. The gateway answers within milliseconds.
+const OTHERS_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// How a listener for clients from outside speaks HTTP.
+#[derive(Clone, Debug)]
+pub enum Security {
+    /// Over TLS, with these certificates.
+    Tls(PublicCertificates),
+    /// In plaintext.
+    None,
+}
+
+/// Which hosts outside the federation a workload's redirected connections may reach.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OutboundPolicy {
+    /// Any.
+    #[default]
+    AllowAny,
+    /// Those that a ServiceEntry lists.
+    RegistryOnly {
+        /// Whether they may be on loopback addresses.
+        allow_loopback: bool,
+    },
+}
+
+/// What a listener's connections are for.
+#[derive(Clone, Debug)]
+pub enum Role {
+    /// Any service of the federation, for the workload beside it: by original destination, or as a forward proxy.
+    Outbound {
+        /// The clients that may call with the workload's identity.
+        sources: Arc<ClientSources>,
+        /// Where services have their addresses. Connections there never go on in plaintext for want of a gateway's answer.
+        service_cidrs: Arc<[IpNet]>,
+        /// Which other destinations it may call.
+        policy: OutboundPolicy,
+    },
+    /// Any service of the federation, and permitted external hosts, as a forward proxy for clients without a sidecar.
+    ForwardProxy {
+        /// Its clients.
+        sources: Arc<ClientSources>,
+        /// Whether external hosts may be on loopback addresses: where the whole federation is on one machine.
+        allow_loopback: bool,
+    },
+    /// One port of one service, for the same clients: a virtual address of a gateway.
+    Service {
+        /// The service.
+        name: ServiceName,
+        /// Its port.
+        port: u16,
+    },
+    /// The workload beside it, for peers, and in permissive mode for plaintext clients.
+    Inbound(Workload),
+    /// Clients from outside, by the rules of HTTPRoutes.
+    Ingress {
+        /// How it speaks HTTP.
+        security: Security,
+        /// Load balancers in front of it.
+        load_balancers: Arc<LoadBalancers>,
+        /// How long nothing may move on a request and its response.
+        idle_timeout: Duration,
+    },
+}
+
+impl Role {
+    pub(crate) fn direction(&self) -> Direction {
+        match self {
+            Self::Outbound { .. } | Self::ForwardProxy { .. } | Self::Service { .. } => Direction::Outbound,
+            Self::Inbound(_) => Direction::Inbound,
+            Self::Ingress { .. } => Direction::Ingress,
+        }
+    }
+
+    /// Whether an address is known to be a service's.
+    pub(crate) fn has_services_at(&self, address: IpAddr) -> bool {
+        let Self::Outbound { service_cidrs, .. } = self else { return false };
+        service_cidrs.iter().any(|network| network.contains(&address.to_canonical()))
+    }
+
+    /// How long the gateway may take to say whose address this is. Where the networks of services are known, connections to others do not wait
+    /// long: a database must not depend on a gateway.
+    pub(crate) fn answer_within(&self, address: IpAddr) -> Duration {
+        let knows_networks = matches!(self, Self::Outbound { service_cidrs, .. } if !service_cidrs.is_empty());
+        if knows_networks && !self.has_services_at(address) { OTHERS_WAIT_MAX } else { ANSWER_WITHIN }
+    }
+
+    pub(crate) fn unread_max(&self) -> Duration {
+        match self {
+            Self::Outbound { .. } | Self::ForwardProxy { .. } | Self::Service { .. } => UNREAD_MAX,
+            Self::Inbound(_) => UNREAD_PEER_MAX,
+            Self::Ingress { .. } => UNREAD_PUBLIC_MAX,
+        }
+    }
+}
+
+/// A listener, as its connections see it.
+pub(crate) struct Listener {
+    pub(crate) role: Role,
+    port: u16,
+    trusted_proxies: Vec<IpNet>,
+    pub(crate) tls: Option<TlsAcceptor>,
+    /// The requests of the public that are under way.
+    requests: Option<ConnectionLimit>,
+    pub(crate) external: Option<ExternalResolver>,
+    pub(crate) passthrough: Passthrough,
+    /// Of the workload beside it.
+    pub(crate) departures: Departures,
+    /// Time from a request to its response headers.
+    pub(crate) latency: Histogram,
+}
+
+impl Listener {
+    pub(crate) fn new(plane: &DataPlane, role: Role, trusted_proxies: Vec<IpNet>, port: u16) -> Self {
+        let tls = match &role {
+            Role::Inbound(_) => Some(plane.identity().server_config(ClientAuth::Required, &[b"h2"])),
+            Role::Ingress { security: Security::Tls(certificates), .. } => {
+                Some(certificates.server_config(&[b"h2", b"http/1.1"]))
+            }
+            _ => None,
+        };
+        let requests = matches!(role, Role::Ingress { .. })
+            .then(|| ConnectionLimit::new(Limits::ingress_requests(plane.client_limits()), Gauge::default()));
+        let external = match role {
+            Role::ForwardProxy { allow_loopback, .. } => Some(ExternalResolver::new(allow_loopback, false)),
+            Role::Outbound { policy: OutboundPolicy::RegistryOnly { allow_loopback }, .. } => {
+                Some(ExternalResolver::new(allow_loopback, true))
+            }
+            _ => None,
+        };
+        let (tls, passthrough, departures) =
+            (tls.map(TlsAcceptor::from), Passthrough::default(), Departures::default());
+        let latency = plane.metrics().latency.get_or_create(&DirectionLabels { direction: role.direction() }).clone();
+        Self { role, port, trusted_proxies, tls, requests, external, passthrough, departures, latency }
+    }
+
+    pub(crate) fn direction(&self) -> Direction {
+        self.role.direction()
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// How long nothing may move on a request and its response. Only external clients have a limit: as in Istio, streams within the mesh
+    /// may be idle for hours.
+    pub(crate) fn idle_timeout(&self) -> Option<Duration> {
+        match &self.role {
+            Role::Ingress { idle_timeout, .. } => Some(*idle_timeout),
+            _ => None,
+        }
+    }
+
+    /// How its clients speak HTTP.
+    pub(crate) fn scheme(&self) -> Scheme {
+        match &self.role {
+            Role::Ingress { security: Security::Tls(_), .. } => Scheme::Https,
+            _ => Scheme::Http,
+        }
+    }
+
+    /// Whether to believe what a proxy at `address` says about where requests come from.
+    pub(crate) fn trusts(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|network| network.contains(&address))
+    }
+
+    /// Whether a client that asked for `server_name` may call `host` on the same connection.
+    pub(crate) fn covers(&self, server_name: Option<&str>, host: &str) -> bool {
+        match &self.role {
+            Role::Ingress { security: Security::Tls(certificates), .. } => {
+                server_name.is_some_and(|name| name == host || certificates.covers(name, host))
+            }
+            _ => true,
+        }
+    }
+
+    /// A place among the requests of the public, where those are limited.
+    pub(crate) fn request_permit(&self, peer: &Peer) -> Result<Option<Arc<ConnectionPermit>>, Error> {
+        let (Some(requests), Peer::Address(source)) = (&self.requests, peer) else { return Ok(None) };
+        let permit = requests.enter(*source);
+        permit.map(|permit| Some(Arc::new(permit))).map_err(|_| Error::too_many_requests())
+    }
+}

@@ -1,0 +1,185 @@
+//! The counters of rate limits. Gateways and sidecars count the requests that they let through themselves, and
+//! [`federated`] ones together.
+
+pub(crate) mod federated;
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use http::HeaderMap;
+use isthmus_model::rules::http::RateLimit;
+
+/// Counts that are kept. Beyond it, the namespace with the most loses some to others, and its new values share one for each limit.
+const COUNTS_MAX: usize = 16_384;
+/// How often to look for counts that are over while there are too many.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+
+/// What makes two limits the same. One that is changed begins anew: what is left of a day says nothing about a second.
+fn identity(limit: &RateLimit) -> (&str, u32, Duration) {
+    (&limit.name, limit.requests, limit.period)
+}
+
+/// What was counted.
+#[derive(Debug, Default)]
+pub(crate) struct RateLimiter {
+    keys: RandomState,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// By the namespace of their limits.
+    periods: HashMap<String, HashMap<u64, Period>>,
+    swept: Option<Instant>,
+}
+
+/// A limit's current period.
+#[derive(Clone, Copy, Debug)]
+struct Period {
+    ends: Instant,
+    count: u32,
+}
+
+impl RateLimiter {
+    /// Under what a request counts. `None` if it lacks a header that is counted by.
+    pub(crate) fn key(&self, limit: &RateLimit, headers: &HeaderMap, client: Option<IpAddr>) -> Option<u64> {
+        // Data planes have to agree about the keys that they share.
+        let mut hasher = if limit.federated { DefaultHasher::new() } else { self.keys.build_hasher() };
+        identity(limit).hash(&mut hasher);
+        for name in &limit.per_headers {
+            headers.get(name)?.as_bytes().hash(&mut hasher);
+        }
+        limit.per_address.then_some(client).hash(&mut hasher);
+        Some(hasher.finish())
+    }
+
+    /// # Errors
+    /// How long it takes until all limits let a request through again.
+    pub(crate) fn take(&self, keys: &[(u64, &RateLimit)], now: Instant) -> Result<(), Duration> {
+        let shared = |limit: &RateLimit| self.keys.hash_one(identity(limit));
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).take(keys, shared, now)
+    }
+}
+
+impl Counts {
+    /// `shared` is the key of all values of a limit for which there is no place.
+    fn take(
+        &mut self,
+        keys: &[(u64, &RateLimit)],
+        shared: impl Fn(&RateLimit) -> u64,
+        now: Instant,
+    ) -> Result<(), Duration> {
+        let periods: Vec<(u64, Period, &RateLimit)> = keys
+            .iter()
+            .map(|(key, limit)| {
+                let key = if self.has_place(limit.namespace(), *key, now) { *key } else { shared(limit) };
+                let current = self.get(limit.namespace(), key).filter(|period| period.ends > now);
+                (key, current.unwrap_or(Period { ends: now + limit.period, count: 0 }), *limit)
+            })
+            .collect();
+        let reached = periods.iter().filter(|(_, period, limit)| period.count >= limit.requests);
+        if let Some(ends) = reached.map(|(_, period, _)| period.ends).max() {
+            return Err(ends - now);
+        }
+        for (key, period, limit) in periods {
+            let period = Period { count: period.count + 1, ..period };
+            match self.periods.get_mut(limit.namespace()) {
+                Some(own) => drop(own.insert(key, period)),
+                None => drop(self.periods.insert(limit.namespace().to_owned(), HashMap::from([(key, period)]))),
+            }
+        }
+        Ok(())
+    }
+
+    fn get(&self, namespace: &str, key: u64) -> Option<Period> {
+        self.periods.get(namespace)?.get(&key).copied()
+    }
+
+    fn len(&self) -> usize {
+        self.periods.values().map(HashMap::len).sum()
+    }
+
+    /// Keeps the shares of a `SharedLimit` request by request: that type divides a whole list at once.
+    fn has_place(&mut self, namespace: &str, key: u64, now: Instant) -> bool {
+        if self.get(namespace, key).is_some() || self.len() < COUNTS_MAX {
+            return true;
+        }
+        if self.swept.is_none_or(|swept| now >= swept + SWEEP_EVERY) {
+            self.swept = Some(now);
+            self.periods.values_mut().for_each(|periods| periods.retain(|_, period| period.ends > now));
+            self.periods.retain(|_, periods| !periods.is_empty());
+        }
+        if self.len() < COUNTS_MAX {
+            return true;
+        }
+        let own = self.periods.get(namespace).map_or(0, HashMap::len);
+        let most = self.periods.values_mut().max_by_key(|periods| periods.len()).filter(|most| most.len() > own + 1);
+        most.is_some_and(|most| most.extract_if(|_, _| true).next().is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::rules::http::Match;
+
+    use super::*;
+
+    fn limit(requests: u32, period: Duration) -> RateLimit {
+        let (name, of) = ("shop/limit".to_owned(), Match::default());
+        RateLimit {
+            name,
+            of,
+            networks: Vec::new(),
+            per_headers: Vec::new(),
+            per_address: false,
+            requests,
+            period,
+            federated: false,
+        }
+    }
+
+    #[test]
+    fn each_period_lets_as_many_through_as_the_limit_says() {
+        let (limiter, limit) = (RateLimiter::default(), limit(3, Duration::from_secs(1)));
+        let start = Instant::now();
+        let passed = |millis: u64| {
+            let now = start + Duration::from_millis(millis);
+            (0..5).filter(|_| limiter.take(&[(7, &limit)], now).is_ok()).count()
+        };
+        assert_eq!([passed(0), passed(999), passed(1_000), passed(2_500)], [3, 0, 3, 3]);
+        let waits = limiter.take(&[(7, &limit)], start + Duration::from_millis(2_600));
+        assert_eq!(waits, Err(Duration::from_millis(900)));
+    }
+
+    #[test]
+    fn what_one_limit_refuses_counts_for_no_other() {
+        let (limiter, now) = (RateLimiter::default(), Instant::now());
+        let (narrow, wide) = (limit(1, Duration::from_secs(1)), limit(2, Duration::from_secs(1)));
+        assert_eq!(limiter.take(&[(1, &narrow), (2, &wide)], now), Ok(()));
+        assert!(limiter.take(&[(1, &narrow), (2, &wide)], now).is_err());
+        assert_eq!(limiter.take(&[(2, &wide)], now), Ok(()));
+    }
+
+    #[test]
+    fn countless_clients_share_a_count() {
+        let (limiter, limit, now) = (RateLimiter::default(), limit(1, Duration::from_secs(1)), Instant::now());
+        let passed =
+            |now| (1..=2 * COUNTS_MAX as u64).filter(|key| limiter.take(&[(*key, &limit)], now).is_ok()).count();
+        assert_eq!(passed(now), COUNTS_MAX + 1);
+        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
+        assert_eq!(passed(now + Duration::from_secs(2)), COUNTS_MAX + 1, "what is over makes room");
+    }
+
+    #[test]
+    fn the_counts_of_one_namespace_take_no_place_from_another() {
+        let (limiter, own, now) = (RateLimiter::default(), limit(1, Duration::from_secs(60)), Instant::now());
+        let other = RateLimit { name: "other/limit".to_owned(), ..own.clone() };
+        let passed = |limit, keys: u64| (0..keys).filter(|key| limiter.take(&[(*key, limit)], now).is_ok()).count();
+        passed(&other, 2 * COUNTS_MAX as u64);
+        assert_eq!([passed(&own, 1_000), passed(&own, 1_000)], [1_000, 0]);
+        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
+    }
+}

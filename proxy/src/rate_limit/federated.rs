@@ -1,0 +1,123 @@
+//! Limits that all gateways and sidecars of the federation share. [`isthmus_model::quota`] says how.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use isthmus_model::quota::{Count, Part, Quota, Usage};
+use isthmus_model::rules::http::RateLimit;
+use isthmus_wire::quota::LIMITS_PER_SIDECAR_MAX;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+/// The interval of usage reports to the gateway.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a data plane counts of them. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct FederatedLimits(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    counts: Mutex<HashMap<u64, Count>>,
+    /// When the next report is due, if nothing makes it due at once.
+    next: Mutex<Option<Instant>>,
+    has_news: Notify,
+    random: RandomState,
+}
+
+impl FederatedLimits {
+    /// Counts a request for each of these limits. Beyond [`LIMITS_PER_SIDECAR_MAX`], further ones let it through.
+    ///
+    /// # Errors
+    /// How long it takes until all limits let a request through again. Then it counts for none.
+    pub(crate) fn take(&self, limits: &[(u64, &RateLimit)], now: SystemTime) -> Result<(), Duration> {
+        if limits.is_empty() {
+            return Ok(());
+        }
+        let now = millis(now);
+        let mut counts = self.counts();
+        let mut refused = None;
+        let mut taken = Vec::with_capacity(limits.len());
+        for (key, limit) in limits {
+            let has_place = counts.len() < LIMITS_PER_SIDECAR_MAX;
+            let count = match counts.entry(*key) {
+                std::collections::hash_map::Entry::Occupied(known) => known.into_mut(),
+                std::collections::hash_map::Entry::Vacant(new) if has_place => {
+                    let period = u64::try_from(limit.period.as_millis()).unwrap_or(u64::MAX).max(1);
+                    self.0.has_news.notify_one();
+                    new.insert(Count::new(Quota { requests: limit.requests, period }, self.0.random.hash_one(key), now))
+                }
+                std::collections::hash_map::Entry::Vacant(_) => continue,
+            };
+            match count.take(now) {
+                Ok(()) => {
+                    taken.push(*key);
+                    if count.has_news() {
+                        self.0.has_news.notify_one();
+                    }
+                }
+                Err(waits) => refused = refused.max(Some(waits)),
+            }
+        }
+        let Some(waits) = refused else { return Ok(()) };
+        taken.iter().filter_map(|key| counts.get_mut(key).map(Count::give_back)).for_each(drop);
+        Err(Duration::from_millis(waits))
+    }
+
+    /// Takes back a request that another limit refused.
+    pub(crate) fn give_back(&self, limits: &[(u64, &RateLimit)]) {
+        let mut counts = self.counts();
+        limits.iter().filter_map(|(key, _)| counts.get_mut(key).map(Count::give_back)).for_each(drop);
+    }
+
+    /// Resolves when there is something to report.
+    pub async fn due(&self) {
+        let next = *self.0.next.lock().unwrap_or_else(PoisonError::into_inner);
+        match next {
+            Some(next) => tokio::select! {
+                () = sleep_until(next) => {}
+                () = self.0.has_news.notified() => {}
+            },
+            None => self.0.has_news.notified().await,
+        }
+    }
+
+    /// What was counted since the last report.
+    #[must_use]
+    pub fn report(&self, now: SystemTime) -> Vec<(u64, Usage)> {
+        let now = millis(now);
+        let mut counts = self.counts();
+        let usages = counts.iter_mut().filter_map(|(key, count)| Some((*key, count.report(now)?))).collect();
+        counts.retain(|_, count| !count.is_over());
+        let next = (!counts.is_empty()).then(|| Instant::now() + REPORT_INTERVAL);
+        *self.0.next.lock().unwrap_or_else(PoisonError::into_inner) = next;
+        usages
+    }
+
+    /// Call this when the sidecar attaches to a gateway ([`Count::ask_anew`]).
+    pub fn ask_anew(&self) {
+        self.counts().values_mut().for_each(Count::ask_anew);
+    }
+
+    /// Takes over what the gateway says.
+    pub fn follow(&self, parts: &[(u64, Part)]) {
+        let mut counts = self.counts();
+        for (key, part) in parts {
+            if let Some(count) = counts.get_mut(key) {
+                count.follow(*part);
+            }
+        }
+    }
+
+    fn counts(&self) -> MutexGuard<'_, HashMap<u64, Count>> {
+        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Since the Unix epoch.
+fn millis(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
