@@ -3,7 +3,19 @@
 _default:
     @just --list --unsorted
 
-# Everything that CI runs: format, lint, tests, release build, demo
+# The quick loop: unit tests and those within one process; `just test dns` runs the ones with this word in their name
+test FILTER="":
+    RUST_TEST_THREADS=4 cargo test --workspace --lib --bins --test cli --test data_plane --test federation --test live --test tidy --test wire -- {{FILTER}}
+
+# Tests with real processes; `just e2e failover` runs some
+e2e FILTER="":
+    cargo test --workspace --test e2e -- {{FILTER}}
+
+# Write docs/commands.md again, after a change to the command line
+reference:
+    ISTHMUS_TEST_WRITE_REFERENCE=1 cargo test --workspace --test cli reference
+
+# Everything that CI runs: format, all tests, lint, release build, packages, demo
 verify:
     .ci/run
 
@@ -13,7 +25,7 @@ fix:
     cargo clippy --fix --allow-dirty --allow-staged --workspace --all-targets
     cargo fmt --all
 
-# Three clusters on this machine; `just demo --check` runs the scripted tour
+# Three clusters on this machine; `just demo --check` is a smoke test
 demo *ARGS:
     cargo build --release -p isthmus -p isthmus-proxy
     target/release/isthmus demo {{ARGS}}
@@ -40,7 +52,7 @@ fuzz TARGET="" SECONDS="60":
 
 # Packages for Debian and Ubuntu, and a tarball, in target/packages
 packages:
-    cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
+    cargo build --locked --profile dist -p isthmus -p isthmus-proxy -p isthmus-wasm
     deploy/packages/build
 
 # Follow the manual on four machines with these packages (root, systemd-container)
@@ -49,18 +61,18 @@ machines: packages
 
 # Install all programs from this repository as from any other one, below target/installed: that builds everything again
 try-install:
-    cargo install --locked --root target/installed --git "file://{{justfile_directory()}}" isthmus isthmus-proxy isthmus-wasm
+    cargo install --locked --profile dist --root target/installed --git "file://{{justfile_directory()}}" isthmus isthmus-proxy isthmus-wasm
 
 # Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, what it weighs, what trust costs; `just bench ready` runs one
 bench *NAMES:
-    cargo build --release -p isthmus-proxy
-    cargo bench -p isthmus -p isthmus-identity {{prepend('--bench ', NAMES)}}
+    cargo build --profile dist -p isthmus-proxy
+    cargo bench --profile dist -p isthmus -p isthmus-identity {{prepend('--bench ', NAMES)}}
 
 # Mixed load for so many minutes while something always comes or goes: what grows, and what fails that should not (docs/benchmarks.md)
 soak MINUTES="10":
-    cargo bench -p isthmus --bench soak -- {{MINUTES}}
+    cargo bench --profile dist -p isthmus --bench soak -- {{MINUTES}}
 
 # The data plane beside Envoy, HAProxy and nginx, whichever are installed (docs/benchmarks.md); `just bench-peers pair hop` runs some
 bench-peers *ARGS:
-    cargo build --release -p isthmus-proxy
-    cargo bench -p isthmus --bench peers -- {{ARGS}}
+    cargo build --profile dist -p isthmus-proxy
+    cargo bench --profile dist -p isthmus --bench peers -- {{ARGS}}

@@ -4,13 +4,13 @@ FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
 # The demo needs no image.
-RUN cargo build --locked --release --no-default-features -p isthmus -p isthmus-proxy -p isthmus-wasm
+RUN cargo build --locked --profile dist --no-default-features -p isthmus -p isthmus-proxy -p isthmus-wasm
 
 FROM debian:bookworm-slim
 # nft redirects the connections of pods with a sidecar.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates nftables \
     && rm -rf /var/lib/apt/lists/*
-COPY --from=build /source/target/release/isthmus /source/target/release/isthmus-proxy /source/target/release/isthmus-wasm /usr/local/bin/
+COPY --from=build /source/target/dist/isthmus /source/target/dist/isthmus-proxy /source/target/dist/isthmus-wasm /usr/local/bin/
 USER 1337:1337
 ENTRYPOINT ["/usr/local/bin/isthmus"]

@@ -64,7 +64,7 @@ pub async fn keep(
             let has_settings = commands.is_empty() || protocol::is_spoken(SETTINGS, &registry, own, &known);
             let plain = |command| if has_settings { Some(command) } else { without_settings(command, &record) };
             let settled = speaks && commands.is_empty();
-            // `isthmus problems` says which exports are forbidden. They wait until the rule changes.
+            // `isthmus problem list` says which exports are forbidden. They wait until the rule changes.
             let is_allowed = |command: &Command| match command {
                 Command::SetExport { service, .. } => registry.may_export(&cluster, service),
                 _ => true,

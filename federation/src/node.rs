@@ -40,10 +40,10 @@ use crate::raft::replicas::{Growth, Replicating};
 use crate::raft::service::RaftService;
 use crate::raft::signature::Signer;
 use crate::raft::snapshot::{self, Agreement, Receiver, Sending};
-use crate::raft::status::{self, QuorumWord, RegistryStatus};
+use crate::raft::status::{self, QuorumAck, RegistryStatus};
 use crate::raft::store::{self, Disk, LogStore, StateMachine};
 use crate::raft::types::Raft;
-use crate::raft::writer::{Rest, Writer};
+use crate::raft::writer::{Suspension, Writer};
 use crate::raft::{clocks, membership};
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{Peer, PeerAddress};
@@ -94,7 +94,7 @@ pub enum StartError {
 pub struct Replica {
     handle: Handle,
     raft: Raft,
-    quorum: QuorumWord,
+    quorum: QuorumAck,
     lineage: LineageCheck,
     problems: ReplicationProblems,
     log: LogStore,
@@ -186,9 +186,9 @@ impl Replica {
         let signer = Signer::new(member.node, identity.clone(), registry.clone());
         let dialer = Dialer::new(member.name.federation.clone(), identity, connect);
         let dialer = dialer.with_siblings(member.name.cluster.clone(), options.siblings);
-        let quorum = QuorumWord::default();
+        let quorum = QuorumAck::default();
         let config = Arc::new(raft_config(&member.name.federation, timing, entries_per_snapshot)?);
-        let (protocols, rest) = (Protocols::new(registry.clone()), Rest::default());
+        let protocols = Protocols::new(registry.clone());
         let network = Network {
             dialer: dialer.clone(),
             quorum: quorum.clone(),
@@ -196,26 +196,18 @@ impl Replica {
             clocks: clocks.clone(),
             protocols: protocols.clone(),
             sending: Sending::new(snapshot_rate),
-            rest: rest.clone(),
+            rest: Suspension::default(),
             problems: problems.clone(),
             peer_states: PeerStates::default(),
             log: log.clone(),
         };
-        let raft = Raft::new(member.node, config, network, log.clone(), machine).await.map_err(fatal)?;
+        let raft = Raft::new(member.node, config, network.clone(), log.clone(), machine).await.map_err(fatal)?;
         let (publish, status) = watch::channel(RegistryStatus::default());
         let (writer, writing) = Writer::new(raft.clone(), shutdown.clone());
-        let election = Election::new(
-            (raft.clone(), log.clone(), writer.clone()),
-            dialer.clone(),
-            lineage.clone(),
-            clocks.clone(),
-            quorum.clone(),
-            rest,
-            timing,
-        );
+        let election = Election::new(raft.clone(), writer.clone(), network, timing);
         let agreement = Agreement::new(dialer.clone(), lineage.clone(), registry.clone(), voting.seats);
         let receiver = Receiver::new(raft.clone(), disk, digests, agreement);
-        let local = Local::new((&raft, &clocks, &lineage), (protocols, Quotas::new(registry.clone())), writer);
+        let local = Local::new(&raft, &clocks, &lineage, protocols, Quotas::new(registry.clone()), writer);
         let proposer = Proposer { cluster: member.name.cluster.clone(), signer, local, dialer };
         let growth = Growth::default();
         let replicating = Replicating {
@@ -227,7 +219,7 @@ impl Replica {
         };
         let handle = Handle { proposer, registry: registry.clone(), status, replicating, election: election.clone() };
         let tasks = TaskTracker::new();
-        let looking = status::Looking {
+        let sources = status::StatusSources {
             raft: raft.clone(),
             quorum: quorum.clone(),
             growth,
@@ -235,7 +227,7 @@ impl Replica {
             lineage: lineage.clone(),
             patience: timing.election_max,
         };
-        tasks.spawn(status::keep(looking, publish, shutdown.clone()));
+        tasks.spawn(status::keep(sources, publish, shutdown.clone()));
         // Wait for the first real status, so that no caller sees the default one.
         let mut first = handle.status();
         let _ = first.wait_for(|status| status.node == member.node).await;
@@ -243,7 +235,7 @@ impl Replica {
         tasks.spawn(writing);
         tasks.spawn(snapshot::build(raft.clone(), due, shutdown.clone()));
         tasks.spawn(election.keep(shutdown.clone()));
-        tasks.spawn(membership::keep(raft.clone(), clocks, (voting, timing.election_max), registry, shutdown.clone()));
+        tasks.spawn(membership::keep(raft.clone(), clocks, voting, timing.election_max, registry, shutdown.clone()));
         let replica = Self { handle, raft, quorum, lineage, problems, log, receiver, tasks };
         replica.start_member_tasks(member, rolled_back, options.outside, shutdown).await?;
         Ok(replica)

@@ -12,7 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let processing = tonic_prost_build::configure().extern_path(".envoy.service.auth.v3", "crate::ext_authz");
     processing.compile_fds(protox::compile(["proto/ext_proc.proto"], ["proto"])?)?;
     let others =
-        ["ext_authz", "observe", "otlp", "peer", "probe", "workload"].map(|name| format!("proto/{name}.proto"));
+        ["ext_authz", "observe", "otlp", "peer", "grpc_health", "workload"].map(|name| format!("proto/{name}.proto"));
     let others = protox::compile(others, ["proto"])?;
     tonic_prost_build::configure().compile_fds(others)?;
     // `Bytes` fields let bodies and headers pass through without copying.

@@ -146,7 +146,7 @@ impl Gateway {
         tasks.spawn(watcher.keep(shutdown.clone()));
         tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
         tasks.spawn(signing::require(handle.clone(), member.node, peers.clone(), shutdown.clone()));
-        let inputs = view_inputs(&config, pod.is_some(), &handle, (&catalog, &peers, failed));
+        let inputs = view_inputs(&config, pod.is_some(), &handle, &catalog, &peers, failed);
         let view = publish::start(inputs, shutdown.clone());
 
         let mut metrics = MetricsRegistry::default();
@@ -180,10 +180,10 @@ impl Gateway {
             pod: pod.clone(),
         };
         own_telemetry::start(&state, &parts.plane, &parts.tasks, &parts.shutdown);
-        parts.serve_gateways((east_west, named), watchers, &replica, &state);
+        parts.serve_gateways(east_west, named, watchers, &replica, &state);
         let leaving = parts.shutdown.child_token();
         if let Some(pod) = pod {
-            parts.serve_kubernetes(pod, &state, (source.state(), catalog), &leaving).await?;
+            parts.serve_kubernetes(pod, &state, source.state(), catalog, &leaving).await?;
         }
         parts.serve_sidecars(control, control_socket, rotation, &state);
         parts.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
@@ -219,7 +219,8 @@ impl Parts {
     /// The east-west port: other gateways, newcomers, and sessions for the own cluster's services.
     fn serve_gateways(
         &self,
-        (listener, named): (EastWestListener, Named),
+        listener: EastWestListener,
+        named: Named,
         watchers: Watchers,
         replica: &Replica,
         state: &AdminState,
@@ -245,7 +246,8 @@ impl Parts {
         &self,
         pod: InPod,
         state: &AdminState,
-        (source, catalog): (watch::Receiver<Arc<SourceState>>, watch::Receiver<Arc<LocalCatalog>>),
+        source: watch::Receiver<Arc<SourceState>>,
+        catalog: watch::Receiver<Arc<LocalCatalog>>,
         leaving: &CancellationToken,
     ) -> anyhow::Result<()> {
         let (inviter, contact) = (state.clone(), self.config.listen.east_west);
@@ -254,7 +256,7 @@ impl Parts {
         if let Some(injector) = state.injector() {
             injector.serve(self.shutdown.clone()).await?;
         }
-        let proxies = (&self.config.proxy_protocol.ingress[..], &self.config.trusted_proxies[..]);
+        let proxies = ingress::Proxies::of(&self.config);
         let unusable_secrets = match self.config.ingress {
             None => pod.serve_ingress(&self.plane, proxies, catalog, &self.tasks, &self.shutdown).await?,
             Some(_) => watch::Sender::default().subscribe(),
@@ -336,8 +338,8 @@ impl Parts {
         let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
         self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(extending));
         if let Some(config) = &self.config.ingress {
-            let load_balancers = &self.config.proxy_protocol.ingress;
-            ingress::start(config, (load_balancers, trusted), &self.plane, &self.tasks, &self.shutdown).await?;
+            let proxies = ingress::Proxies::of(&self.config);
+            ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
         }
         Ok(())
     }
@@ -425,7 +427,9 @@ fn view_inputs(
     config: &GatewayConfig,
     is_in_pod: bool,
     handle: &Handle,
-    (catalog, peers, failed): (&Watched<LocalCatalog>, &Watched<PeerTable>, Watched<FailedEndpoints>),
+    catalog: &Watched<LocalCatalog>,
+    peers: &Watched<PeerTable>,
+    failed: Watched<FailedEndpoints>,
 ) -> publish::Inputs {
     publish::Inputs {
         site: Arc::new(config.site()),

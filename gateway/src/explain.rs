@@ -11,7 +11,7 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, NamespacedName};
 use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::{RemoteBackend, Service};
-use isthmus_wire::observe::{Cause, Probed};
+use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::Reading;
 
@@ -33,7 +33,7 @@ pub(crate) struct Facts<'a> {
     /// Why pods do not find names of the federation, if they do not.
     pub(crate) no_names: Option<String>,
     /// What came of the probe. `None` if the sidecar did not answer.
-    pub(crate) probed: Option<Probed>,
+    pub(crate) dry_run_result: Option<DryRunResult>,
 }
 
 /// What is found out about a step.
@@ -96,7 +96,7 @@ impl Facts<'_> {
 
     /// The service that a route leads to, or the one that is called.
     fn backend(&self) -> Option<&Service> {
-        let backend = self.probed.as_ref().and_then(|probed| probed.backend.rsplit_once(':'));
+        let backend = self.dry_run_result.as_ref().and_then(|dry_run_result| dry_run_result.backend.rsplit_once(':'));
         let name = backend.and_then(|(name, _)| name.parse().ok()).unwrap_or_else(|| self.asked.to.clone());
         self.now.snapshot.services.get(&name).map(AsRef::as_ref)
     }
@@ -106,32 +106,34 @@ impl Facts<'_> {
     }
 
     /// Whether the probe went to an instance of the own cluster, or nowhere.
-    fn is_here(&self, probed: &Probed) -> bool {
-        probed.cluster.is_empty() || probed.cluster == self.own_cluster().as_str()
+    fn is_here(&self, dry_run_result: &DryRunResult) -> bool {
+        dry_run_result.cluster.is_empty() || dry_run_result.cluster == self.own_cluster().as_str()
     }
 
     /// The finding of a step that only the probe knows about.
     fn tried(
         &self,
         step: Cause,
-        bad: impl FnOnce(&Probed) -> Finding,
-        good: impl FnOnce(&Probed) -> String,
+        bad: impl FnOnce(&DryRunResult) -> Finding,
+        good: impl FnOnce(&DryRunResult) -> String,
     ) -> Finding {
-        let Some(probed) = &self.probed else {
+        let Some(dry_run_result) = &self.dry_run_result else {
             return Untried("the caller's sidecar is of an earlier version, and tries nothing".to_owned());
         };
         let is_earlier = |step: Cause, other: Cause| i32::from(step) < i32::from(other);
-        match probed.cause() {
-            cause if cause == step => bad(probed),
-            Cause::None if probed.backend.is_empty() => {
+        match dry_run_result.cause() {
+            cause if cause == step => bad(dry_run_result),
+            Cause::None if dry_run_result.backend.is_empty() => {
                 Good("not needed: a rule of the route responds itself".to_owned())
             }
-            Cause::None => Good(good(probed)),
-            Cause::Unsupported if is_earlier(step, Cause::Policy) => Good(good(probed)),
+            Cause::None => Good(good(dry_run_result)),
+            Cause::Unsupported if is_earlier(step, Cause::Policy) => Good(good(dry_run_result)),
             Cause::Unsupported => Untried("the other side is of an earlier version, and does not tell".to_owned()),
             // Without an instance, there was nothing to connect to.
-            Cause::Instance if probed.upstream.is_empty() && step != Cause::Route => Untried("not tried".to_owned()),
-            cause if is_earlier(step, cause) => Good(good(probed)),
+            Cause::Instance if dry_run_result.upstream.is_empty() && step != Cause::Route => {
+                Untried("not tried".to_owned())
+            }
+            cause if is_earlier(step, cause) => Good(good(dry_run_result)),
             _ => Untried("not tried".to_owned()),
         }
     }
@@ -170,8 +172,11 @@ impl Facts<'_> {
             return Bad(text, remedy.to_owned());
         }
         // Without an address, no resolver finds the name.
-        let probed = self.probed.as_ref().filter(|probed| service.vip.is_some() && !probed.unresolved.is_empty());
-        if let Some(Probed { unresolved, .. }) = probed {
+        let dry_run_result = self
+            .dry_run_result
+            .as_ref()
+            .filter(|dry_run_result| service.vip.is_some() && !dry_run_result.unresolved.is_empty());
+        if let Some(DryRunResult { unresolved, .. }) = dry_run_result {
             let remedy = match self.is_on_kubernetes {
                 true => {
                     "let its pod ask the cluster's DNS: remove `dnsPolicy` from the manifest, or set it to ClusterFirst"
@@ -197,7 +202,7 @@ impl Facts<'_> {
                 }
                 None => Bad(
                     format!("no sidecar of {from} is attached in {}", self.own_cluster()),
-                    "check the name with `isthmus proxies`, and the log of the workload's sidecar if it has one"
+                    "check the name with `isthmus sidecar list`, and the log of the workload's sidecar if it has one"
                         .to_owned(),
                 ),
             };
@@ -205,7 +210,8 @@ impl Facts<'_> {
         let address = caller.address;
         let silent = caller.silent_for_ms.map(|silence| format!("has been silent for {}", span(silence)));
         // Those that tell their version also answer probes.
-        let unanswered = (caller.version.is_some() && self.probed.is_none()).then(|| "does not answer".to_owned());
+        let unanswered =
+            (caller.version.is_some() && self.dry_run_result.is_none()).then(|| "does not answer".to_owned());
         if let Some(problem) = silent.or(unanswered) {
             return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart(caller));
         }
@@ -236,10 +242,10 @@ impl Facts<'_> {
         let remedy = || format!("correct the routes for {}, or create what they lead to", self.asked.to);
         self.tried(
             Cause::Route,
-            |probed| Bad(probed.reason.clone(), remedy()),
-            |probed| match probed.backend.strip_prefix(&format!("{}:", self.asked.to)) {
+            |dry_run_result| Bad(dry_run_result.reason.clone(), remedy()),
+            |dry_run_result| match dry_run_result.backend.strip_prefix(&format!("{}:", self.asked.to)) {
                 Some(_) => "to the service itself".to_owned(),
-                None => format!("a rule leads to {}", probed.backend),
+                None => format!("a rule leads to {}", dry_run_result.backend),
             },
         )
     }
@@ -253,40 +259,42 @@ impl Facts<'_> {
             .backend()
             .is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports)));
         // While nobody there answers, a probe finds no instance.
-        let fails =
-            self.probed.as_ref().is_some_and(|probed| matches!(probed.cause(), Cause::Connection | Cause::Instance));
+        let fails = self
+            .dry_run_result
+            .as_ref()
+            .is_some_and(|dry_run_result| matches!(dry_run_result.cause(), Cause::Connection | Cause::Instance));
         if fails && !has_instance && remotes().next().is_some() && remotes().all(is_down) {
             let clusters = listed(remotes().map(|remote| &remote.cluster.name));
             let gateways = remotes().flat_map(|remote| remote.cluster.gateways.values());
             let addresses = listed(gateways.map(|gateway| gateway.east_west));
             let look = if self.is_on_kubernetes { "kubectl -n isthmus-system get pods" } else { "isthmus status" };
             let remedy = format!(
-                "look there whether it runs (`{look}`) and who reaches it (`isthmus problems`), and whether {own} reaches {addresses}"
+                "look there whether it runs (`{look}`) and who reaches it (`isthmus problem list`), and whether {own} reaches {addresses}"
             );
             return Bad(format!("no gateway of {clusters} answers"), remedy);
         }
         let direct = || format!("none between: the instance is in {own}");
-        let refused = |probed: &Probed| match self.is_here(probed) {
+        let refused = |dry_run_result: &DryRunResult| match self.is_here(dry_run_result) {
             true => Good(direct()),
             false => Bad(
-                format!("{}: {}", probed.cluster, probed.reason),
+                format!("{}: {}", dry_run_result.cluster, dry_run_result.reason),
                 format!(
                     "check that the gateway of {} runs, and that the caller reaches {}",
-                    probed.cluster, probed.upstream
+                    dry_run_result.cluster, dry_run_result.upstream
                 ),
             ),
         };
-        self.tried(Cause::Connection, refused, |probed| match self.is_here(probed) {
+        self.tried(Cause::Connection, refused, |dry_run_result| match self.is_here(dry_run_result) {
             true => direct(),
-            false => format!("{} answers at {}", probed.cluster, probed.upstream),
+            false => format!("{} answers at {}", dry_run_result.cluster, dry_run_result.upstream),
         })
     }
 
     /// Why both sides do not trust each other: a clock, or a certificate that has expired. The reason that the probe gives if neither is known.
-    fn distrust(&self, probed: &Probed) -> Finding {
+    fn distrust(&self, dry_run_result: &DryRunResult) -> Finding {
         let by_ntp = || "set that machine's clock, and keep it right: `timedatectl set-ntp true`".to_owned();
         let clocks = self.now.clocks_apart();
-        if let Some((cluster, ahead)) = clocks.iter().find(|(cluster, _)| cluster.as_str() == probed.cluster) {
+        if let Some((cluster, ahead)) = clocks.iter().find(|(cluster, _)| cluster.as_str() == dry_run_result.cluster) {
             return Bad(format!("the clock of {cluster}'s gateway is {} this gateway's", apart(*ahead)), by_ntp());
         }
         let is_callee = |proxy: &Proxy| {
@@ -303,14 +311,15 @@ impl Facts<'_> {
                 return Bad(text, self.restart(proxy));
             }
         }
-        let remedy = "compare the certificates (`isthmus proxies`, `isthmus ca status`) and the clocks of both sides";
-        Bad(probed.reason.clone(), remedy.to_owned())
+        let remedy =
+            "compare the certificates (`isthmus sidecar list`, `isthmus ca show`) and the clocks of both sides";
+        Bad(dry_run_result.reason.clone(), remedy.to_owned())
     }
 
     fn identity(&self) -> Finding {
         let ends = self.callers.first().and_then(|caller| caller.certificate_ends);
         let left = ends.map(|ends| ends.0.saturating_sub(self.now.now.0));
-        let refused = |probed: &Probed| self.distrust(probed);
+        let refused = |dry_run_result: &DryRunResult| self.distrust(dry_run_result);
         self.tried(Cause::Identity, refused, |_| {
             let left = left.map(|left| format!("; the caller's certificate is valid for {}", span(left)));
             format!("both sides trust each other{}", left.unwrap_or_default())
@@ -318,27 +327,28 @@ impl Facts<'_> {
     }
 
     fn policy(&self) -> Finding {
-        let denied = |probed: &Probed| {
-            let text = format!("{}: {}", probed.cluster, probed.reason);
-            if probed.status == NO_TOKEN {
+        let denied = |dry_run_result: &DryRunResult| {
+            let text = format!("{}: {}", dry_run_result.cluster, dry_run_result.reason);
+            if dry_run_result.status == NO_TOKEN {
                 return Bad(text, "send a token that the service accepts: this probe has none".to_owned());
             }
             let domain = self.now.snapshot.site.trust_domain();
             let workload = self.callers.first().and_then(|caller| caller.workload.parse().ok());
             let principal = SpiffeId::workload(domain, workload.unwrap_or_else(|| self.asked.from.clone())).to_string();
             let principal = principal.strip_prefix("spiffe://").unwrap_or(&principal);
-            let policy = probed.reason.split_once("AuthorizationPolicy ").and_then(|(_, name)| name.split(' ').next());
+            let policy =
+                dry_run_result.reason.split_once("AuthorizationPolicy ").and_then(|(_, name)| name.split(' ').next());
             let edit = match policy.and_then(|name| NamespacedName::try_from(name.to_owned()).ok()) {
                 Some(policy) if self.is_on_kubernetes => {
                     format!(": `kubectl -n {} edit authorizationpolicy {}`", policy.namespace, policy.name)
                 }
                 _ => String::new(),
             };
-            Bad(text, format!("in {}, let the policies allow the principal {principal}{edit}", probed.cluster))
+            Bad(text, format!("in {}, let the policies allow the principal {principal}{edit}", dry_run_result.cluster))
         };
         let port = |service: &Service| service.port(self.asked.port?).map(|port| port.protocol);
         let is_tcp = self.called().and_then(port) == Some(AppProtocol::Tcp);
-        self.tried(Cause::Policy, denied, |probed| match probed.status {
+        self.tried(Cause::Policy, denied, |dry_run_result| match dry_run_result.status {
             DEPENDS => "allowed, if the service agrees that decides about such requests: it was not asked".to_owned(),
             _ if is_tcp => "the connection is allowed".to_owned(),
             _ => format!("{} {} is allowed", self.asked.method, self.asked.path),
@@ -357,23 +367,23 @@ impl Facts<'_> {
             });
             listed(here.into_iter().chain(there))
         };
-        let refused = |probed: &Probed| {
-            if probed.upstream.is_empty() {
+        let refused = |dry_run_result: &DryRunResult| {
+            if dry_run_result.upstream.is_empty() {
                 let service = self.backend().map_or(&self.asked.to, |service| &service.name);
-                let remedy = format!("start one, or see why none is ready: `isthmus endpoints {service}`");
+                let remedy = format!("start one, or see why none is ready: `isthmus service show {service}`");
                 return Bad(format!("no instance is ready: {}", ready()), remedy);
             }
             let remedy = "check that the application runs, and listens on the port that the Service names";
-            Bad(probed.reason.clone(), remedy.to_owned())
+            Bad(dry_run_result.reason.clone(), remedy.to_owned())
         };
-        match &self.probed {
-            Some(probed) if probed.cause() == Cause::Connection && self.is_here(probed) => {
-                let remedy = format!("check that the instance at {} and its sidecar run", probed.upstream);
-                Bad(probed.reason.clone(), remedy)
+        match &self.dry_run_result {
+            Some(dry_run_result) if dry_run_result.cause() == Cause::Connection && self.is_here(dry_run_result) => {
+                let remedy = format!("check that the instance at {} and its sidecar run", dry_run_result.upstream);
+                Bad(dry_run_result.reason.clone(), remedy)
             }
-            _ => self.tried(Cause::Instance, refused, |probed| match self.asked.send {
-                true => format!("it answered {} in {} ms", probed.status, probed.took),
-                false => format!("it takes connections; all this took {} ms", probed.took),
+            _ => self.tried(Cause::Instance, refused, |dry_run_result| match self.asked.send {
+                true => format!("it answered {} in {} ms", dry_run_result.status, dry_run_result.took),
+                false => format!("it takes connections; all this took {} ms", dry_run_result.took),
             }),
         }
     }

@@ -1,6 +1,6 @@
 //! GET requests of the gateway to servers outside: one a connection, with bounds.
 
-pub(crate) mod kept;
+pub(crate) mod cache;
 pub(crate) mod problems;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -81,7 +81,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let headers = [(ACCEPT, "application/json".to_owned())];
-    text(ask_over(stream, authority, (target, &headers), len_max).await?)
+    text(ask_over(stream, authority, target, &headers, len_max).await?)
 }
 
 /// The text of an answer.
@@ -95,7 +95,8 @@ pub(crate) fn text(response: Response<Bytes>) -> Result<String, GetError> {
 async fn ask_over<S>(
     stream: S,
     authority: &Authority,
-    (target, headers): (&str, &[(HeaderName, String)]),
+    target: &str,
+    headers: &[(HeaderName, String)],
     len_max: usize,
 ) -> Result<Response<Bytes>, GetError>
 where
@@ -161,6 +162,6 @@ impl Outside {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| malformed())?;
         let stream = self.tls.connect(name, TcpStream::connect(&outside[..]).await?).await?;
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
-        Ok(ask_over(stream, authority, (target, headers), len_max).await?)
+        Ok(ask_over(stream, authority, target, headers, len_max).await?)
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use ipnet::IpNet;
-use isthmus_config::Ingress;
+use isthmus_config::{GatewayConfig, Ingress};
 use isthmus_identity::{PublicCertificates, Reading};
 use isthmus_model::rules::http::Scheme;
 use isthmus_proxy::DataPlane;
@@ -17,6 +17,21 @@ use isthmus_proxy::net::accept::patiently;
 use isthmus_proxy::net::preface::LoadBalancers;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+/// The networks of the proxies in front of the ingress.
+#[derive(Clone, Copy)]
+pub struct Proxies<'a> {
+    /// Load balancers that send a PROXY header.
+    pub load_balancers: &'a [IpNet],
+    /// Proxies whose `X-Forwarded-*` fields are kept.
+    pub trusted: &'a [IpNet],
+}
+
+impl<'a> Proxies<'a> {
+    pub(crate) fn of(config: &'a GatewayConfig) -> Self {
+        Self { load_balancers: &config.proxy_protocol.ingress, trusted: &config.trusted_proxies }
+    }
+}
 
 /// How often the certificates' files are looked at. A renewed one is there weeks before the old one ends.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -30,7 +45,7 @@ type Stamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 /// Certificates that cannot be used, or an address that cannot be listened on.
 pub async fn start(
     config: &Ingress,
-    (load_balancers, trusted_proxies): (&[IpNet], &[IpNet]),
+    proxies: Proxies<'_>,
     plane: &DataPlane,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
@@ -48,7 +63,7 @@ pub async fn start(
         has_usual_ports: false,
         idle_timeout: config.stream_idle_timeout,
     };
-    listen(addresses, &certificates, (load_balancers, trusted_proxies), plane, tasks, shutdown).await?;
+    listen(addresses, &certificates, proxies, plane, tasks, shutdown).await?;
     let (directory, shutdown) = (config.certificates.clone(), shutdown.clone());
     tasks.spawn(async move { shutdown.run_until_cancelled(follow(directory, certificates, stamps)).await });
     Ok(())
@@ -67,7 +82,7 @@ pub(crate) struct Addresses {
 pub(crate) async fn listen(
     Addresses { https, http, has_usual_ports, idle_timeout }: Addresses,
     certificates: &PublicCertificates,
-    (load_balancers, trusted_proxies): (&[IpNet], &[IpNet]),
+    proxies: Proxies<'_>,
     plane: &DataPlane,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
@@ -76,14 +91,14 @@ pub(crate) async fn listen(
     let clear = http.map(|address| (address, Scheme::Http, Security::None));
     for (address, scheme, security) in [secure].into_iter().chain(clear) {
         let bind = async || {
-            let load_balancers = Arc::new(LoadBalancers::new(load_balancers, "proxy_protocol.ingress"));
+            let load_balancers = Arc::new(LoadBalancers::new(proxies.load_balancers, "proxy_protocol.ingress"));
             BoundListener::bind(
                 address,
                 plane.clone(),
                 Role::Ingress { security: security.clone(), load_balancers, idle_timeout },
             )
         };
-        let mut listener = patiently(bind).await.context("ingress")?.trusting(trusted_proxies.to_vec());
+        let mut listener = patiently(bind).await.context("ingress")?.trusting(proxies.trusted.to_vec());
         if has_usual_ports {
             listener = listener.called_at(scheme.default_port());
         }

@@ -39,14 +39,14 @@ async fn date_problems(state: AdminState) {
 type Work = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Has the data plane log and trace as `Telemetry` objects for all workloads, and those for the ingress, say.
-async fn follow_settings(usual: Settings, state: AdminState, plane: DataPlane) {
+async fn follow_settings(defaults: Settings, state: AdminState, plane: DataPlane) {
     let mut view: watch::Receiver<Arc<View>> = state.snapshots;
     let own = state.config.listen.east_west.ip();
     loop {
         let current = view.borrow_and_update().clone();
         let targets = [PolicyTarget::Workload(None, own), PolicyTarget::Ingress(&[])];
-        let objects = targets.into_iter().flat_map(|target| current.telemetry_about(target));
-        plane.telemetry().follow(Arc::new(usual.with(objects)));
+        let objects = targets.into_iter().flat_map(|target| current.telemetry_for(target));
+        plane.telemetry().follow(Arc::new(defaults.with(objects)));
         if view.changed().await.is_err() {
             return;
         }

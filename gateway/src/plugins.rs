@@ -29,7 +29,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::fetch::kept::{Event, Kept};
+use crate::fetch::cache::{Event, FetchCache};
 use crate::fetch::problems::{FetchProblems, Problem};
 use crate::fetch::{FetchError, GetError, Outside, Servers, connector};
 
@@ -79,7 +79,7 @@ pub(crate) fn resolved(
     shutdown: &CancellationToken,
 ) -> (watch::Receiver<Arc<LocalCatalog>>, Programs) {
     let programs = Programs::default();
-    let (digests, lengths) = (Kept::new(None), BTreeMap::new());
+    let (digests, lengths) = (FetchCache::new(None), BTreeMap::new());
     let mut fetcher =
         Fetcher { catalog, places, digests, lengths, outside: None, programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
@@ -129,7 +129,7 @@ struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: Places,
     /// By key.
-    digests: Kept<Program>,
+    digests: FetchCache<Program>,
     /// The lengths of programs that were fetched, by key, also of those for which there is no room.
     lengths: BTreeMap<String, usize>,
     outside: Option<Outside>,

@@ -128,7 +128,7 @@ impl Gauges {
         let applied = gauge("registry_applied_index", "Last entry applied here");
         let help = "Seconds since a quorum last stood behind what this gateway knows; 0 while one does";
         let stale_seconds = gauge("registry_stale_seconds", help);
-        let help = "Problems in replicating the registry with other gateways; see `isthmus problems`";
+        let help = "Problems in replicating the registry with other gateways; see `isthmus problem list`";
         let registry_problems = gauge("registry_problems", help);
         let help = "Seconds since the Kubernetes API stopped answering; 0 while it answers";
         let services_stale_seconds = gauge("services_stale_seconds", help);

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::fetch::kept::{Event, Kept};
+use crate::fetch::cache::{Event, FetchCache};
 use crate::fetch::problems::{FetchProblems, Problem};
 use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, Servers, connector, text};
 
@@ -37,7 +37,7 @@ pub(crate) fn resolved(
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> watch::Receiver<Arc<LocalCatalog>> {
-    let issuers = Kept::new(Some(FETCH_EVERY));
+    let issuers = FetchCache::new(Some(FETCH_EVERY));
     let mut fetcher = Fetcher { catalog, servers, issuers, outside: None, problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
@@ -49,7 +49,7 @@ pub(crate) fn resolved(
 struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     servers: Servers,
-    issuers: Kept<Arc<[Jwk]>>,
+    issuers: FetchCache<Arc<[Jwk]>>,
     /// Made when it is needed first: it has all roots that the machine trusts.
     outside: Option<Outside>,
     problems: FetchProblems,

@@ -35,7 +35,7 @@ use isthmus_model::registry::token::Digest;
 use isthmus_model::view::{Site, View};
 use modules::Attachment;
 pub use modules::GatewayModules;
-pub use observe::ProbeRequest;
+pub use observe::DryRunRequest;
 pub use plaintext::PlaintextClients;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -162,7 +162,7 @@ pub struct AgentHandle {
     /// What is counted of limits for the whole federation, which the gateway divides.
     pub limits: FederatedLimits,
     /// What the gateway asks to try.
-    pub probes: watch::Receiver<ProbeRequest>,
+    pub dry_runs: watch::Receiver<DryRunRequest>,
     /// Fetches the programs of plug-ins.
     pub modules: GatewayModules,
 }
@@ -208,7 +208,7 @@ pub struct Agent {
     demand: mpsc::Receiver<LookupKey>,
     plaintext: mpsc::Receiver<IpAddr>,
     limits: FederatedLimits,
-    probes: watch::Sender<ProbeRequest>,
+    dry_runs: watch::Sender<DryRunRequest>,
     attachment: watch::Sender<Attachment>,
     metrics: Arc<Metrics>,
     published: watch::Sender<Arc<View>>,
@@ -239,7 +239,7 @@ impl Agent {
         let (published, view) = watch::channel(Arc::new(views::blank(site.clone())));
         let (demand, questions) = mpsc::channel(DEMAND_LEN);
         let (plaintext, reports) = PlaintextClients::new();
-        let (limits, (probes, asked)) = (FederatedLimits::default(), watch::channel(None));
+        let (limits, (dry_runs, asked)) = (FederatedLimits::default(), watch::channel(None));
         let (attachment, modules) = watch::channel(None);
         let (since, identity, changed) = (SystemTime::now(), LiveIdentity::new(), Arc::new(Notify::new()));
         identity_file::load(&config, &identity);
@@ -257,7 +257,7 @@ impl Agent {
             demand: questions,
             plaintext: reports,
             limits: limits.clone(),
-            probes,
+            dry_runs,
             attachment,
             metrics,
             published,
@@ -280,7 +280,7 @@ impl Agent {
             state: watched,
             plaintext,
             limits,
-            probes: asked,
+            dry_runs: asked,
             modules: GatewayModules(modules),
         }
     }

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 use tracing_subscriber::filter::Targets;
 
 use crate::agent::{Agent, AgentHandle};
+use crate::app_health::AppHealthChecks;
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::listeners::{BoundListener, ClientSources, Role};
@@ -29,7 +30,6 @@ use crate::log;
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, patiently};
 use crate::net::unix;
-use crate::probes::Probes;
 use crate::redirect::{self, RedirectArgs};
 use crate::status::StatusListener;
 use crate::workload_api::WorkloadApi;
@@ -198,7 +198,7 @@ impl Sidecar {
         let mut registry = Registry::default();
         let metrics = Arc::new(Metrics::register(&mut registry));
         let mut workload = config.workload();
-        let probes = Probes { application: Some(config.application_address), by_name: config.probes };
+        let probes = AppHealthChecks { application: Some(config.application_address), by_name: config.probes };
         let agent_shutdown = CancellationToken::new();
         let agent = Agent::start(config.agent, metrics.clone(), agent_shutdown.clone());
         // The agent has not run yet; it is dropped if an address is taken.
@@ -210,7 +210,7 @@ impl Sidecar {
             Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
         let outbound = BoundListener::bind(config.outbound, plane.clone(), role);
         let outbound = outbound.map_err(failed("outbound"))?;
-        let status = match StatusListener::bind(config.metrics, (metrics, registry), agent.state.clone(), probes) {
+        let status = match StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), probes) {
             Ok(status) => Some(status),
             Err(error) if config.metrics_optional => {
                 warn!(address = %config.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
@@ -299,8 +299,9 @@ impl Sidecar {
         let extending = plane.run_plugins(Arc::new(self.agent.modules.clone()), MEMORY_MAX, all);
         let extending = Box::pin(drained.run_until_cancelled(extending));
         let exporting = Box::pin(plane.export_spans(drained.clone().cancelled_owned()));
-        let probing =
-            Box::pin(drained.run_until_cancelled(plane.answer_probes(self.agent.probes.clone(), self.is_redirected)));
+        let probing = Box::pin(
+            drained.run_until_cancelled(plane.answer_dry_runs(self.agent.dry_runs.clone(), self.is_redirected)),
+        );
         tokio::join!(Box::pin(listeners), status, Box::pin(workload_api), exporting, probing, extending);
         plane.telemetry().finish();
     }

@@ -45,12 +45,12 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 pub use workload_api::WorkloadApiConfig;
 
 use crate::agent::AgentConfig;
+use crate::app_health::AppHealthCheck;
 use crate::listeners::OutboundPolicy;
 use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use crate::observe::peer::WorkloadNames;
 use crate::pipeline::authorize::{Inbound, Workload};
 use crate::pipeline::identify::SETTING as SOURCES;
-use crate::probes::Probe;
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
@@ -98,7 +98,7 @@ pub struct SidecarConfig {
     /// Gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
     /// The kubelet's probes of the application, by container and kind.
-    pub probes: BTreeMap<String, Probe>,
+    pub probes: BTreeMap<String, AppHealthCheck>,
     /// How long requests may finish after a signal.
     pub drain: Duration,
     /// The log filter.
@@ -219,11 +219,11 @@ fn application_address(text: &str, own: Option<IpAddr>) -> Result<IpAddr, &'stat
     address.filter(is_here).ok_or("write a loopback address, or the workload_address itself")
 }
 
-fn probe(section: &mut Section<'_>) -> Option<Probe> {
+fn probe(section: &mut Section<'_>) -> Option<AppHealthCheck> {
     let port = section.required("port", number);
     let (path, grpc) = (section.value("path", text), section.value("grpc", text));
     let headers = section.pairs("headers");
-    Some(Probe { port: port?, path, grpc, headers })
+    Some(AppHealthCheck { port: port?, path, grpc, headers })
 }
 
 fn drain(text: &str) -> Result<Duration, String> {

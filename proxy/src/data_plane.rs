@@ -285,7 +285,7 @@ impl DataPlane {
     }
 
     /// The service at `host`:`port`; asks the gateway and waits when the view is partial. Returns
-    /// [`Lookup::Unasked`] only without an answer within [`ANSWER_WITHIN`].
+    /// [`Lookup::NotRequested`] only without an answer within [`ANSWER_WITHIN`].
     pub async fn find_host(&self, host: &str, port: u16) -> Lookup {
         // Only a name without a dot depends on the caller.
         let own = if host.contains('.') { None } else { self.identity().id() };
@@ -306,7 +306,7 @@ impl DataPlane {
     async fn find(&self, patience: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
         let found = look(&self.view());
         match (&found, &self.0.demand) {
-            (Lookup::Unasked(_), Some(demand)) => {
+            (Lookup::NotRequested(_), Some(demand)) => {
                 let answer = Box::pin(tokio::time::timeout(patience, self.ask(demand, look)));
                 answer.await.unwrap_or(found)
             }
@@ -321,7 +321,7 @@ impl DataPlane {
         loop {
             let current = view.borrow_and_update().clone();
             let found = look(&current);
-            let Lookup::Unasked(question) = &found else { return found };
+            let Lookup::NotRequested(question) = &found else { return found };
             if asked.as_ref() != Some(question) {
                 if demand.send(question.clone()).await.is_err() {
                     return found;

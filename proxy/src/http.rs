@@ -11,8 +11,8 @@ pub mod idle;
 mod interim;
 pub mod replay;
 pub mod reply;
-pub mod rest;
 pub mod server;
+pub mod unsent;
 pub mod upgrade;
 
 pub use body::{Body, Received};

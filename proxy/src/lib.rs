@@ -8,6 +8,7 @@
 
 pub mod agent;
 pub mod app;
+pub mod app_health;
 pub mod config;
 pub mod data_plane;
 pub mod fair_queue;
@@ -17,12 +18,11 @@ pub mod log;
 pub mod metrics;
 pub mod net;
 pub mod observe;
+mod on_wake;
 pub mod pipeline;
 pub mod plugins;
-pub mod probes;
 mod rate_limit;
 pub mod redirect;
-mod seldom;
 mod status;
 pub mod upstream;
 pub mod workload_api;

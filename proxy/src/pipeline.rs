@@ -18,6 +18,7 @@ pub mod classify;
 mod connection;
 mod cors;
 pub(crate) mod departures;
+pub mod dry_run;
 mod enter;
 mod export;
 mod ext_proc;
@@ -31,7 +32,6 @@ pub(crate) mod listener;
 mod observe;
 pub(crate) mod passthrough;
 pub(crate) mod plaintext;
-pub mod probe;
 mod read;
 pub(crate) mod resolve;
 pub(crate) mod respond;
@@ -144,12 +144,25 @@ async fn call(
         Destination::External(external) => {
             record.set_external(external.name.clone(), external.addresses.first());
             if exchange.is_connect {
-                let to = (&external.addresses[..], AppProtocol::Tcp);
-                return Box::pin(tunnel::connect_to_address(connection, to, exchange, record.pair())).await;
+                return Box::pin(tunnel::connect_to_address(
+                    connection,
+                    &external.addresses,
+                    AppProtocol::Tcp,
+                    exchange,
+                    record.pair(),
+                ))
+                .await;
             }
             let host = || external.host.clone();
-            let to = (&external.addresses[..], external.protocol, external.tls.as_ref());
-            return Box::pin(forward::to_application(connection, to, exchange, &host)).await;
+            return Box::pin(forward::to_application(
+                connection,
+                &external.addresses,
+                external.protocol,
+                external.tls.as_ref(),
+                exchange,
+                &host,
+            ))
+            .await;
         }
     };
     record.set_service(&called.service.name, called.port.port);
@@ -172,7 +185,7 @@ async fn call(
     // What the client speaks to a port that is known to speak HTTP/1 says nothing about another one.
     exchange.prefers_http2 &= called.port.protocol != AppProtocol::Http || is_grpc(exchange.request.headers());
     let port = CalledPort { extent: called.extent, port };
-    follow(connection, matched, (port, Some(&called)), exchange, record).await
+    follow(connection, matched, port, Some(&called), exchange, record).await
 }
 
 /// Writes the path as it was judged, and asks the services that have to permit the request too.
@@ -222,7 +235,8 @@ fn apply<'a, 'h>(
 async fn follow(
     connection: &Connection,
     matched: Matched<'_>,
-    (called, called_service): (CalledPort, Option<&ServiceDestination>),
+    called: CalledPort,
+    called_service: Option<&ServiceDestination>,
     exchange: &mut Exchange,
     record: &mut Record,
 ) -> Result<Response<Body>, Error> {
@@ -277,8 +291,8 @@ async fn land(
     exchange: &mut Exchange,
     record: &mut Record,
 ) -> Result<Response<Body>, Error> {
-    record.is_probe = probe::arrives(&connection.scope, &mut exchange.request)?;
-    if !record.is_probe {
+    record.is_dry_run = dry_run::arrives(&connection.scope, &mut exchange.request)?;
+    if !record.is_dry_run {
         let port = authorize::application_port(connection, &exchange.request);
         extend::begin_for_workload(connection, exchange, port);
     }
@@ -290,12 +304,12 @@ async fn land(
         return Ok(reply);
     }
     let endpoints = authorize_landing(connection, exchange, record)?;
-    if record.is_probe {
-        return Box::pin(probe::answer(&connection.plane, &endpoints)).await;
+    if record.is_dry_run {
+        return Box::pin(dry_run::answer(&connection.plane, &endpoints)).await;
     }
     let LocalEndpoints { addresses, protocol, tls, permitted } = endpoints;
     if exchange.is_connect {
-        return Box::pin(tunnel::connect_to_address(connection, (&addresses, protocol), exchange, record.pair())).await;
+        return Box::pin(tunnel::connect_to_address(connection, &addresses, protocol, exchange, record.pair())).await;
     }
     record.set_application(addresses[0]);
     exchange.introduce(connection);
@@ -318,8 +332,8 @@ async fn land(
         Scope::Session(session, _) => session.service.host(),
         _ => addresses[0].to_string(),
     };
-    let to = (&addresses[..], protocol, tls.as_ref());
-    let mut response = Box::pin(forward::to_application(connection, to, exchange, &host)).await?;
+    let mut response =
+        Box::pin(forward::to_application(connection, &addresses, protocol, tls.as_ref(), exchange, &host)).await?;
     ext_authz::add(response.headers_mut(), &added);
     Ok(response)
 }

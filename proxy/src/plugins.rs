@@ -135,12 +135,12 @@ impl Running {
 }
 
 /// A plug-in whose process is kept. It ends after this is dropped, when its last request is over.
-struct Kept {
+struct Supervised {
     running: Arc<Running>,
     _wanted: DropGuard,
 }
 
-impl Kept {
+impl Supervised {
     fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>) -> Self {
         let (publish, state) = watch::channel(State::Starting);
         let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), state });
@@ -153,8 +153,8 @@ impl Kept {
 /// A plug-in in the version that serves, and the one that is to follow.
 struct Versions {
     /// `None`: it is new, and requests go on without it until it is ready or has failed.
-    present: Option<Kept>,
-    next: Option<Kept>,
+    present: Option<Supervised>,
+    next: Option<Supervised>,
 }
 
 impl Plugins {
@@ -228,7 +228,7 @@ impl Versions {
     /// Has the next version take over, if it is ready. One that fails does only if there is no other.
     fn turn(&mut self) {
         let is_new = self.present.is_none();
-        let takes_over = |next: &mut Kept| match next.running.state() {
+        let takes_over = |next: &mut Supervised| match next.running.state() {
             State::Ready { .. } => true,
             State::Failed(_) => is_new,
             State::Starting => false,
@@ -240,7 +240,7 @@ impl Versions {
 
     /// Returns when one of them starts, ends or fails, from when this is called.
     fn changed(&self) -> impl Future<Output = ()> + Unpin + use<> {
-        let changed = |kept: &Kept| {
+        let changed = |kept: &Supervised| {
             let mut state = kept.running.state.clone();
             state.mark_unchanged();
             async move {
@@ -282,7 +282,7 @@ impl Launcher {
                     is_wanted
                 });
                 for (name, plugin) in &wanted {
-                    let start = || Kept::start(self, name, plugin);
+                    let start = || Supervised::start(self, name, plugin);
                     let Some(versions) = kept.get_mut(name) else {
                         let (present, next) = if is_known { (None, Some(start())) } else { (Some(start()), None) };
                         kept.insert(name.clone(), Versions { present, next });

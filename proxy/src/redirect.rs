@@ -18,7 +18,7 @@ const LINK_LOCAL: [&str; 2] = ["169.254.0.0/16", "fe80::/10"];
 
 /// What to redirect.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, after_long_help = format!("{FORMER_SPELLINGS}\n\n{EXAMPLES}"))]
 pub struct RedirectArgs {
     /// Redirect all TCP connections, in and out: for a pod or container of its own
     #[arg(long, conflicts_with = "port")]
@@ -42,11 +42,11 @@ pub struct RedirectArgs {
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
     pub skip_port: Vec<u16>,
     /// Remove the rules
-    #[arg(long, exclusive = true)]
-    pub remove: bool,
+    #[arg(long, alias = "remove", exclusive = true)]
+    pub undo: bool,
     /// Print the rules and change nothing
-    #[arg(long)]
-    pub print: bool,
+    #[arg(long, alias = "print")]
+    pub dry_run: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -57,7 +57,12 @@ Examples:
   isthmus-proxy redirect --to 10.11.0.0/16 --port 9080 --uid isthmus-sidecar
   # In a pod
   isthmus-proxy redirect --all
-  isthmus-proxy redirect --remove";
+  isthmus-proxy redirect --undo";
+
+const FORMER_SPELLINGS: &str = "\
+Former spellings:
+  --print   for --dry-run
+  --remove  for --undo";
 
 /// A user as it can stand in a rule.
 fn user(text: &str) -> Result<String, &'static str> {
@@ -72,13 +77,13 @@ fn user(text: &str) -> Result<String, &'static str> {
 /// What is missing, or what `nft` said.
 pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     let rules = match args {
-        RedirectArgs { remove: true, .. } => format!("table {TABLE}\ndelete table {TABLE}\n"),
+        RedirectArgs { undo: true, .. } => format!("table {TABLE}\ndelete table {TABLE}\n"),
         RedirectArgs { all: false, to, port, .. } if to.is_empty() && port.is_empty() => {
             anyhow::bail!("what is to be redirected? Give --to and --port, or --all in a pod")
         }
         args => rules(args),
     };
-    if args.print {
+    if args.dry_run {
         return Ok(io::stdout().write_all(rules.as_bytes())?);
     }
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::agent::AgentState;
+use crate::app_health::AppHealthChecks;
 use crate::http::server::Answering;
 use crate::http::{Body, Received, h1};
 use crate::metrics::Metrics;
@@ -27,7 +28,6 @@ use crate::metrics::exposition::expose;
 use crate::net::accept::accept_each;
 use crate::net::limits::{ConnectionLimit, Limits};
 use crate::net::socket::{Prefixed, Stream};
-use crate::probes::Probes;
 
 /// Concurrent connections: a scraper, a prober, a person, and many times as many. Above it, the oldest is closed, so that
 /// silent clients cannot lock others out.
@@ -43,16 +43,17 @@ pub(super) struct StatusListener {
     registry: Registry,
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
-    probes: Probes,
+    probes: AppHealthChecks,
 }
 
 impl StatusListener {
     /// Binds, and adds the agent's state to `registry`.
     pub(super) fn bind(
         address: SocketAddr,
-        (metrics, mut registry): (Arc<Metrics>, Registry),
+        metrics: Arc<Metrics>,
+        mut registry: Registry,
         state: watch::Receiver<AgentState>,
-        probes: Probes,
+        probes: AppHealthChecks,
     ) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -105,7 +106,7 @@ struct Status {
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
     draining: CancellationToken,
-    probes: Probes,
+    probes: AppHealthChecks,
 }
 
 impl Status {
@@ -212,9 +213,10 @@ mod tests {
         let (agent, watched) = watch::channel(state(0));
         let (draining, shutdown) = (CancellationToken::new(), CancellationToken::new());
         let mut registry = Registry::default();
-        let exposed = (Arc::new(Metrics::register(&mut registry)), registry);
+        let metrics = Arc::new(Metrics::register(&mut registry));
         let bound =
-            StatusListener::bind(([127, 0, 0, 1], 0).into(), exposed, watched, Probes::default()).expect("a port");
+            StatusListener::bind(([127, 0, 0, 1], 0).into(), metrics, registry, watched, AppHealthChecks::default())
+                .expect("a port");
         let address = bound.local_addr();
         let serving = tokio::spawn(bound.serve(draining.clone(), shutdown.clone()));
 

@@ -3,8 +3,8 @@
 pub mod application;
 pub mod balance;
 pub mod dial;
-pub mod kept;
 pub(crate) mod over_tls;
+pub mod pool;
 pub(crate) mod private;
 pub mod session;
 mod streams;

@@ -41,7 +41,7 @@ async fn footprint() -> io::Result<Report> {
         Ok(binary) => report.below("isthmus-proxy, binary", Quantity::Bytes(binary.len()), BINARY_MAX),
         Err(_) => println!(
             "  isthmus-proxy is not beside isthmus, so that sidecars are `isthmus proxy`;\n  \
-             build it first: cargo build --release -p isthmus-proxy"
+             build it first: cargo build --profile dist -p isthmus-proxy"
         ),
     }
     report.below("sidecar, resident, largest", Quantity::Bytes(sidecar), SIDECAR_MAX);

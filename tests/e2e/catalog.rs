@@ -32,7 +32,7 @@ pub(crate) async fn problem(cluster: &Cluster, file: &str) -> Value {
     .await
 }
 
-/// `isthmus service add` by an operator, whose check says whether the application gets requests.
+/// `isthmus service create` by an operator, whose check says whether the application gets requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     let [east] = start(["us-east"]).await;

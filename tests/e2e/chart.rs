@@ -48,7 +48,7 @@ fn helm_and_install_render_the_same_objects() {
         by_helm.args(["template", "isthmus", "--namespace=isthmus-system", "--no-hooks", "--include-crds"]);
         by_helm.args(["--kube-version", VERSION]).arg(&chart);
         let mut by_install = Command::new(env!("CARGO_BIN_EXE_isthmus"));
-        by_install.args(["install", "--print"]);
+        by_install.args(["install", "--dry-run"]);
         assert_eq!(objects(by_helm.arg("--values").arg(&file)), objects(by_install.arg("--values").arg(&file)));
     }
 }

@@ -5,6 +5,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 
 use isthmus_tests::harness::wait_until;
+use isthmus_tests::skip;
 
 use crate::federation::{Cluster, SOON, copy, is_ok, port, settled};
 
@@ -53,7 +54,7 @@ const GATEWAY: [&str; 3] = ["gateway", "--config", "gateway.yaml"];
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_is_killed_while_it_founds_or_joins_goes_on_where_it_was() {
     if !can_trace() {
-        return eprintln!("SKIPPED: killing a process at its syncs needs strace");
+        return skip("killing a process at its syncs needs strace");
     }
     at_every_sync("founding", async |syncs| {
         let mut cluster = Cluster::new("us-east", "found: true");
@@ -81,7 +82,7 @@ async fn a_gateway_that_is_killed_while_it_founds_or_joins_goes_on_where_it_was(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repeated() {
     if !can_trace() {
-        return eprintln!("SKIPPED: killing a process at its syncs needs strace");
+        return skip("killing a process at its syncs needs strace");
     }
     let mut cluster = Cluster::new("us-east", "found: true");
     cluster.start(None);

@@ -8,6 +8,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
+use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -28,11 +29,11 @@ pub(crate) async fn run(program: &str, args: &[&str]) -> Option<Output> {
 /// The files `tls/NAME.key` and `tls/NAME.crt` of a cluster.
 pub(crate) async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) -> Option<()> {
     let file = |ending: &str| cluster.path(&format!("tls/{name}.{ending}")).display().to_string();
-    certify((&file("key"), &file("crt")), hosts).await
+    certify(&file("key"), &file("crt"), hosts).await
 }
 
 /// Writes a key, and a certificate for some names that is signed by itself. `None` without openssl.
-pub(crate) async fn certify((key, certificate): (&str, &str), hosts: &str) -> Option<()> {
+pub(crate) async fn certify(key: &str, certificate: &str, hosts: &str) -> Option<()> {
     let names = format!("subjectAltName={hosts}");
     let args = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"];
     let own = ["-subj", "/CN=test", "-addext", &names, "-keyout", key, "-out", certificate];
@@ -158,7 +159,7 @@ async fn curl(cluster: &Cluster, host: &str, path: &str, more: &[&str]) -> Strin
 #[tokio::test(flavor = "multi_thread")]
 async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
     let Some(edge) = edge().await else {
-        return eprintln!("SKIPPED: certificates for clients from outside need openssl");
+        return skip("certificates for clients from outside need openssl");
     };
     // An address is no name, and nothing is shown to who asks for none. Who asks with a dot behind the name, or with more behind that, is
     // shown what is valid for the name; each request's host is then held against it.
@@ -170,7 +171,7 @@ async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_from_outside_reach_services_by_routes() {
     let Some(edge) = edge().await else {
-        return eprintln!("SKIPPED: clients from outside need openssl and curl");
+        return skip("clients from outside need openssl and curl");
     };
     let east = &edge.east;
     let forged = ["-H", "X-Forwarded-For: 1.2.3.4", "-H", "X-Forwarded-Client-Cert: URI=spiffe://forged"];
@@ -239,7 +240,7 @@ async fn clients_from_outside_reach_services_by_routes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_route_passes_tls_on_unopened() {
     let Some(edge) = edge().await else {
-        return eprintln!("SKIPPED: clients from outside need openssl and curl");
+        return skip("clients from outside need openssl and curl");
     };
     let (east, host) = (&edge.east, "vault.example.net");
     fs::create_dir(east.path("vault")).expect("a directory");
@@ -267,7 +268,7 @@ async fn a_route_passes_tls_on_unopened() {
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_load_balancer_the_client_is_who_it_says() {
     let Some(edge) = edge().await else {
-        return eprintln!("SKIPPED: clients from outside need openssl and curl");
+        return skip("clients from outside need openssl and curl");
     };
     let east = &edge.east;
     balancer(east).await;
@@ -309,7 +310,7 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
         Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
     if curl(&["http://api.example.com/"]).await.is_none() {
-        return eprintln!("SKIPPED: hosts outside need curl");
+        return skip("hosts outside need curl");
     }
     wait_until(SOON, "the entry", async || {
         curl(&["http://api.example.com/"]).await.is_some_and(|a| a.contains(" 200"))

@@ -70,7 +70,7 @@ pub(crate) struct Answer {
 }
 
 /// Sends a request to a server or forward proxy. The length of a body is not said before, also if there is nothing in it.
-pub(crate) async fn ask(to: SocketAddr, (method, path): (Method, &str), header: (&str, &str), body: &str) -> Answer {
+pub(crate) async fn ask(to: SocketAddr, method: Method, path: &str, header: (&str, &str), body: &str) -> Answer {
     let stream = TcpStream::connect(to).await.expect("it listens");
     let (mut sender, connection) = client::handshake(TokioIo::new(stream)).await.expect("HTTP");
     tokio::spawn(connection);
@@ -98,7 +98,7 @@ pub(crate) async fn ask(to: SocketAddr, (method, path): (Method, &str), header: 
 }
 
 pub(crate) async fn get(to: SocketAddr, header: (&str, &str)) -> Answer {
-    ask(to, (Method::GET, "/a"), header, "").await
+    ask(to, Method::GET, "/a", header, "").await
 }
 
 /// A cluster with an application behind a sidecar, and a client.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::wait_until;
+use isthmus_tests::skip;
 use isthmus_tests::wan::RoutedWan;
 use tokio::runtime::Builder;
 
@@ -28,7 +29,7 @@ const HALVES: [[u8; 2]; 2] = [[0, 1], [2, 3]];
 fn each_half_serves_itself_one_of_them_agrees_and_together_they_agree_on_all_of_it() {
     let wan = match RoutedWan::enter(4) {
         Ok(wan) => wan,
-        Err(reason) => return eprintln!("SKIPPED: a network of namespaces needs root, ip and iptables: {reason}"),
+        Err(reason) => return skip(format!("a network of namespaces needs root, ip and iptables: {reason}")),
     };
     // In this thread, which is at the router.
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");

@@ -17,6 +17,7 @@ use std::process::Stdio;
 use std::sync::LazyLock;
 
 use isthmus_tests::harness::{Process, wait_until};
+use isthmus_tests::skip;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -38,7 +39,7 @@ pub(crate) static FROM_PYPI: LazyLock<PathBuf> = LazyLock::new(|| {
 pub(crate) fn installed<const N: usize>(names: [&str; N], how: &str) -> Option<[PathBuf; N]> {
     let missing: Vec<&str> = names.into_iter().filter(|name| on_path(name).is_none()).collect();
     if !missing.is_empty() {
-        eprintln!("SKIPPED: {} not there: {how}", missing.join(", "));
+        skip(format!("{} not there: {how}", missing.join(", ")));
         return None;
     }
     Some(names.map(|name| on_path(name).expect("it was there just now")))

@@ -19,6 +19,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use isthmus_tests::harness::{wait_for, wait_until};
+use isthmus_tests::skip;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -178,7 +179,7 @@ struct Kubernetes {
 impl Kubernetes {
     async fn given() -> Option<[Self; 2]> {
         let Ok(config) = std::env::var("ISTHMUS_TEST_KUBECONFIG") else {
-            eprintln!("SKIPPED: ISTHMUS_TEST_KUBECONFIG does not name Kubernetes clusters");
+            skip("ISTHMUS_TEST_KUBECONFIG does not name Kubernetes clusters");
             return None;
         };
         let mut contexts = Command::new("kubectl");

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use isthmus_tests::harness::{Process, Spawn, wait_for, wait_until};
+use isthmus_tests::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -55,7 +56,7 @@ async fn is_turned_away(source: Ipv4Addr, to: SocketAddr, words: &[u8]) {
 async fn through_haproxy(option: &str) {
     let east = behind("us-east");
     let Some(_balancer) = balance(&east, option).await else {
-        return eprintln!("SKIPPED: there is no haproxy to stand before a gateway");
+        return skip("there is no haproxy to stand before a gateway");
     };
     let mut clusters = [east, Cluster::new("us-west", "")];
     // The newcomer joins, follows the registry, and calls through the load balancer: it is told no other address.
@@ -92,7 +93,7 @@ async fn a_gateway_is_joined_and_called_through_haproxy_with_version_2() {
 async fn the_log_names_the_client_and_not_the_load_balancer() {
     let mut east = behind("us-east");
     let Some(_balancer) = balance(&east, "send-proxy-v2").await else {
-        return eprintln!("SKIPPED: there is no haproxy to stand before a gateway");
+        return skip("there is no haproxy to stand before a gateway");
     };
     let args = ["gateway", "--config", "gateway.yaml", "--log", "isthmus=debug"];
     east.gateway = Some(east.spawn("gateway", args));

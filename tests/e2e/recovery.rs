@@ -139,7 +139,7 @@ async fn roll_back(cluster: &mut Cluster) {
     fs::rename(cluster.path("earlier"), cluster.path("data")).expect("there");
 }
 
-/// Waits until `isthmus problems` of a gateway contains `text`.
+/// Waits until `isthmus problem list` of a gateway contains `text`.
 async fn reports(cluster: &Cluster, text: &str) {
     wait_until(SOON, &format!("{} to report: {text}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();

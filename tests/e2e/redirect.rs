@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use isthmus_tests::harness::{Netns, Spawn, wait_for};
+use isthmus_tests::skip;
 
 use crate::federation::{Cluster, host};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, TCP, manifests, sidecar};
@@ -42,7 +43,7 @@ fn application(netns: &Netns, script: &str) -> Result<String, String> {
 async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for() {
     let netns = match namespace("redirect") {
         Ok(netns) => netns,
-        Err(reason) => return eprintln!("SKIPPED: transparent redirection needs root, ip, iptables and nft: {reason}"),
+        Err(reason) => return skip(format!("transparent redirection needs root, ip, iptables and nft: {reason}")),
     };
     // Everything is inside: gateway, sidecars, application.
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
@@ -107,7 +108,7 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
 async fn what_comes_in_the_clear_is_let_in_only_where_the_workload_says_so() {
     let netns = match namespace("clear") {
         Ok(netns) => netns,
-        Err(reason) => return eprintln!("SKIPPED: transparent redirection needs root, ip and iptables: {reason}"),
+        Err(reason) => return skip(format!("transparent redirection needs root, ip and iptables: {reason}")),
     };
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);

@@ -5,12 +5,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use isthmus_tests::harness::wait_until;
+use isthmus_tests::skip;
 use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, SOON, metric, port, settled, text};
 use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, told};
 
-/// Far more than what a certificate that is due at once has, and far less than what `ca sign` gives.
+/// Far more than what a certificate that is due at once has, and far less than what `csr sign` gives.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Nobody but the owner can get at a file, or at what it is in.
@@ -217,7 +218,7 @@ async fn an_operators_own_authority_founds_and_an_unfit_one_is_refused_with_the_
     let mut east = Cluster::new("us-east", "");
     let directory = east.directory().to_owned();
     if !has_openssl(&directory).await {
-        eprintln!("SKIPPED: there is no openssl to make certificates with");
+        skip("there is no openssl to make certificates with");
         return;
     }
     make_authorities(&directory).await;

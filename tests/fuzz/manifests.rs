@@ -7,7 +7,7 @@ use bolero::check;
 use serde_json::Value;
 
 use self::bends::{Bends, corpus};
-use super::{Chunk, PROBLEMS_PER_FILE_MAX, ReadOptions, Reading, options, parse, read};
+use super::{Chunk, PROBLEMS_PER_FILE_MAX, ReadOptions, Reading, parse, read};
 use crate::object::{Object, ObjectKey};
 
 #[path = "bends.rs"]
@@ -62,7 +62,7 @@ fn keys(reading: &Reading) -> BTreeSet<ObjectKey> {
 
 /// Asserts that a single document means the same in JSON.
 fn is_the_same_in_json(text: &str) {
-    let Ok(value) = parse::<Value>(&Chunk { line: 1, text }, &options()) else { return };
+    let Ok(value) = parse::<Value>(&Chunk { line: 1, text }) else { return };
     let json = escaped(&serde_json::to_string(&value).expect("JSON"));
     let (yaml, json) = (reading(text), reading(&json));
     let without_lines = |reading: &Reading| -> Vec<(ObjectKey, Object)> {

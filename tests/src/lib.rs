@@ -11,4 +11,7 @@ pub mod harness;
 pub mod history;
 pub mod hostile;
 pub mod plugins;
+mod skip;
 pub mod wan;
+
+pub use skip::skip;

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use crate::skip;
+
 const TARGET: &str = "wasm32-unknown-unknown";
 /// Names a `cargo` that can compile for it, if the one that runs the tests cannot.
 const CARGO: &str = "ISTHMUS_TEST_WASM_CARGO";
@@ -15,17 +17,18 @@ const CARGO: &str = "ISTHMUS_TEST_WASM_CARGO";
 /// When a plug-in does not compile.
 pub fn compiled() -> Option<&'static Path> {
     static COMPILED: OnceLock<Option<PathBuf>> = OnceLock::new();
-    COMPILED.get_or_init(compile).as_deref()
+    let compiled = COMPILED.get_or_init(compile).as_deref();
+    if compiled.is_none() {
+        skip(format!("no compiler for WebAssembly: `rustup target add {TARGET}`, or name a cargo in {CARGO}"));
+    }
+    compiled
 }
 
 fn compile() -> Option<PathBuf> {
     let cargo = match env::var_os(CARGO) {
         Some(cargo) => PathBuf::from(cargo),
         None if has_target() => env::var_os("CARGO").unwrap_or_else(|| "cargo".into()).into(),
-        None => {
-            eprintln!("SKIPPED: no compiler for WebAssembly: `rustup target add {TARGET}`, or name a cargo in {CARGO}");
-            return None;
-        }
+        None => return None,
     };
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("plugins");
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/plugins");

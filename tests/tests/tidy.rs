@@ -13,6 +13,8 @@ const FILE_LINES_MAX: usize = 500;
 const MAIN_LINES_MAX: usize = 40;
 /// Names that say nothing about what is inside.
 const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager", "managers", "common", "misc"];
+/// Words that stand in for the noun with which a comment should begin.
+const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
 const ALLOWED: [(&str, &[&str]); 15] = [
     ("isthmus-model", &[]),
@@ -77,8 +79,41 @@ const ALLOWED: [(&str, &[&str]); 15] = [
     ("isthmus", &["isthmus-cli", "isthmus-gateway", "isthmus-demo"]),
     ("isthmus-tests", &[]),
 ];
-/// Folders of `federation/src`, and those whose code each may use beside its own.
-const FEDERATION: [(&str, &[&str]); 3] = [("rpc", &[]), ("raft", &["rpc"]), ("member", &["rpc", "raft"])];
+/// The floors of the large crates, from the bottom up. A module uses only modules of lower floors. ARCHITECTURE.md shows
+/// the same rows.
+const FLOORS: [(&str, &[&str]); 3] = [
+    ("federation", &["simulation", "rpc", "raft", "member", "node", "addresses exports publish signing"]),
+    (
+        "proxy",
+        &[
+            "fair_queue log on_wake rate_limit",
+            "observe plugins",
+            "metrics",
+            "net",
+            "agent http",
+            "upstream",
+            "app_health data_plane",
+            "pipeline",
+            "listeners status",
+            "config workload_api",
+            "redirect",
+            "app",
+        ],
+    ),
+    (
+        "gateway",
+        &[
+            "east_west fetch http_server ingress own_identity probe process quotas sidecars vips warnings",
+            "live plugins rotation token_keys",
+            "control peers",
+            "kube",
+            "state",
+            "backups dashboard explain own_telemetry telemetry",
+            "admin",
+            "app",
+        ],
+    ),
+];
 /// What the sidecar must stay free of: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
 
@@ -123,10 +158,9 @@ fn is_test(path: &Path) -> bool {
     path.ends_with("/tests.rs") || path.split('/').skip(1).any(|part| part == "tests" || part == "benches")
 }
 
-/// Lines before the file's own tests.
-fn lines_without_tests(path: &Path) -> usize {
-    let text = read(path);
-    text.find("#[cfg(test)]\nmod tests {").map_or(&text[..], |start| &text[..start]).lines().count()
+/// The text of a file before its own tests.
+fn without_tests(path: &Path) -> String {
+    read(path).split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().to_owned()
 }
 
 #[track_caller]
@@ -136,8 +170,10 @@ fn assert_none(offenders: &[String], rule: &str) {
 
 #[test]
 fn files_are_small() {
-    let mut counts: Vec<(usize, String)> =
-        sources().filter(|path| !is_test(path)).map(|path| (lines_without_tests(&path), short(&path))).collect();
+    let mut counts: Vec<(usize, String)> = sources()
+        .filter(|path| !is_test(path))
+        .map(|path| (without_tests(&path).lines().count(), short(&path)))
+        .collect();
     counts.sort();
     let long = counts.iter().filter(|(lines, _)| *lines > FILE_LINES_MAX);
     let long: Vec<String> = long.map(|(lines, path)| format!("{path}: {lines} lines")).collect();
@@ -232,22 +268,64 @@ fn dependencies_point_one_way() {
     assert_none(&offenders, "our crates may not depend on each other this way");
 }
 
-#[test]
-fn folders_of_the_federation_point_one_way() {
-    let offenders = sources().filter_map(|path| {
-        let short = short(&path);
-        let (folder, _) = short.strip_prefix("federation/src/")?.split_once('/')?;
-        let (_, allowed) = FEDERATION.iter().find(|(name, _)| *name == folder)?;
-        let text = read(&path);
-        let used = text.match_indices("crate::").map(|(at, path)| &text[at + path.len()..]);
-        let mut modules = used.map(|path| path.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default());
-        let other = modules.find(|module| {
-            // The simulation replaces what is beneath all of them.
-            *module != folder && *module != "simulation" && !allowed.contains(module)
-        })?;
-        Some(format!("{short} -> {other}"))
+/// The first segments of the paths in `code` that begin with `prefix`, also within braces.
+fn modules_after<'a>(prefix: &'a str, code: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_name = |c: char| c.is_alphanumeric() || c == '_';
+    let rests = code.match_indices(prefix).map(move |(at, _)| &code[at + prefix.len()..]);
+    let paths = rests.flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split(';').next().unwrap_or_default().split(',').collect(),
+        None => vec![rest],
     });
-    assert_none(&offenders.collect::<Vec<_>>(), "move what both need into the lower folder");
+    paths.filter_map(move |path| path.trim_start().split(|c| !is_name(c)).next())
+}
+
+#[test]
+fn modules_use_only_lower_floors() {
+    let mut offenders = Vec::new();
+    for (name, floors) in FLOORS {
+        let floor_of = |module: &str| floors.iter().position(|floor| floor.split(' ').any(|one| one == module));
+        for path in sources().filter(|path| !is_test(path) && !path.ends_with("fixture.rs")) {
+            let short = short(&path);
+            let Some(within) = short.strip_prefix(&format!("{name}/src/")) else { continue };
+            let own = within.split(['/', '.']).next().unwrap_or_default();
+            if own == "lib" || own == "bin" {
+                continue;
+            }
+            let Some(floor) = floor_of(own) else {
+                offenders.push(format!("{short} is on no floor"));
+                continue;
+            };
+            let text = without_tests(&path);
+            let code: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+            let (code, to_root) = (code.join("\n"), "super::".repeat(within.split('/').count()));
+            let used = modules_after("crate::", &code).chain(modules_after(&to_root, &code));
+            let above = used.filter(|used| *used != own && floor_of(used).is_none_or(|other| other >= floor));
+            offenders.extend(above.map(|used| format!("{short} -> {used}")));
+        }
+    }
+    assert_none(&offenders, "move the item that both need to a lower floor, and name it by its module");
+}
+
+#[test]
+fn the_architecture_shows_the_floors() {
+    let page = read(&root().join("ARCHITECTURE.md"));
+    let cells: BTreeSet<String> =
+        page.split(['│', '\n']).map(|cell| cell.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    let missing = FLOORS.iter().flat_map(|(_, floors)| *floors).filter(|floor| !cells.contains(**floor));
+    assert_none(&missing.map(ToString::to_string).collect::<Vec<_>>(), "draw these floors in ARCHITECTURE.md");
+}
+
+#[test]
+fn comments_begin_with_a_noun_or_a_verb() {
+    let offenders = sources().flat_map(|path| {
+        let text = read(&path);
+        let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
+        let first = lines.windows(2).filter(|pair| !pair[0].starts_with("//")).map(|pair| pair[1]);
+        let comments = lines.first().copied().into_iter().chain(first).filter(|line| line.starts_with("//"));
+        let is_vague = |line: &&str| line.split(' ').nth(1).is_some_and(|word| PRONOUNS.contains(&word));
+        comments.filter(is_vague).map(|line| format!("{}: {line}", short(&path))).collect::<Vec<_>>()
+    });
+    assert_none(&offenders.collect::<Vec<_>>(), "name the thing that the pronoun stands for");
 }
 
 /// `watch::Ref` holds a read lock. Taking a second one on the same thread deadlocks when a writer waits in between.

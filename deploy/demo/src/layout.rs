@@ -174,7 +174,7 @@ impl Layout {
     }
 
     /// The clusters that have `service`.
-    pub(super) fn homes(&self, service: &str) -> impl Iterator<Item = &Cluster> {
+    pub(super) fn local_instances(&self, service: &str) -> impl Iterator<Item = &Cluster> {
         self.clusters.iter().filter(move |cluster| cluster.workloads.iter().any(|w| w.service.name == service))
     }
 
@@ -314,8 +314,10 @@ mod tests {
     #[test]
     fn details_runs_in_one_cluster_and_what_fails_over_in_several() {
         let layout = Layout::new(Path::new("/demo"), 250);
-        for (service, homes) in [("details", 1), ("reviews", 3), ("ratings", 2), ("greeter", 2), ("productpage", 2)] {
-            assert_eq!(layout.homes(service).count(), homes, "{service}");
+        for (service, local_instances) in
+            [("details", 1), ("reviews", 3), ("ratings", 2), ("greeter", 2), ("productpage", 2)]
+        {
+            assert_eq!(layout.local_instances(service).count(), local_instances, "{service}");
         }
     }
 }

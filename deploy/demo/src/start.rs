@@ -161,7 +161,7 @@ fn knows_all(names: &[&ClusterName], viewer: &ClusterName, listed: &Clusters) ->
 /// A cluster that has `service` and is not in `offering`.
 fn missing<'a>(layout: &'a Layout, offering: &[ClusterName], service: &str) -> Option<&'a str> {
     layout
-        .homes(service)
+        .local_instances(service)
         .map(|home| &home.config.cluster)
         .find(|home| !offering.contains(home))
         .map(|home| home.as_str())

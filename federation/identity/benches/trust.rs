@@ -91,7 +91,8 @@ fn report(label: &str, figure: f64, unit: &str, met: Option<bool>) {
     println!("  {label:<64} {figure:>10.1} {unit}{verdict}");
 }
 
-fn report_both(label: &str, (ours, theirs): (Duration, Duration)) {
+fn report_both(label: &str, times: (Duration, Duration)) {
+    let (ours, theirs) = times;
     report(&format!("{label}, ours"), per_second(ours), "/s", None);
     report(&format!("{label}, the library's own"), per_second(theirs), "/s", None);
     let more = ours.as_secs_f64() / theirs.as_secs_f64() - 1.0;

@@ -85,7 +85,7 @@ impl FromStr for Recipient {
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || {
             format!(
-                "not a recipient: it is one line, {RECIPIENT_PREFIX}..., as `isthmus backup keygen` prints it; copy it whole"
+                "not a recipient: it is one line, {RECIPIENT_PREFIX}..., as `isthmus backup create-key` prints it; copy it whole"
             )
         };
         let encoded = text.trim().strip_prefix(RECIPIENT_PREFIX).ok_or_else(bad)?;

@@ -107,14 +107,14 @@ pub struct Endpoint {
 impl Endpoint {
     /// Whether the endpoint is ready and not a secondary address.
     #[must_use]
-    pub fn takes_work(&self) -> bool {
+    pub fn accepts_traffic(&self) -> bool {
         self.ready && !self.secondary
     }
 
     /// Whether the endpoint accepts new traffic on `port` and has not failed its probes there.
     #[must_use]
     pub fn answers(&self, port: u16) -> bool {
-        self.takes_work() && self.ports.contains_key(&port) && !self.silent.contains(&port)
+        self.accepts_traffic() && self.ports.contains_key(&port) && !self.silent.contains(&port)
     }
 
     /// Whether the endpoint accepts new traffic on any of `ports`, according to probes. Only HTTP ports are probed, so
@@ -125,7 +125,7 @@ impl Endpoint {
         let mut probed = ports.iter().filter(is_probed).peekable();
         match probed.peek() {
             Some(_) => probed.any(|port| self.answers(port.port)),
-            None => self.takes_work() && !self.is_silent(),
+            None => self.accepts_traffic() && !self.is_silent(),
         }
     }
 

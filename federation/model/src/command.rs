@@ -334,7 +334,7 @@ pub enum Refusal {
     },
     /// Only administrators may act on other clusters.
     #[error(
-        "cluster {origin} may do this only to itself: ask in a cluster that administers the federation (`isthmus clusters` marks them)"
+        "cluster {origin} may do this only to itself: ask in a cluster that administers the federation (`isthmus cluster list` marks them)"
     )]
     NotAdministrator {
         /// The cluster that proposed the command.
@@ -348,14 +348,14 @@ pub enum Refusal {
     },
     /// No remaining gateway could decrypt the root's key.
     #[error(
-        "cluster {cluster} is the last that keeps the root's key: let others keep it first (`isthmus ca status`, `isthmus ca keepers`)"
+        "cluster {cluster} is the last that keeps the root's key: let others keep it first (`isthmus ca show`, `isthmus ca set-keepers`)"
     )]
     LastKeeper {
         /// The last keeper.
         cluster: ClusterName,
     },
     /// An export rule does not allow this cluster to export the service.
-    #[error("cluster {origin} may not export {service}: see `isthmus exporters list`")]
+    #[error("cluster {origin} may not export {service}: see `isthmus export-rule list`")]
     NotExporter {
         /// The cluster that proposed the command.
         origin: ClusterName,
@@ -381,16 +381,16 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// There is no such cluster.
-    #[error("cluster {cluster} is not a member: see `isthmus clusters`")]
+    #[error("cluster {cluster} is not a member: see `isthmus cluster list`")]
     ClusterUnknown {
         /// The cluster.
         cluster: ClusterName,
     },
     /// The root is not one of the federation's.
-    #[error("the root is not one of the federation's: see `isthmus ca status`")]
+    #[error("the root is not one of the federation's: see `isthmus ca show`")]
     RootUnknown,
     /// The root's key is kept offline.
-    #[error("the root's key is with the operator, not in the registry: use `isthmus ca sign` where it is")]
+    #[error("the root's key is with the operator, not in the registry: use `isthmus csr sign` where it is")]
     RootOffline,
     /// Only a keeper of the root's key, or an administrator if the root is offline, may issue certificates.
     #[error("cluster {origin} does not keep the root's key")]
@@ -399,7 +399,7 @@ pub enum Refusal {
         origin: ClusterName,
     },
     /// The certificates are signed by a root other than the current issuer.
-    #[error("the certificates are not signed by the root that signs at present: see `isthmus ca status`")]
+    #[error("the certificates are not signed by the root that signs at present: see `isthmus ca show`")]
     WrongIssuer,
     /// The new root is the current root.
     #[error("this root is the federation's already")]
@@ -410,10 +410,10 @@ pub enum Refusal {
     )]
     RootRetired,
     /// Another rotation is in progress, or the rotation's state does not allow the command.
-    #[error("a rotation of the root is under way: see `isthmus ca status`, go on with `isthmus ca rotate`")]
+    #[error("a rotation of the root is under way: see `isthmus ca show`, go on with `isthmus ca rotate`")]
     RotationUnderWay,
     /// Some gateways have not completed the current phase.
-    #[error("{} gateways have not done their part yet: see `isthmus ca status`", nodes.len())]
+    #[error("{} gateways have not done their part yet: see `isthmus ca show`", nodes.len())]
     RotationWaits {
         /// These gateways.
         nodes: Vec<NodeId>,

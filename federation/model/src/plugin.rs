@@ -47,7 +47,7 @@ pub struct Plugin {
     /// Whether requests bypass the plug-in when it fails.
     pub fails_open: bool,
     /// The requests that the plug-in sees. Empty means all.
-    pub traffic: Vec<Traffic>,
+    pub traffic: Vec<PortSelector>,
 }
 
 /// A WebAssembly module.
@@ -75,7 +75,7 @@ pub enum Phase {
 
 /// Selects some of a workload's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
+pub struct PortSelector {
     /// Whether outbound requests are selected.
     pub sent: bool,
     /// Whether inbound requests are selected.
@@ -88,7 +88,7 @@ impl Plugin {
     /// Whether the plug-in sees the workload's outbound (`is_sent`) or inbound requests on `port`.
     #[must_use]
     pub fn sees(&self, is_sent: bool, port: u16) -> bool {
-        let is_meant = |traffic: &Traffic| {
+        let is_meant = |traffic: &PortSelector| {
             (if is_sent { traffic.sent } else { traffic.received })
                 && (traffic.ports.is_empty() || traffic.ports.contains(&port))
         };
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_plugin_sees_what_one_of_its_selectors_names() {
-        let traffic = |sent, received, ports: &[u16]| Traffic { sent, received, ports: ports.to_vec() };
+        let traffic = |sent, received, ports: &[u16]| PortSelector { sent, received, ports: ports.to_vec() };
         let mut plugin = Plugin {
             module: Module { url: String::new(), digest: None },
             phase: Phase::Last,

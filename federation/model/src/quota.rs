@@ -156,7 +156,7 @@ impl Count {
     }
 
     /// Refunds the last admitted request, because another limit refused it.
-    pub fn give_back(&mut self) {
+    pub fn refund(&mut self) {
         self.used = self.used.saturating_sub(1);
     }
 
@@ -205,7 +205,7 @@ impl Count {
 
     /// Call this when the data plane attaches to a gateway, also to the same one again. The gateways still count the usage that was reported
     /// before, so that only later usage is reported.
-    pub fn ask_anew(&mut self) {
+    pub fn reattach(&mut self) {
         self.before = self.reported;
     }
 
@@ -315,7 +315,7 @@ mod tests {
     fn a_refusal_tells_how_long_it_lasts() {
         let mut count = Count::new(Quota { requests: 1, period: 1_000 }, 0, 5_200);
         assert_eq!((count.take(5_200), count.take(5_300), count.take(6_000)), (Ok(()), Err(700), Ok(())));
-        count.give_back();
+        count.refund();
         assert_eq!(count.take(6_001), Ok(()));
         assert!(!count.is_over() && count.report(7_000).is_some());
     }
@@ -338,7 +338,7 @@ mod tests {
         let mut count = Count::new(Quota { requests: 1_000, period: 86_400_000 }, 0, 0);
         (0..600).for_each(|_| assert_eq!(count.take(1), Ok(())));
         assert_eq!(count.report(1_000).map(|usage| usage.used), Some(600));
-        count.ask_anew();
+        count.reattach();
         assert_eq!(count.take(2), Ok(()));
         assert_eq!(count.report(2_000).map(|usage| usage.used), Some(1));
         // The previous gateway either reports the 600 or has forgotten them.

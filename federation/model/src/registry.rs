@@ -240,7 +240,7 @@ impl Registry {
         let signature = self.check_signature(entry)?;
         let outcome = self.dispatch(entry, at)?;
         self.now = at;
-        signature.into_iter().for_each(|signature| self.note_signature(signature));
+        signature.into_iter().for_each(|(node, accepted)| self.note_signature(node, accepted));
         // A repeated redemption also returns `Admitted`, but changes nothing.
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;

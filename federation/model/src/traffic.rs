@@ -126,7 +126,7 @@ pub struct OutOfBounds {
 impl TrafficPolicy {
     /// The default, which most services share.
     #[must_use]
-    pub fn usual() -> Arc<Self> {
+    pub fn shared_default() -> Arc<Self> {
         static USUAL: LazyLock<Arc<TrafficPolicy>> = LazyLock::new(Arc::default);
         USUAL.clone()
     }

@@ -153,7 +153,7 @@ pub enum Coverage {
     },
 }
 
-/// The key of [`View::homes`]. `(address, None)` is the lower bound of a range query for an address.
+/// The key of [`View::local_instances`]. `(address, None)` is the lower bound of a range query for an address.
 pub type Home = (IpAddr, Option<ServiceName>);
 
 /// The view. Cloning it is cheap.
@@ -178,9 +178,9 @@ pub struct View {
     /// Services by virtual address.
     pub vips: OrdMap<IpAddr, ServiceName>,
     /// The services with a local instance, by the instance's address. Set only on gateways.
-    pub homes: OrdMap<Home, ()>,
+    pub local_instances: OrdMap<Home, ()>,
     /// The headless services with an instance in another cluster, by the instance's address. Set only on gateways.
-    pub homes_elsewhere: OrdMap<Home, ()>,
+    pub remote_instances: OrdMap<Home, ()>,
     /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,
     /// The local instances of each exported headless service. Set only on gateways.
@@ -231,8 +231,8 @@ impl View {
             clusters: OrdMap::new(),
             services: OrdMap::new(),
             vips: OrdMap::new(),
-            homes: OrdMap::new(),
-            homes_elsewhere: OrdMap::new(),
+            local_instances: OrdMap::new(),
+            remote_instances: OrdMap::new(),
             offered: OrdMap::new(),
             offered_instances: OrdMap::new(),
             offered_variants: OrdMap::new(),
@@ -266,14 +266,14 @@ impl View {
     /// Whether to stop sending to `cluster` through its gateway at `east_west`, because that gateway is down or has
     /// left. A gateway that announced its shutdown counts as down. `false` for an unknown cluster.
     #[must_use]
-    pub fn is_deserted(&self, cluster: &ClusterName, east_west: SocketAddr) -> bool {
+    pub fn is_gateway_down(&self, cluster: &ClusterName, east_west: SocketAddr) -> bool {
         let serves = |gateway: &Gateway| gateway.east_west == east_west && gateway.reach != Reach::Down;
         self.clusters.get(cluster).is_some_and(|cluster| !cluster.gateways.values().any(serves))
     }
 
     /// Whether the instance with this sidecar in another cluster has stopped serving `service`.
     #[must_use]
-    pub fn has_lost(&self, sidecar: SidecarId, cluster: &ClusterName, service: &ServiceName) -> bool {
+    pub fn is_sidecar_gone(&self, sidecar: SidecarId, cluster: &ClusterName, service: &ServiceName) -> bool {
         let remotes = self.services.get(service).into_iter().flat_map(|service| &service.remotes);
         let mut there = remotes.filter(|remote| remote.cluster.name == *cluster);
         // A gateway that has just started reports no sidecars, so an empty list proves nothing.
@@ -286,14 +286,14 @@ impl View {
 
     /// The services that have a local instance at `address`, sorted by name.
     pub fn at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
-        names_at(&self.homes, address).filter_map(|name| self.services.get(name))
+        names_at(&self.local_instances, address).filter_map(|name| self.services.get(name))
     }
 
     /// The headless services whose instance in another cluster is reached at `address`. Empty if a local Service has an
     /// instance there too, because the two could not be distinguished.
     pub fn elsewhere_at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
-        let is_own = names_at(&self.homes, address).next().is_some();
-        let names = names_at(&self.homes_elsewhere, address).filter(move |_| !is_own);
+        let is_own = names_at(&self.local_instances, address).next().is_some();
+        let names = names_at(&self.remote_instances, address).filter(move |_| !is_own);
         let services = names.filter_map(|name| self.services.get(name));
         services.filter(move |service| service.elsewhere(address, &self.site.cluster).is_some())
     }
@@ -303,7 +303,7 @@ impl View {
         &'a self,
         service: &'a Service,
     ) -> impl Iterator<Item = (&'a ClusterName, &'a NamedInstance)> {
-        let is_taken = |address| names_at(&self.homes, address).next().is_some();
+        let is_taken = |address| names_at(&self.local_instances, address).next().is_some();
         service
             .instances()
             .filter(move |(cluster, instance)| **cluster == self.site.cluster || !is_taken(instance.address))
@@ -330,7 +330,7 @@ impl View {
     /// Whether a service has a local instance at `address`.
     #[must_use]
     pub fn has_instance(&self, service: &ServiceName, address: IpAddr) -> bool {
-        self.homes.contains_key(&(address, Some(service.clone())))
+        self.local_instances.contains_key(&(address, Some(service.clone())))
     }
 
     /// The region of a cluster.
@@ -355,7 +355,7 @@ impl View {
         if !known.as_ref().is_some_and(|known| Arc::ptr_eq(&known.endpoints, &service.endpoints)) {
             known.iter().for_each(|known| self.forget_homes(known));
             for endpoint in &*service.endpoints {
-                self.homes.insert((endpoint.address, Some(name.clone())), ());
+                self.local_instances.insert((endpoint.address, Some(name.clone())), ());
             }
         }
         self.index_remote_instances(known.as_deref(), Some(&service));
@@ -408,15 +408,15 @@ impl View {
             return;
         }
         let own = self.site.cluster.clone();
-        let homes = |service: Option<&Service>| -> Vec<Home> {
+        let local_instances = |service: Option<&Service>| -> Vec<Home> {
             let others = service.into_iter().flat_map(|service| service.instances().map(move |found| (service, found)));
             let others = others.filter(|(_, (cluster, _))| **cluster != own);
             others.map(|(service, (_, instance))| (instance.address, Some(service.name.clone()))).collect()
         };
-        for home in homes(before) {
-            self.homes_elsewhere.remove(&home);
+        for home in local_instances(before) {
+            self.remote_instances.remove(&home);
         }
-        self.homes_elsewhere.extend(homes(now).into_iter().map(|home| (home, ())));
+        self.remote_instances.extend(local_instances(now).into_iter().map(|home| (home, ())));
     }
 
     fn forget_address(&mut self, name: &ServiceName) {
@@ -430,13 +430,13 @@ impl View {
 
     fn forget_homes(&mut self, service: &Service) {
         for endpoint in &*service.endpoints {
-            self.homes.remove(&(endpoint.address, Some(service.name.clone())));
+            self.local_instances.remove(&(endpoint.address, Some(service.name.clone())));
         }
     }
 }
 
-fn names_at(homes: &OrdMap<Home, ()>, address: IpAddr) -> impl Iterator<Item = &ServiceName> {
-    let there = homes.range((address, None)..).map(|((home, name), ())| (home, name));
+fn names_at(local_instances: &OrdMap<Home, ()>, address: IpAddr) -> impl Iterator<Item = &ServiceName> {
+    let there = local_instances.range((address, None)..).map(|((home, name), ())| (home, name));
     there.take_while(move |(home, _)| **home == address).filter_map(|(_, name)| name.as_ref())
 }
 

@@ -259,7 +259,7 @@ impl VipTable {
 
     /// Whether the table uses fields that were added in protocol 4.
     #[must_use]
-    pub fn is_later_form(&self) -> bool {
+    pub fn needs_protocol_4(&self) -> bool {
         !self.free.is_empty() || !self.held.is_empty()
     }
 
@@ -335,7 +335,7 @@ mod tests {
             table.assign(&service(number));
             assert_eq!(table.get(&service(number)), Some(VipNumber(expected)));
         }
-        assert!(!table.is_later_form());
+        assert!(!table.needs_protocol_4());
     }
 
     #[test]

@@ -60,13 +60,13 @@ pub struct Member {
 }
 
 /// A new gateway's keys, and the introduction that presents them.
-pub(super) struct Newborn {
+pub(super) struct NewGateway {
     keys: GatewayKeys,
     pub(super) opening_key: OpeningKey,
     pub(super) introduction: Introduction,
 }
 
-impl Newborn {
+impl NewGateway {
     /// Loads the keys of an earlier attempt, or generates new ones.
     pub(super) fn prepare(name: &GatewayName, data: &DataDir) -> Result<Self, EnrollError> {
         // After a crash between the last two steps, the installed keys are the ones that were admitted.

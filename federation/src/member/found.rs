@@ -16,7 +16,7 @@ use isthmus_model::spiffe::SpiffeId;
 use serde::{Deserialize, Serialize};
 
 use super::data_dir::DataDir;
-use super::enroll::{EnrollError, GatewayName, Member, Newborn};
+use super::enroll::{EnrollError, GatewayName, Member, NewGateway};
 
 /// The node id that the first gateway gets.
 pub const FOUNDER: NodeId = 1;
@@ -34,7 +34,7 @@ struct RootRequest {
 /// # Errors
 /// [`EnrollError`] if the key cannot be generated or stored.
 pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollError> {
-    Ok(Newborn::prepare(name, data)?.introduction.requests.gateway_key)
+    Ok(NewGateway::prepare(name, data)?.introduction.requests.gateway_key)
 }
 
 /// Founds a federation under a new root, whose key is sealed to this gateway.
@@ -58,7 +58,7 @@ pub fn found_under(
     if data.founding_request().exists() {
         return Err(EnrollError::WaitsForRoot { path: data.founding_request().display().to_string() });
     }
-    let newborn = Newborn::prepare(name, data)?;
+    let newborn = NewGateway::prepare(name, data)?;
     let command = match data.read_json(&data.founding())? {
         // Reuse the command of an interrupted attempt.
         Some(command) => command,
@@ -76,7 +76,7 @@ pub fn ask_root(name: &GatewayName, data: &DataDir, root: &RootCertificate) -> R
     if data.founding().exists() {
         return Err(EnrollError::Begun);
     }
-    let newborn = Newborn::prepare(name, data)?;
+    let newborn = NewGateway::prepare(name, data)?;
     data.write_json(&data.founding_request(), &RootRequest { root: root.der().to_vec().into() })?;
     Ok(newborn.introduction.requests)
 }
@@ -93,7 +93,7 @@ pub fn found_signed(
     let asked: RootRequest = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
     let now = SystemTime::now();
     let root = RootCertificate::new(asked.root.0, &name.federation, now)?;
-    let newborn = Newborn::prepare(name, data)?;
+    let newborn = NewGateway::prepare(name, data)?;
     let founder = newborn.introduction.clone();
     let certificates = answer(&founder.requests).ok_or(EnrollError::NotForThisGateway)?;
     let certificates = check(name, &newborn, root.der(), &certificates, now)?;
@@ -111,7 +111,7 @@ fn identity(name: &GatewayName) -> SpiffeId {
 /// Verifies that other gateways will accept the certificates, before anything depends on them.
 fn check(
     name: &GatewayName,
-    newborn: &Newborn,
+    newborn: &NewGateway,
     root: &[u8],
     certificates: &Certificates,
     now: SystemTime,
@@ -119,7 +119,7 @@ fn check(
     check_issued(root, &name.federation, &newborn.introduction.requests, &identity(name), certificates, now)
 }
 
-fn sealed(name: &GatewayName, newborn: &Newborn, authority: &RootAuthority) -> Result<Command, EnrollError> {
+fn sealed(name: &GatewayName, newborn: &NewGateway, authority: &RootAuthority) -> Result<Command, EnrollError> {
     let now = SystemTime::now();
     let founder = newborn.introduction.clone();
     let certificates = authority.certify(&founder.requests, &identity(name), INTERMEDIATE_LIFETIME, now)?;
@@ -134,7 +134,7 @@ fn sealed(name: &GatewayName, newborn: &Newborn, authority: &RootAuthority) -> R
 }
 
 /// Stores the founding command, and becomes the first member.
-fn settle(newborn: Newborn, name: &GatewayName, data: &DataDir, command: Command) -> Result<Member, EnrollError> {
+fn settle(newborn: NewGateway, name: &GatewayName, data: &DataDir, command: Command) -> Result<Member, EnrollError> {
     data.write_json(&data.founding(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };
     let roots = vec![root.certificate.0.clone()];

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Code, Request};
 
 use super::data_dir::DataDir;
-use super::enroll::{EnrollError, GatewayName, Member, Newborn, Patience};
+use super::enroll::{EnrollError, GatewayName, Member, NewGateway, Patience};
 use crate::raft::protocol::Spoken;
 use crate::rpc::dial::{self, ALPN_H2, Connect};
 
@@ -44,7 +44,7 @@ pub async fn join(
     connect: &Connect,
 ) -> Result<Member, EnrollError> {
     check_token(name, token)?;
-    let newborn = Newborn::prepare(name, data)?;
+    let newborn = NewGateway::prepare(name, data)?;
     let introduction = &newborn.introduction;
     let request = JoinRequest {
         token_id: token.id.to_string(),
@@ -139,8 +139,8 @@ fn wait_for_signature(token: &BearerToken, offline: bool) {
         tracing::info!(
             cluster,
             "admitted; waiting for an operator to sign this gateway's certificates: \
-            `isthmus ca pending --export FILE` at a member writes the request down, `isthmus ca sign` answers it \
-            where the root's key is, `isthmus ca import` at the member brings the answer"
+            `isthmus csr list --out FILE` at a member writes the request down, `isthmus csr sign` answers it \
+            where the root's key is, `isthmus csr import` at the member brings the answer"
         );
     } else {
         tracing::info!(cluster, "admitted; waiting for a voter to sign this gateway's certificates");

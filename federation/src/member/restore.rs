@@ -20,7 +20,7 @@ use isthmus_model::spiffe::SpiffeId;
 
 use super::backup::Image;
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, GatewayName, Member, Newborn, resume};
+use super::enroll::{EnrollError, GatewayName, Member, NewGateway, resume};
 use crate::raft::{lineage, store};
 use crate::rpc::peer::{Peer, PeerAddress};
 
@@ -106,19 +106,19 @@ pub fn restore(
     data: &DataDir,
 ) -> Result<Restored, RestoreError> {
     let now = SystemTime::now();
-    let known = known(&image, name)?;
+    let (node, record) = known(&image, name)?;
     if data.registry().exists() {
         return Err(RestoreError::RegistryExists { path: data.registry().display().to_string() });
     }
     let roots = image.open_roots(identity)?;
-    let present = resume(name, data)?.filter(|member| is_on_record(member, known));
-    let (node, taken_at, drawn) = (known.0, image.taken_at, random_digest()?);
+    let present = resume(name, data)?.filter(|member| is_on_record(member, node, record));
+    let (taken_at, drawn) = (image.taken_at, random_digest()?);
     let restoration = |survivor| Restoration { lineage: drawn, survivor, taken_at, at: now.into() };
     let registry = image.registry;
     let (kept_identity, (registry, node)) = match present {
         Some(member) => (true, reopen(registry, &restoration(Survivor::Known(node)), &roots, &member.opening_key)?),
         None => {
-            let newborn = Newborn::prepare(name, data)?;
+            let newborn = NewGateway::prepare(name, data)?;
             let issuer = registry.trust().map(|trust| trust.issuer().key);
             let issuer = roots.iter().find(|root| Some(root.digest()) == issuer).ok_or(RestoreError::NoRootKey)?;
             let id = SpiffeId::gateway(name.federation.trust_domain(&name.cluster), name.gateway.clone());
@@ -155,7 +155,7 @@ fn known<'a>(image: &'a Image, name: &GatewayName) -> Result<(NodeId, &'a Node),
 }
 
 /// Whether the keys in the data directory are those that the backup has on record.
-fn is_on_record(member: &Member, (id, node): (NodeId, &Node)) -> bool {
+fn is_on_record(member: &Member, id: NodeId, node: &Node) -> bool {
     let key = member.credentials.key().digest();
     let certified = node.issued.iter().any(|issued| issued.gateway_key == key);
     member.node == id && certified && node.sealing_key == member.opening_key.public()

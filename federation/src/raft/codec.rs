@@ -42,14 +42,14 @@ pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, N
 }
 
 fn same<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
-    let mut left = Rest(bytes);
+    let mut left = Suspension(bytes);
     serde_json::to_writer(&mut left, record).is_ok() && left.0.is_empty()
 }
 
 /// A writer that accepts only the expected bytes.
-struct Rest<'a>(&'a [u8]);
+struct Suspension<'a>(&'a [u8]);
 
-impl Write for Rest<'_> {
+impl Write for Suspension<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 = self.0.strip_prefix(bytes).ok_or(io::ErrorKind::InvalidData)?;
         Ok(bytes.len())

@@ -120,7 +120,7 @@ impl Leadership {
         if known.claims.len() >= NODES_MAX {
             known.claims.clear();
         }
-        let witnesses = Witnesses::of(caller, (metrics.id, node), members);
+        let witnesses = Witnesses::of(caller, metrics.id, node, members);
         if witnesses.voters.is_empty() && witnesses.others.is_empty() {
             let registry = self.registry.borrow().clone();
             return !registry.nodes().iter().any(|(id, known)| peer_name(*id, Some(&known.into())) == name);
@@ -174,7 +174,7 @@ impl Leadership {
 }
 
 impl Witnesses {
-    fn of(caller: &GatewayCaller, (own, claimed): (NodeId, NodeId), members: &Membership<NodeId, Peer>) -> Self {
+    fn of(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, Peer>) -> Self {
         let (mut voters, mut others) = (Vec::new(), Vec::new());
         for (id, Peer(address)) in members.nodes().filter(|(id, _)| **id != own && **id != claimed) {
             let Some(address) = address.clone() else { continue };

@@ -66,7 +66,10 @@ impl LineageCheck {
         } else if same(&registry, theirs) {
             return Ok(());
         } else {
-            two_registries((own_name, &mark(&registry).0), (&peer, theirs))
+            two_registries(
+                Side { gateway: own_name, lineage: &mark(&registry).0 },
+                Side { gateway: &peer, lineage: theirs },
+            )
         };
         self.problems.record(Direction::Incoming, &peer, &why);
         Err(Status::failed_precondition(why))
@@ -101,9 +104,17 @@ impl LineageCheck {
     }
 }
 
+/// A gateway, and the lineage of its registry.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    gateway: &'a str,
+    lineage: &'a [u8],
+}
+
 /// Returns a message that says which of two gateways has the outdated registry. Each argument is a gateway's name and
 /// its lineage mark.
-fn two_registries((one, ours): (&str, &[u8]), (other, theirs): (&str, &[u8])) -> String {
+fn two_registries(one: Side<'_>, other: Side<'_>) -> String {
+    let (Side { gateway: one, lineage: ours }, Side { gateway: other, lineage: theirs }) = (one, other);
     let (outdated, restored) = match (ours, theirs) {
         ([], _) => (one, other),
         (_, []) => (other, one),
@@ -142,11 +153,12 @@ mod tests {
 
     #[test]
     fn the_gateway_that_has_to_give_up_its_registry_is_named() {
-        let (old, new) = (("us-east/gw-1", &[][..]), ("us-west/gw-1", &[7; 32][..]));
+        let (old, new) =
+            (Side { gateway: "us-east/gw-1", lineage: &[] }, Side { gateway: "us-west/gw-1", lineage: &[7; 32] });
         let text = two_registries(old, new);
         assert!(text.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{text}");
         assert_eq!(two_registries(new, old), text, "both sides say the same");
-        let later = two_registries(("us-east/gw-1", &[8; 32]), new);
+        let later = two_registries(Side { gateway: "us-east/gw-1", lineage: &[8; 32] }, new);
         assert!(later.contains("whose registry was restored first"), "{later}");
     }
 

@@ -176,7 +176,8 @@ async fn take(raft: &Raft, step: Step) -> Result<(), String> {
 pub(crate) async fn keep(
     raft: Raft,
     clocks: Clocks,
-    (voting, lately): (Voting, Duration),
+    voting: Voting,
+    lately: Duration,
     mut registry: watch::Receiver<Arc<Registry>>,
     shutdown: CancellationToken,
 ) {

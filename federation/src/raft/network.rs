@@ -24,10 +24,10 @@ use super::peer_state::{PeerState, PeerStates};
 use super::problems::{Direction, ReplicationProblems};
 use super::protocol::{Protocols, Spoken};
 use super::snapshot::{Sending, Transfer};
-use super::status::QuorumWord;
+use super::status::QuorumAck;
 use super::store::LogStore;
 use super::types::{Encoded, RegistryRaft};
-use super::writer::Rest;
+use super::writer::Suspension;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::{Peer, peer_name};
 
@@ -50,13 +50,13 @@ const BROKEN_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct Network {
     pub(crate) dialer: Dialer,
-    pub(crate) quorum: QuorumWord,
+    pub(crate) quorum: QuorumAck,
     pub(crate) lineage: LineageCheck,
     pub(crate) clocks: Clocks,
     pub(crate) protocols: Protocols,
     pub(crate) sending: Sending,
     /// While it is set, no entries are sent.
-    pub(crate) rest: Rest,
+    pub(crate) rest: Suspension,
     pub(crate) problems: ReplicationProblems,
     pub(crate) peer_states: PeerStates,
     pub(crate) log: LogStore,

@@ -175,8 +175,11 @@ pub(crate) struct Local {
 
 impl Local {
     pub(crate) fn new(
-        (raft, clocks, lineage): (&Raft, &Clocks, &LineageCheck),
-        (protocols, quotas): (Protocols, Quotas),
+        raft: &Raft,
+        clocks: &Clocks,
+        lineage: &LineageCheck,
+        protocols: Protocols,
+        quotas: Quotas,
         writer: Writer,
     ) -> Self {
         Self { raft: raft.clone(), clocks: clocks.clone(), protocols, quotas, writer, lineage: lineage.clone() }

@@ -100,27 +100,27 @@ impl fmt::Display for Spoken {
 /// Two gateways that have no protocol in common, and which one to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Apart(String);
+pub(crate) struct Incompatible(String);
 
 /// The protocol for messages between `own` and the gateway called `peer`.
-pub(crate) fn agree(own: &Spoken, own_name: &str, theirs: &Spoken, peer: &str) -> Result<u32, Apart> {
+pub(crate) fn agree(own: &Spoken, own_name: &str, theirs: &Spoken, peer: &str) -> Result<u32, Incompatible> {
     own.common(theirs).ok_or_else(|| {
         let outdated = if own.latest < theirs.latest { own_name } else { peer };
-        Apart(format!("{own_name} {own}, {peer} {theirs}: upgrade {outdated}"))
+        Incompatible(format!("{own_name} {own}, {peer} {theirs}: upgrade {outdated}"))
     })
 }
 
 /// Whether a newcomer can read the registry.
-pub(crate) fn check_newcomer(registry: &Registry, spoken: &Spoken, newcomer: &str) -> Result<(), Apart> {
+pub(crate) fn check_newcomer(registry: &Registry, spoken: &Spoken, newcomer: &str) -> Result<(), Incompatible> {
     let needed = in_use(registry);
     if spoken.latest >= needed {
         return Ok(());
     }
-    Err(Apart(format!("the registry needs protocol {needed}, and {newcomer} {spoken}: upgrade {newcomer}")))
+    Err(Incompatible(format!("the registry needs protocol {needed}, and {newcomer} {spoken}: upgrade {newcomer}")))
 }
 
-impl From<Apart> for Status {
-    fn from(apart: Apart) -> Self {
+impl From<Incompatible> for Status {
+    fn from(apart: Incompatible) -> Self {
         Self::failed_precondition(apart.to_string())
     }
 }
@@ -164,7 +164,7 @@ pub(crate) fn in_use(registry: &Registry) -> u32 {
     if registry.trust().is_some_and(|trust| trust.keepers().is_some()) {
         return KEEPERS;
     }
-    if registry.vips().is_later_form() {
+    if registry.vips().needs_protocol_4() {
         return RELEASES;
     }
     let is_new = |record: &Record| {

@@ -19,7 +19,7 @@ use super::message::{Head, LACKS_COMMITTED, Voted, check_term};
 use super::problems::{Direction, ReplicationProblems};
 use super::protocol::{self, LATEST, Protocols, Spoken};
 use super::snapshot::Receiver;
-use super::status::QuorumWord;
+use super::status::QuorumAck;
 use super::store::LogStore;
 use super::types::{Raft, RegistryRaft};
 use crate::rpc::caller::{self, GatewayCaller};
@@ -29,7 +29,7 @@ use crate::rpc::peer::{check_sender, peer_name};
 pub(crate) struct RaftService {
     pub(crate) raft: Raft,
     /// Records when the leader last had a quorum, as the leader reports it.
-    pub(crate) quorum: QuorumWord,
+    pub(crate) quorum: QuorumAck,
     pub(crate) lineage: LineageCheck,
     pub(crate) clocks: Clocks,
     pub(crate) protocols: Protocols,

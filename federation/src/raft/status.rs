@@ -115,9 +115,9 @@ fn status(
 }
 
 /// The sources of the status.
-pub(crate) struct Looking {
+pub(crate) struct StatusSources {
     pub(crate) raft: Raft,
-    pub(crate) quorum: QuorumWord,
+    pub(crate) quorum: QuorumAck,
     pub(crate) growth: Growth,
     pub(crate) clocks: Clocks,
     pub(crate) lineage: LineageCheck,
@@ -126,8 +126,8 @@ pub(crate) struct Looking {
 }
 
 /// Publishes the status until shutdown.
-pub(crate) async fn keep(looking: Looking, publish: watch::Sender<RegistryStatus>, shutdown: CancellationToken) {
-    let Looking { raft, quorum, growth, clocks, lineage, patience } = looking;
+pub(crate) async fn keep(looking: StatusSources, publish: watch::Sender<RegistryStatus>, shutdown: CancellationToken) {
+    let StatusSources { raft, quorum, growth, clocks, lineage, patience } = looking;
     let metrics = raft.metrics();
     let mut stopped = false;
     loop {
@@ -164,7 +164,7 @@ pub type RegistryWatch = watch::Receiver<Arc<Registry>>;
 
 /// The time of the last acknowledgement by a quorum. Clones share it.
 #[derive(Clone, Debug)]
-pub struct QuorumWord(Arc<Inner>);
+pub struct QuorumAck(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -173,13 +173,13 @@ struct Inner {
     last: AtomicU64,
 }
 
-impl Default for QuorumWord {
+impl Default for QuorumAck {
     fn default() -> Self {
         Self(Arc::new(Inner { started: Instant::now(), last: AtomicU64::new(0) }))
     }
 }
 
-impl QuorumWord {
+impl QuorumAck {
     /// Records an acknowledgement that is `age` old, unless a newer one is known.
     pub(crate) fn note(&self, age: Duration) {
         let at = self.0.started.elapsed().saturating_sub(age);
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn the_freshest_word_counts_and_one_from_before_the_start_is_none() {
-        let word = QuorumWord::default();
+        let word = QuorumAck::default();
         word.note(Duration::from_secs(3600));
         assert_eq!(word.age(), None);
         while word.0.started.elapsed() < Duration::from_millis(5) {

@@ -45,9 +45,9 @@ struct Waiting {
 
 /// A flag that suspends a leader: it accepts no writes and sends no entries. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rest(Arc<AtomicBool>);
+pub(crate) struct Suspension(Arc<AtomicBool>);
 
-impl Rest {
+impl Suspension {
     pub(crate) fn set(&self, rests: bool) {
         self.0.store(rests, Ordering::Relaxed);
     }
@@ -64,7 +64,7 @@ pub(crate) struct Writer {
     /// Writes that are taken before those in `queue`.
     urgent: mpsc::Sender<Waiting>,
     /// While set, writes are answered as if this replica did not lead.
-    closed: Rest,
+    closed: Suspension,
 }
 
 impl Writer {
@@ -72,7 +72,7 @@ impl Writer {
     pub(crate) fn new(raft: Raft, shutdown: CancellationToken) -> (Self, impl Future<Output = ()> + Send) {
         let (waiting, queue) = mpsc::channel(WAITING_MAX);
         let (urgent, first) = mpsc::channel(WAITING_MAX);
-        let closed = Rest::default();
+        let closed = Suspension::default();
         let shut = closed.clone();
         let work = async move {
             shutdown.run_until_cancelled(work(raft, shut, Queues { urgent: first, others: queue })).await;
@@ -120,7 +120,7 @@ impl Queues {
     }
 }
 
-async fn work(raft: Raft, closed: Rest, mut queue: Queues) {
+async fn work(raft: Raft, closed: Suspension, mut queue: Queues) {
     let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
     loop {
         let Some(first) = queue.next().await else { return };

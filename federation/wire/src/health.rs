@@ -83,7 +83,7 @@ pub fn changes(from: &Offered, to: &Offered) -> Option<HealthUpdate> {
     for item in from.services.diff(&to.services) {
         match item {
             DiffItem::Add(name, capacity) | DiffItem::Update { new: (name, capacity), .. } => {
-                update.services.push(encode((name, capacity)));
+                update.services.push(encode(name, capacity));
             }
             DiffItem::Remove(name, _) => update.removed.push(name.to_string()),
         }
@@ -199,7 +199,7 @@ fn apply_capacities(services: &mut Capacities, update: &HealthUpdate) -> Result<
     Ok(())
 }
 
-fn encode((name, capacity): (&ServiceName, &Capacity)) -> ServiceCapacity {
+fn encode(name: &ServiceName, capacity: &Capacity) -> ServiceCapacity {
     ServiceCapacity { service: name.to_string(), ready: capacity.ready, total: capacity.total }
 }
 

@@ -3,7 +3,7 @@
 //! [`peer`] and [`control`] are generated from `proto/`. Everything that a peer sends passes through a conversion of
 //! this crate before other code sees it: [`view`] for a sidecar's configuration, [`health`] for the health stream
 //! between gateways, [`quota`] for federation-wide rate limits, and [`telemetry`] for the telemetry of data planes. An
-//! [`error`] names the invalid field. [`workload`], [`probe`], [`otlp`], [`ext_authz`] and [`ext_proc`] are third-party
+//! [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`] and [`ext_proc`] are third-party
 //! protocols.
 
 pub mod error;
@@ -64,7 +64,7 @@ pub mod plugin {
 
 /// Health checks of gRPC applications.
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
-pub mod probe {
+pub mod grpc_health {
     tonic::include_proto!("grpc.health.v1");
 }
 

@@ -40,7 +40,7 @@ use crate::field;
 
 pub use apply::apply;
 pub use authentication::FORM as TOKENS_FORM;
-pub use authorization::is_overtaxed;
+pub use authorization::is_sidecar_too_old;
 pub use difference::difference;
 pub use plugins::FORM as PLUGINS_FORM;
 

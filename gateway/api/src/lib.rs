@@ -13,7 +13,7 @@
 //! | `GET /v1/problems` | [`Problems`] |
 //! | `GET /v1/plaintext` | [`PlaintextCalls`] |
 //! | `GET /v1/proxies` | [`Proxies`] |
-//! | `GET /v1/traffic?history=true` | [`Traffic`] |
+//! | `GET /v1/traffic?history=true` | [`TrafficReport`] |
 //! | `GET /v1/overview` | [`Overview`] |
 //! | `GET /v1/overview/services?search=TEXT&page=N` | [`ServiceRows`] |
 //! | `GET /v1/overview/services/{namespace}/{name}?hours=N` | [`ServicePage`] |
@@ -87,7 +87,7 @@ pub use overview::{
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
 pub use registry::{RegistryView, Replica, Role};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
-pub use traffic::{Calls, Sum, Traffic};
+pub use traffic::{Calls, Sum, TrafficReport};
 
 /// Why a request was not answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The recent calls that have an end in the gateway's cluster, and those of other clusters as far as their gateways tell them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Traffic {
+pub struct TrafficReport {
     /// The length of a step of the histories, in seconds.
     pub step_seconds: u64,
     /// By caller and destination, the busiest first.

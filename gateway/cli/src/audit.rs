@@ -1,17 +1,23 @@
-//! `isthmus audit`.
+//! `isthmus audit list`.
 
-use isthmus_api::Audit;
+use isthmus_api::{Audit, time};
 use isthmus_model::registry::audit::Event;
 
 use super::table::Table;
-use super::time;
 
 pub(super) const EXAMPLES: &str = "\
 The federation keeps the last thousand records.
 
 Examples:
-  isthmus audit
-  isthmus audit -o json | jq '.records[] | select(.event == \"token_redeemed\")'";
+  isthmus audit list
+  isthmus audit list -o json | jq '.records[] | select(.event == \"token_redeemed\")'";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// List who did what to membership and trust
+    #[command(after_help = EXAMPLES)]
+    List,
+}
 
 pub(super) fn table(audit: &Audit) -> String {
     let mut table = Table::new(&["WHEN", "BY", "WHAT"]);

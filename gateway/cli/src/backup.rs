@@ -1,11 +1,11 @@
-//! `isthmus backup` and `isthmus restore`.
+//! `isthmus backup`.
 
 use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use isthmus_api::BackupRequest;
+use isthmus_api::{BackupRequest, time};
 use isthmus_config::GatewayConfig;
 use isthmus_federation::backup::{Image, write_file};
 use isthmus_federation::data_dir::DataDir;
@@ -16,20 +16,20 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::table::Table;
-use super::{Asker, CliError, Output, print, tell, time};
+use super::{Asker, CliError, Output, print, tell};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus backup keygen --out backup.key
+  isthmus backup create-key --out backup.key
   isthmus backup create federation.backup --recipient isthmus-recipient1.AbC...
   isthmus backup show federation.backup --identity backup.key";
 
-const KEYGEN_EXAMPLES: &str = "\
+const CREATE_KEY_EXAMPLES: &str = "\
 Keep the file away from the gateways: who has it and a backup can become the federation's root.
 Only the recipient goes to standard output; it is no secret.
 
 Examples:
-  isthmus backup keygen --out backup.key";
+  isthmus backup create-key --out backup.key";
 
 const CREATE_EXAMPLES: &str = "\
 Ask a gateway that votes: it has the root's key, unless that is kept offline. Needs the Unix socket:
@@ -46,20 +46,20 @@ Examples:
   isthmus backup show federation.backup --identity backup.key
   isthmus backup show federation.backup --identity backup.key -o json | jq .members";
 
-pub(super) const RESTORE_EXAMPLES: &str = "\
+const RESTORE_EXAMPLES: &str = "\
 Prepares the gateway's data directory; `isthmus gateway` then starts the federation from it, with this gateway
 as the only voter. Every other gateway comes back with `isthmus registry discard`. Use it only when the
 federation's quorum is lost for good. docs/backup.md has the whole drill.
 
 Examples:
-  isthmus restore federation.backup --identity backup.key --config gateway.yaml
+  isthmus backup restore federation.backup --identity backup.key --config gateway.yaml
   isthmus gateway --config gateway.yaml";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Make a key that backups are sealed to, and print its public half, the recipient
-    #[command(after_help = KEYGEN_EXAMPLES)]
-    Keygen {
+    #[command(after_help = CREATE_KEY_EXAMPLES)]
+    CreateKey {
         /// Where to put the private half (mode 0600)
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
@@ -69,7 +69,7 @@ pub(super) enum Command {
     Create {
         /// The backup's file
         file: PathBuf,
-        /// Whom it is sealed to, as `backup keygen` printed it
+        /// Whom it is sealed to, as `backup create-key` printed it
         #[arg(long)]
         recipient: Recipient,
     },
@@ -82,6 +82,9 @@ pub(super) enum Command {
         #[arg(long, value_name = "FILE")]
         identity: PathBuf,
     },
+    /// Prepare a gateway to start the federation again from a backup
+    #[command(after_help = RESTORE_EXAMPLES)]
+    Restore(RestoreArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -98,7 +101,8 @@ pub(super) struct RestoreArgs {
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
-        Command::Keygen { out } => keygen(&out, asker.output),
+        Command::Restore(args) => restore(&args, asker.output),
+        Command::CreateKey { out } => keygen(&out, asker.output),
         Command::Create { file, recipient } => create(asker, &file, recipient).await,
         Command::Show { file, identity } => show(&file, &identity, asker.output),
     }
@@ -200,7 +204,7 @@ fn show(file: &Path, identity: &Path, output: Output) -> Result<(), CliError> {
     answer(output, &json, &text)
 }
 
-pub(super) fn restore(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
+fn restore(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
     let (image, identity) = open(&args.file, &args.identity)?;
     let data = DataDir::open(&config.data_dir).map_err(failed)?;

@@ -1,19 +1,12 @@
-//! `isthmus ca`: the root of trust, its replacement, and its key where that is offline, with the files that go there
-//! and come back.
+//! `isthmus ca`: the root of trust and its replacement.
 
-mod import;
-mod pending;
-mod root;
+mod create;
 mod rotate;
-mod sign;
-mod status;
+mod show;
 
-use std::fs;
-use std::io::{Read as _, Write as _};
-use std::path::Path;
+use std::io::Read as _;
 
 use clap::Subcommand;
-use isthmus_api::ca_files::{CaFile, Entry, FILE_BYTES_MAX};
 use isthmus_api::{Clusters, ca as api};
 use isthmus_model::name::{ClusterName, FederationDomain};
 
@@ -23,55 +16,40 @@ use super::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus ca status
+  isthmus ca show
   isthmus ca rotate
   # On the machine that keeps the root's key, once
-  isthmus ca root --federation acme.mesh --out root
-  # At a gateway: what waits for the root, as a file for that machine
-  isthmus ca pending --export requests.json
-  # There: look at it, and sign
-  isthmus ca sign --root-dir root --requests requests.json --out signed.json
-  # At a gateway: bring the answer
-  isthmus ca import signed.json";
+  isthmus ca create --federation acme.mesh --out root";
 
 const KEEPERS_EXAMPLES: &str = "\
 By default, every cluster can get a vote in the registry, and every gateway that votes can open the root's key, and
 with it act as any cluster. Needs the Unix socket of a gateway in a cluster that administers the federation.
 
 Examples:
-  isthmus ca keepers us-east eu-central
-  isthmus ca keepers --voters";
+  isthmus ca set-keepers us-east eu-central
+  isthmus ca set-keepers --undo";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Show the roots of trust, and how far a change of root is
-    #[command(after_help = status::EXAMPLES)]
-    Status,
+    #[command(after_help = show::EXAMPLES)]
+    Show,
     /// Replace the root of trust by a new one, while traffic goes on
     #[command(after_help = rotate::EXAMPLES)]
     Rotate(rotate::Args),
     /// Name the clusters that keep the root's key
     #[command(after_help = KEEPERS_EXAMPLES)]
-    Keepers {
-        /// Which ones, at least two if you can; all others lose it. Three or more also vote alone in the registry
-        #[arg(required_unless_present = "voters")]
+    SetKeepers {
+        /// The clusters, at least two if you can; all others lose it. Three or more also vote alone in the registry
+        #[arg(required_unless_present = "undo")]
         clusters: Vec<ClusterName>,
         /// Let every gateway that votes keep it, as at first
         #[arg(long, conflicts_with = "clusters")]
-        voters: bool,
+        undo: bool,
     },
     /// Make a root and keep its key in a directory of this machine
-    #[command(after_help = root::EXAMPLES)]
-    Root(root::Args),
-    /// List the gateways that wait for the root to certify them
-    #[command(after_help = pending::EXAMPLES)]
-    Pending(pending::Args),
-    /// Sign requests from a file with a root's key in a directory; asks no gateway
-    #[command(after_help = sign::EXAMPLES)]
-    Sign(sign::Args),
-    /// Bring signed certificates to the federation
-    #[command(after_help = import::EXAMPLES)]
-    Import(import::Args),
+    #[command(after_help = create::EXAMPLES)]
+    Create(create::Args),
 }
 
 /// Gives a federation that was just founded the root that the flags name, unless it has it.
@@ -97,9 +75,9 @@ pub(super) async fn use_root(asker: &Asker, flags: RootArgs, federation: &Federa
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
-        Command::Status => asker.show("/v1/ca", status::table).await,
+        Command::Show => asker.show("/v1/ca", show::table).await,
         Command::Rotate(args) => rotate::run(asker, args).await,
-        Command::Keepers { clusters, voters: _ } => {
+        Command::SetKeepers { clusters, undo: _ } => {
             let request = api::KeepersRequest { clusters: clusters.into_iter().collect() };
             let answer = asker.client.post("/v1/ca/keepers", &request).await?;
             asker.print(answer, |answer: &api::KeepersSet| match answer.changed {
@@ -109,43 +87,6 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
                 false => "unchanged\n".to_owned(),
             })
         }
-        Command::Root(args) => root::run(&args, asker.output),
-        Command::Pending(args) => pending::run(asker, &args).await,
-        Command::Sign(args) => sign::run(&args, asker.output),
-        Command::Import(args) => import::run(asker, &args).await,
+        Command::Create(args) => create::run(&args, asker.output),
     }
-}
-
-/// How many gateways, in words.
-fn gateways(count: usize) -> String {
-    if count == 1 { "1 gateway".to_owned() } else { format!("{count} gateways") }
-}
-
-/// A failure that names the file.
-pub(super) fn failed(path: &Path, error: impl std::fmt::Display) -> CliError {
-    CliError::Failed(format!("{}: {error}", path.display()))
-}
-
-/// Reads a file of entries within its bound.
-pub(super) fn read<T: Entry>(path: &Path) -> Result<CaFile<T>, CliError> {
-    let mut text = Vec::new();
-    let file = fs::File::open(path).map_err(|error| failed(path, error))?;
-    // One byte more than may be, so that a file that is too long is told from one that fits.
-    let limit = u64::try_from(FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(limit).read_to_end(&mut text).map_err(|error| failed(path, error))?;
-    CaFile::parse(&text).map_err(|error| failed(path, error))
-}
-
-/// Writes a file of entries, whole or not at all.
-pub(super) fn write<T: Entry>(path: &Path, file: &CaFile<T>) -> Result<(), CliError> {
-    let text = file.to_text().map_err(|error| failed(path, error))?;
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".new");
-    let draft = Path::new(&draft);
-    let written = fs::File::create(draft).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(draft, path)
-    });
-    written.map_err(|error| failed(path, error))
 }

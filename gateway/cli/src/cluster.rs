@@ -1,5 +1,7 @@
 //! `isthmus cluster`: who stays a member, and how one goes.
 
+pub(crate) mod list;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -15,14 +17,15 @@ the one that founded it, and those that it made administrators.
 Changes need the Unix socket: --admin unix:PATH.
 
 Examples:
+  isthmus cluster list
   # Moves requests of other clusters away, then withdraws the exports
   isthmus cluster drain us-west
   isthmus cluster drain us-west --undo
   # Ends the membership of a cluster in order; it can join again with a new token
   isthmus cluster leave us-west
   # Cuts a cluster off at once: its keys are trusted nowhere any more
-  isthmus cluster fence us-west --why 'its machine was stolen'
-  isthmus cluster unfence us-west";
+  isthmus cluster fence us-west --reason 'its machine was stolen'
+  isthmus cluster fence us-west --undo";
 
 const DRAIN_EXAMPLES: &str = "\
 Requests of other clusters move away within twenty seconds; then the exports are withdrawn.
@@ -41,23 +44,23 @@ const FENCE_EXAMPLES: &str = "\
 Its keys are refused and its sessions cut wherever the registry is heard, within two seconds.
 
 Examples:
-  isthmus cluster fence us-west --why 'its machine was stolen'";
+  isthmus cluster fence us-west --reason 'its machine was stolen'
+  isthmus cluster fence us-west --undo";
 
-const UNFENCE_EXAMPLES: &str = "\
+const PROMOTE_EXAMPLES: &str = "\
 Examples:
-  isthmus cluster unfence us-west";
-
-const ADMINISTRATOR_EXAMPLES: &str = "\
-Examples:
-  isthmus cluster administrator us-west
-  isthmus cluster administrator us-west --remove";
+  isthmus cluster promote us-west
+  isthmus cluster promote us-west --undo";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// List the member clusters and their gateways
+    #[command(after_help = list::EXAMPLES)]
+    List,
     /// Move traffic away from a cluster, and withdraw its exports
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
-        /// Which cluster
+        /// The cluster
         cluster: ClusterName,
         /// Let the traffic come back
         #[arg(long)]
@@ -66,7 +69,7 @@ pub(super) enum Command {
     /// Drain a cluster, then end its membership
     #[command(after_help = LEAVE_EXAMPLES)]
     Leave {
-        /// Which cluster
+        /// The cluster
         cluster: ClusterName,
         /// Do not drain it first
         #[arg(long)]
@@ -75,26 +78,23 @@ pub(super) enum Command {
     /// Cut a cluster off at once, with all of its keys
     #[command(after_help = FENCE_EXAMPLES)]
     Fence {
-        /// Which cluster
+        /// The cluster
         cluster: ClusterName,
-        /// Why, for those who read the audit trail
-        #[arg(long, value_name = "TEXT")]
-        why: String,
+        /// The reason, for the audit trail
+        #[arg(long, value_name = "TEXT", required_unless_present = "undo")]
+        reason: Option<String>,
+        /// Take the fence back, unless the cluster has joined anew since
+        #[arg(long, conflicts_with = "reason")]
+        undo: bool,
     },
-    /// Take a fence back, unless the cluster has joined anew since
-    #[command(after_help = UNFENCE_EXAMPLES)]
-    Unfence {
-        /// Which cluster
+    /// Let a cluster's operators act on other clusters: make it an administrator
+    #[command(after_help = PROMOTE_EXAMPLES)]
+    Promote {
+        /// The cluster
         cluster: ClusterName,
-    },
-    /// Let a cluster's operators act on other clusters, or no longer
-    #[command(after_help = ADMINISTRATOR_EXAMPLES)]
-    Administrator {
-        /// Which cluster
-        cluster: ClusterName,
-        /// No longer
+        /// Take this right away
         #[arg(long)]
-        remove: bool,
+        undo: bool,
     },
 }
 
@@ -105,6 +105,7 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
+        Command::List => asker.show("/v1/clusters", list::table).await,
         Command::Drain { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Drain { draining: !undo }).await?;
             if !undo {
@@ -119,10 +120,12 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             }
             change(asker, &cluster, &MembershipChange::Leave {}).await
         }
-        Command::Fence { cluster, why } => change(asker, &cluster, &MembershipChange::Fence { why }).await,
-        Command::Unfence { cluster } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
-        Command::Administrator { cluster, remove } => {
-            change(asker, &cluster, &MembershipChange::Administer { administrator: !remove }).await
+        Command::Fence { cluster, reason: Some(why), .. } => {
+            change(asker, &cluster, &MembershipChange::Fence { why }).await
+        }
+        Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
+        Command::Promote { cluster, undo } => {
+            change(asker, &cluster, &MembershipChange::Administer { administrator: !undo }).await
         }
     }
 }

@@ -3,8 +3,6 @@
 use std::str::FromStr;
 
 use isthmus_api::{ExplainRequest, Explanation, StepState};
-use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::WorkloadName;
 
 use super::table::printable;
 use super::{Asker, CliError};
@@ -24,7 +22,7 @@ const COLUMN: usize = 12;
 pub(super) struct Args {
     /// The caller, in the gateway's cluster: namespace/service-account, or a service that it is behind
     #[arg(value_name = "FROM")]
-    from: WorkloadName,
+    from: String,
     /// The service that it calls: namespace/name or namespace/name:port
     #[arg(value_name = "TO")]
     to: Called,
@@ -40,7 +38,7 @@ pub(super) struct Args {
 }
 
 #[derive(Clone, Debug)]
-struct Called(ServiceName, Option<u16>);
+struct Called(String, Option<u16>);
 
 impl FromStr for Called {
     type Err = String;
@@ -50,7 +48,7 @@ impl FromStr for Called {
             Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is no port"))?)),
             None => (text, None),
         };
-        Ok(Self(name.parse().map_err(|error: isthmus_model::name::NameError| error.to_string())?, port))
+        Ok(Self(name.to_owned(), port))
     }
 }
 
@@ -70,7 +68,8 @@ impl FromStr for Line {
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let (Called(to, port), Line(method, path)) = (args.to, args.request);
-    let request = ExplainRequest { from: args.from, to, port, method, path, send: args.send, local: args.local };
+    let (from, to) = (asker.namespace.qualify(&args.from)?, asker.namespace.qualify(&to)?);
+    let request = ExplainRequest { from, to, port, method, path, send: args.send, local: args.local };
     let answer = asker.client.post("/v1/explain", &request).await?;
     let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
     asker.print(answer, text)?;

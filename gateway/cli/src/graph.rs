@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use isthmus_api::{Sum, Traffic};
+use isthmus_api::{Sum, TrafficReport};
 use isthmus_model::name::ServiceName;
 
 use super::table::printable;
-use super::top::{called as called_service, caller, cluster, is_about, without};
+use super::top::{called as called_service, caller, cluster, is_about, show_calls, without};
+use crate::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -19,16 +20,21 @@ Examples:
 pub(super) struct Args {
     /// Only callers and callees of this service: namespace/name
     #[arg(value_name = "SERVICE")]
-    service: Option<ServiceName>,
+    service: Option<String>,
     /// Print the graph in the language of Graphviz
     #[arg(long)]
     dot: bool,
 }
 
-pub(super) fn text(args: &Args, traffic: &Traffic) -> String {
+pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
+    let service = asker.namespace.qualify_any(args.service.as_deref())?;
+    show_calls(asker, |traffic| text(service.as_ref(), args.dot, traffic)).await
+}
+
+fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) -> String {
     let mut callers: Callers<'_> = BTreeMap::new();
     for calls in &traffic.calls {
-        if calls.per_second > 0.0 && is_about(calls, args.service.as_ref()) {
+        if calls.per_second > 0.0 && is_about(calls, service) {
             let source = [caller(calls), calls.source_cluster.as_deref().unwrap_or_default()];
             let called = callers.entry(source).or_default();
             called.entry([called_service(calls), cluster(calls)]).or_default().add(calls);
@@ -36,8 +42,8 @@ pub(super) fn text(args: &Args, traffic: &Traffic) -> String {
     }
     // A String takes everything.
     let mut written = String::new();
-    let _ = if args.dot { dot(&callers, &mut written) } else { list(&callers, &mut written) };
-    if args.dot { written } else { written + &without(&traffic.silent_gateways) }
+    let _ = if is_dot { dot(&callers, &mut written) } else { list(&callers, &mut written) };
+    if is_dot { written } else { written + &without(&traffic.silent_gateways) }
 }
 
 /// What each caller calls. Both are a name and a cluster.
@@ -94,10 +100,10 @@ mod tests {
             ..Calls::default()
         };
         let calls = vec![calls(Some("shop/web"), "shop/reviews", 5.0), calls(None, "shop/web", 0.0)];
-        let traffic = Traffic { step_seconds: 10, calls, silent_gateways: Vec::new() };
+        let traffic = TrafficReport { step_seconds: 10, calls, silent_gateways: Vec::new() };
         let shown = |service: Option<&str>, dot| {
             let service = service.map(|service| service.parse().expect("valid"));
-            text(&Args { service, dot }, &traffic)
+            text(service.as_ref(), dot, &traffic)
         };
         let expected = "outside\n  -> shop/web      us-west      50/s      0 % errors\n\
                         shop/web  us-east\n  -> shop/reviews  us-west      50/s   10.0 % errors\n";

@@ -10,9 +10,9 @@ use isthmus_identity::{RootAuthority, RootCertificate, certificate_key_digest};
 use isthmus_model::registry::token::Digest;
 use serde_json::json;
 
-use super::ca::{failed, read, write};
 use super::root_source::{RootArgs, RootSource};
 use super::{CliError, Output, print};
+use crate::csr::{failed, read, write};
 
 pub(super) const EXAMPLES: &str = "\
 Prepares the data directory of the first gateway of a federation; `isthmus gateway` then founds it. Three ways:
@@ -29,7 +29,7 @@ Examples:
   isthmus init --config gateway.yaml
   # Your own: PEM, the key as PKCS#8 with mode 0600
   isthmus init --config gateway.yaml --root-cert ca.crt --root-key ca.key
-  # Offline, with root.crt from `isthmus ca root` on another machine
+  # Offline, with root.crt from `isthmus ca create` on another machine
   isthmus init --config gateway.yaml --root offline --root-cert root.crt
   isthmus init --config gateway.yaml --signed signed.json";
 
@@ -109,7 +109,7 @@ fn offline(
         }
         Output::Table => print(&format!(
             "The founding of {} waits for its root, whose key is offline.\n  gateway key  {}\n  cluster key  {}\n\
-             1. Where the key is: isthmus ca sign --root-dir DIR --requests {} --out signed.json\n\
+             1. Where the key is: isthmus csr sign --root-dir DIR --requests {} --out signed.json\n\
              2. Here: isthmus init --config {} --signed signed.json\n",
             name.federation,
             requests.gateway_key,

@@ -5,32 +5,34 @@
 //!
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway's admin API could not be reached.
 
+mod access_log;
+mod asker;
 mod audit;
 mod backup;
 mod ca;
 pub mod client;
 mod cluster;
-mod clusters;
-mod completions;
+mod command;
+mod completion;
 mod config;
+mod csr;
 mod dashboard;
 mod diagnose;
-mod endpoints;
 mod explain;
-mod exporters;
+mod export_rule;
 pub mod gateway;
 mod graph;
 mod init;
 mod kube;
-mod log;
 mod logging;
-mod problems;
-mod proxies;
+mod namespace;
+mod problem;
 mod registry;
 mod root_source;
 mod service;
-mod services;
 mod setup;
+mod sidecar;
+mod spelling;
 mod status;
 mod table;
 mod tap;
@@ -39,15 +41,15 @@ mod top;
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use asker::Asker;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use client::{AdminAddress, AdminClient};
-use isthmus_api::time;
+use command::Command;
+use isthmus_model::name::Label;
 pub use logging::{LogArgs, Logged};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use namespace::Namespace;
 
 /// Joins clusters into one federation: east-west gateway, sidecar and operator's tool in one binary.
 #[derive(Debug, Parser)]
@@ -56,10 +58,20 @@ struct Cli<E: Extension> {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]
-    command: Command<E>,
+    command: AnyCommand<E>,
 }
 
-/// Commands that another crate adds.
+/// A command of this crate or of the binary. [`Command`] is not generic, so that its code is compiled here, at the same
+/// time as the gateway, and not afterwards in the binary.
+#[derive(Debug, Subcommand)]
+enum AnyCommand<E: Extension> {
+    #[command(flatten)]
+    Own(Box<Command>),
+    #[command(flatten)]
+    Extension(E),
+}
+
+/// The commands that a binary adds. They work on this machine.
 pub trait Extension: Subcommand {
     /// Runs the command.
     ///
@@ -69,11 +81,15 @@ pub trait Extension: Subcommand {
 }
 
 const EXAMPLES: &str = "\
+Most commands are a noun and a verb. `list` and `show` read, `create` and `delete` are opposites, and
+--undo takes any other change back.
+
 Examples:
   isthmus gateway --config gateway.yaml
   isthmus --admin unix:/var/lib/isthmus/admin.sock token create --cluster us-west --ttl 10m
   isthmus gateway --config gateway.yaml --join @join.token
   isthmus status
+  isthmus service list -n shop
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway could not be reached.";
 
@@ -96,6 +112,9 @@ struct Global {
     /// The context in the kubeconfig of the cluster to work on: a gateway in one of its pods answers, instead of --admin
     #[arg(long, global = true, value_name = "NAME", help_heading = GLOBAL)]
     context: Option<String>,
+    /// The namespace of names that have none, and the only one that lists show
+    #[arg(short, long, global = true, value_name = "NAMESPACE", help_heading = GLOBAL)]
+    namespace: Option<Label>,
     /// How to print answers
     #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     output: Output,
@@ -109,154 +128,6 @@ enum Output {
     /// What the admin API answered
     Json,
 }
-
-#[derive(Debug, Subcommand)]
-enum Command<E: Extension> {
-    /// Install, change or upgrade the gateways of a Kubernetes cluster
-    #[command(visible_alias = "upgrade", after_help = kube::install::EXAMPLES)]
-    Install(kube::install::Args),
-    /// Find what is wrong with an installation in Kubernetes, or with manifests
-    #[command(after_help = kube::check::EXAMPLES)]
-    Check(kube::check::Args),
-    /// Add sidecars to the workloads of a manifest, where the webhook cannot do it
-    #[command(after_help = kube::inject::EXAMPLES)]
-    Inject(kube::inject::Args),
-    /// Take a Kubernetes cluster out of the federation, and remove its gateways
-    #[command(after_help = kube::uninstall::EXAMPLES)]
-    Uninstall(kube::uninstall::Args),
-    /// Prepare the first gateway of a federation, and choose where the root's key is
-    #[command(after_help = init::EXAMPLES)]
-    Init(init::Args),
-    /// Set up a gateway or a sidecar on this machine, without Kubernetes
-    #[command(after_help = setup::EXAMPLES)]
-    #[command(subcommand)]
-    Setup(setup::Command),
-    #[command(flatten)]
-    Extension(E),
-    /// Run a workload's sidecar
-    #[command(after_help = PROXY_EXAMPLES)]
-    Proxy(isthmus_proxy::app::Args),
-    /// Show how the gateway and its federation stand
-    #[command(after_help = status::EXAMPLES)]
-    Status,
-    /// List the member clusters and their gateways
-    #[command(after_help = clusters::EXAMPLES)]
-    Clusters,
-    /// List services, and the clusters that offer them
-    #[command(after_help = services::EXAMPLES)]
-    Services,
-    /// Offer a service of this cluster, without Kubernetes
-    #[command(after_help = service::EXAMPLES)]
-    #[command(subcommand)]
-    Service(service::Command),
-    /// Show where requests for a service go
-    #[command(after_help = endpoints::EXAMPLES)]
-    Endpoints(endpoints::Args),
-    /// List the sidecars of the cluster
-    #[command(after_help = proxies::EXAMPLES)]
-    Proxies(proxies::Args),
-    /// Show who calls whom now: rates, errors and durations
-    #[command(after_help = top::EXAMPLES)]
-    Top(top::Args),
-    /// Tell where the dashboard is; with --context, show it on this machine
-    #[command(after_help = dashboard::EXAMPLES)]
-    Dashboard(dashboard::Args),
-    /// Show which services depend on which
-    #[command(after_help = graph::EXAMPLES)]
-    Graph(graph::Args),
-    /// Tell why a workload reaches a service, or does not, and what to do
-    #[command(after_help = explain::EXAMPLES)]
-    Explain(explain::Args),
-    /// Show the requests that a service gets, as they come
-    #[command(after_help = tap::EXAMPLES)]
-    Tap(tap::Args),
-    /// Log more of a service's requests for a while
-    #[command(after_help = log::EXAMPLES)]
-    Log(log::Args),
-    /// Write what a bug report needs into a file
-    #[command(after_help = diagnose::EXAMPLES)]
-    Diagnose(diagnose::Args),
-    /// List what is wrong with the cluster's manifests
-    #[command(after_help = problems::EXAMPLES)]
-    Problems,
-    /// Create, list and revoke the tokens that let clusters join and sidecars attach
-    #[command(after_help = token::EXAMPLES)]
-    #[command(subcommand)]
-    Token(token::Command),
-    /// Drain a cluster, let it leave, or cut it off
-    #[command(after_help = cluster::EXAMPLES)]
-    #[command(subcommand)]
-    Cluster(cluster::Command),
-    /// Say which clusters may export a namespace or a service
-    #[command(after_help = exporters::EXAMPLES)]
-    #[command(subcommand)]
-    Exporters(exporters::Command),
-    /// Show who did what to membership and trust
-    #[command(after_help = audit::EXAMPLES)]
-    Audit,
-    /// Save the registry and the root's key, sealed to a key that is kept elsewhere
-    #[command(after_help = backup::EXAMPLES)]
-    #[command(subcommand)]
-    Backup(backup::Command),
-    /// Prepare a gateway to start the federation again from a backup
-    #[command(after_help = backup::RESTORE_EXAMPLES)]
-    Restore(backup::RestoreArgs),
-    /// Show how the registry's replicas stand, and start it again when most of them are lost
-    #[command(after_help = registry::EXAMPLES)]
-    #[command(subcommand)]
-    Registry(registry::Command),
-    /// Show and replace the federation's root of trust, and sign where its key is offline
-    #[command(after_help = ca::EXAMPLES)]
-    #[command(subcommand)]
-    Ca(ca::Command),
-    /// Check or show a gateway's configuration file
-    #[command(after_help = config::EXAMPLES)]
-    #[command(subcommand)]
-    Config(config::Command),
-    /// Print completions for a shell
-    #[command(after_help = completions::EXAMPLES)]
-    Completions {
-        /// The shell
-        shell: completions::Shell,
-    },
-    /// Write the manual's pages for man
-    #[command(after_help = completions::MAN_EXAMPLES)]
-    Man(completions::ManArgs),
-    /// Connect standard input and output with the admin socket, for --context
-    #[command(hide = true)]
-    AdminRelay {
-        /// The gateway's configuration file
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
-    },
-}
-
-impl<E: Extension> Command<E> {
-    /// Whether it works without a gateway that runs.
-    fn is_local(&self) -> bool {
-        matches!(
-            self,
-            Self::Init(_)
-                | Self::Setup(_)
-                | Self::Proxy(_)
-                | Self::Extension(_)
-                | Self::Restore(_)
-                | Self::Registry(registry::Command::Recover(_) | registry::Command::Discard(_))
-                | Self::Config(_)
-                | Self::Completions { .. }
-                | Self::Man(_)
-                | Self::AdminRelay { .. }
-        )
-    }
-}
-
-const PROXY_EXAMPLES: &str = "\
-Examples:
-  isthmus --admin unix:PATH token create --workload shop/reviews --ttl 720h > token
-  printf 'token_file: token\\nworkload_address: 10.0.7.21\\n' > sidecar.yaml
-  isthmus proxy --config sidecar.yaml --check
-  isthmus proxy --config sidecar.yaml
-  curl -x http://10.0.7.21:15001 http://reviews.shop.svc.clusterset.local:9080/";
 
 /// The exit code for wrong usage.
 const USAGE: u8 = 2;
@@ -318,7 +189,7 @@ fn causes(error: &anyhow::Error) -> String {
 /// Runs the process's command line, which has the commands of `E` too.
 #[must_use]
 pub fn main<E: Extension>() -> ExitCode {
-    let cli = match Cli::<E>::try_parse() {
+    let cli = match parse::<E>() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
             // Arguments that are not understood are repeated, and a token may be among them.
@@ -330,7 +201,7 @@ pub fn main<E: Extension>() -> ExitCode {
     };
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever read the answer has read enough (`isthmus services | head -1`).
+        // Whoever read the answer has read enough (`isthmus service list | head -1`).
         Err(CliError::System(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(UNREAD),
         Err(error) => {
             match &error {
@@ -343,50 +214,37 @@ pub fn main<E: Extension>() -> ExitCode {
     }
 }
 
+fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
+    let arguments = spelling::modernize(std::env::args_os().collect());
+    let mut command = Cli::<E>::command();
+    if arguments.iter().any(|argument| argument == "--help") {
+        command = spelling::list_in_help(command);
+    }
+    let mut matches = command.try_get_matches_from_mut(arguments)?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+}
+
 fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
-    let Cli { global, command } = cli;
-    if global.context.is_some() && command.is_local() {
+    let Cli { global: Global { admin, context, output, namespace }, command } = cli;
+    let (is_local, takes_namespace) = match &command {
+        AnyCommand::Own(command) => (command.is_local(), command.takes_namespace()),
+        AnyCommand::Extension(_) => (true, false),
+    };
+    if context.is_some() && is_local {
         return Err(CliError::Usage(
             "--context does not apply to this command, which works on this machine".to_owned(),
         ));
     }
-    let admin = global.context.clone().map_or(global.admin, |context| AdminAddress::Context(context, None));
-    let asker = Asker { client: AdminClient::new(admin), output: global.output };
+    if namespace.is_some() && !takes_namespace {
+        return Err(CliError::Usage(
+            "-n does not apply to this command, which names no service or workload".to_owned(),
+        ));
+    }
+    let admin = context.clone().map_or(admin, |context| AdminAddress::Context(context, None));
+    let asker = Asker { client: AdminClient::new(admin), output, namespace: Namespace(namespace) };
     match command {
-        Command::Install(args) => asking()?.block_on(kube::install::run(global.context.as_deref(), args)),
-        Command::Check(args) => asking()?.block_on(kube::check::run(global.context.as_deref(), global.output, args)),
-        Command::Inject(args) => asking()?.block_on(kube::inject::run(&asker.client, &args)),
-        Command::Uninstall(args) => asking()?.block_on(kube::uninstall::run(global.context.as_deref(), args)),
-        Command::AdminRelay { config } => asking()?.block_on(kube::relay_admin(&config)),
-        Command::Init(args) => init::run(&args, asker.output),
-        Command::Setup(command) => asking()?.block_on(setup::run(&asker, command)),
-        Command::Service(command) => asking()?.block_on(service::run(&asker, command)),
-        Command::Proxy(args) => Ok(isthmus_proxy::app::run(args)?),
-        Command::Extension(command) => command.run(),
-        Command::Status => asking()?.block_on(asker.show("/v1/status", status::table)),
-        Command::Clusters => asking()?.block_on(asker.show("/v1/clusters", clusters::table)),
-        Command::Services => asking()?.block_on(asker.show("/v1/services", services::table)),
-        Command::Endpoints(args) => asking()?.block_on(asker.show(&args.path(), endpoints::table)),
-        Command::Proxies(args) => asking()?.block_on(proxies::run(&asker, &args)),
-        Command::Top(args) => asking()?.block_on(top::run(&asker, &args)),
-        Command::Dashboard(args) => asking()?.block_on(dashboard::run(&asker, global.context.is_some(), &args)),
-        Command::Graph(args) => asking()?.block_on(asker.show("/v1/traffic", |answer| graph::text(&args, answer))),
-        Command::Explain(args) => asking()?.block_on(explain::run(&asker, args)),
-        Command::Tap(args) => asking()?.block_on(tap::run(&asker, args)),
-        Command::Log(args) => asking()?.block_on(log::run(&asker, args)),
-        Command::Diagnose(args) => asking()?.block_on(diagnose::run(&asker, &args)),
-        Command::Completions { shell } => completions::run::<E>(shell),
-        Command::Man(args) => completions::write_man::<E>(&args),
-        Command::Problems => asking()?.block_on(asker.show("/v1/problems", problems::table)),
-        Command::Token(command) => asking()?.block_on(token::run(&asker, command)),
-        Command::Cluster(command) => asking()?.block_on(cluster::run(&asker, command)),
-        Command::Exporters(command) => asking()?.block_on(exporters::run(&asker, command)),
-        Command::Audit => asking()?.block_on(asker.show("/v1/audit", audit::table)),
-        Command::Backup(command) => asking()?.block_on(backup::run(&asker, command)),
-        Command::Restore(args) => backup::restore(&args, global.output),
-        Command::Registry(command) => asking()?.block_on(registry::run(&asker, command)),
-        Command::Ca(command) => asking()?.block_on(ca::run(&asker, command)),
-        Command::Config(command) => config::run(&command, global.output),
+        AnyCommand::Own(command) => command.run(&asker, context.as_deref(), Cli::<E>::command),
+        AnyCommand::Extension(command) => command.run(),
     }
 }
 
@@ -398,34 +256,6 @@ fn without_tokens(text: &str) -> String {
         let secret = part.find(|c: char| c.is_whitespace() || c == '\'').unwrap_or(part.len());
         told + TOKEN_PREFIX + "..." + part.get(secret..).unwrap_or_default()
     })
-}
-
-/// The runtime of commands that ask one question.
-fn asking() -> io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
-}
-
-/// Asks a gateway and prints the answer.
-struct Asker {
-    client: AdminClient,
-    output: Output,
-}
-
-impl Asker {
-    async fn show<T: DeserializeOwned>(&self, path: &str, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
-        let answer = self.client.get(path).await?;
-        self.print(answer, table)
-    }
-
-    fn print<T: DeserializeOwned>(&self, answer: Value, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
-        match self.output {
-            Output::Json => print(&format!("{answer:#}\n")),
-            Output::Table => {
-                let typed = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
-                print(&table(&typed))
-            }
-        }
-    }
 }
 
 /// Says something beside the answer, on standard error. Who closed that has no use for it.
@@ -441,8 +271,6 @@ fn print(text: &str) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[derive(Debug, Subcommand)]

@@ -2,7 +2,7 @@
 
 mod discard;
 mod recover;
-mod status;
+mod show;
 
 use clap::Subcommand;
 
@@ -10,15 +10,15 @@ use super::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus registry status
+  isthmus registry show
   isthmus registry recover --config gateway.yaml
   isthmus registry discard --config gateway.yaml";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Show how far each replica is, and how many voters may fail
-    #[command(after_help = status::EXAMPLES)]
-    Status,
+    #[command(after_help = show::EXAMPLES)]
+    Show,
     /// Start the federation again on this gateway alone, when most voters are lost for good
     #[command(after_help = recover::EXAMPLES)]
     Recover(recover::Args),
@@ -29,7 +29,7 @@ pub(super) enum Command {
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
-        Command::Status => asker.show("/v1/registry", status::table).await,
+        Command::Show => asker.show("/v1/registry", show::table).await,
         Command::Discard(args) => discard::run(&args, asker.output),
         Command::Recover(args) => recover::run(&args, asker.output),
     }

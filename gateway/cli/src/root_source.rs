@@ -8,7 +8,7 @@ use isthmus_identity::{IdentityError, RootAuthority, RootCertificate};
 use isthmus_model::name::FederationDomain;
 
 use super::CliError;
-use super::ca::failed;
+use crate::csr::failed;
 
 /// Where the root's key shall be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,6 +1,6 @@
 //! `isthmus setup`: a gateway or a sidecar on this machine by one command, for systemd.
 //!
-//! Each command makes a [`Plan`], which `--print` shows. Everything that is written begins with [`MARK`] or stands in a place of its own, so
+//! Each command makes a [`Plan`], which `--dry-run` shows. Everything that is written begins with [`MARK`] or stands in a place of its own, so
 //! that `undo` can take it back.
 
 mod gateway;
@@ -26,12 +26,16 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   isthmus setup gateway --federation acme.mesh --cluster us-east
   isthmus setup sidecar shop/reviews --port 9080
-  isthmus setup undo
+  isthmus setup --undo
+  # Also the gateway's keys and registry: only after `isthmus cluster leave`, or when the federation is given up
+  isthmus setup --undo --data
 
-Needs root and systemd. --print shows what a command would do, and changes nothing.";
+Needs root and systemd. --dry-run shows what a command would do, and changes nothing.";
 
 /// The first line of files that `undo` removes.
-const MARK: &str = "# Written by `isthmus setup`; `isthmus setup undo` removes it.\n";
+const MARK: &str = "# Written by `isthmus setup`; `isthmus setup --undo` removes it.\n";
+/// The part of [`MARK`] that all releases have written.
+const MARK_START: &str = "# Written by `isthmus setup`; ";
 /// Where configurations are.
 const DIRECTORY: &str = "/etc/isthmus";
 /// Where units are that no package brought, and what changes those of packages.
@@ -46,17 +50,29 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The lines of the log that are shown if it does not start.
 const LOG_LINES: &str = "20";
 
+#[derive(Debug, clap::Args)]
+#[command(arg_required_else_help = true)]
+pub(super) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    undo: undo::Args,
+}
+
+impl Args {
+    pub(super) fn takes_namespace(&self) -> bool {
+        matches!(self.command, Some(Command::Sidecar(_)))
+    }
+}
+
 #[derive(Debug, Subcommand)]
-pub(super) enum Command {
+enum Command {
     /// Run a gateway on this machine: the first of a federation, or one that joins
     #[command(after_help = gateway::EXAMPLES)]
     Gateway(gateway::Args),
     /// Run a sidecar beside an application on this machine
     #[command(after_help = sidecar::EXAMPLES)]
     Sidecar(sidecar::Args),
-    /// Take back what the other two have changed on this machine
-    #[command(after_help = undo::EXAMPLES)]
-    Undo(undo::Args),
 }
 
 /// What gateways and sidecars have in common.
@@ -73,7 +89,7 @@ struct Common {
     no_dns: bool,
     /// Show what would be done, and change nothing
     #[arg(long)]
-    print: bool,
+    dry_run: bool,
 }
 
 impl Common {
@@ -104,11 +120,12 @@ fn own_address() -> Option<IpAddr> {
     socket.local_addr().ok().map(|address| address.ip())
 }
 
-pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
-    match command {
-        Command::Gateway(args) => gateway::run(args),
-        Command::Sidecar(args) => sidecar::run(asker, args).await,
-        Command::Undo(args) => undo::run(&args),
+pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
+    match (args.command, args.undo.undo) {
+        (Some(Command::Gateway(args)), false) => gateway::run(args),
+        (Some(Command::Sidecar(args)), false) => sidecar::run(asker, args).await,
+        (None, true) => undo::run(&args.undo),
+        _ => Err(CliError::Usage("setup: give one of `gateway`, `sidecar` and --undo".to_owned())),
     }
 }
 
@@ -119,10 +136,11 @@ fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
         return Ok(false);
     }
     if !rustix::process::geteuid().is_root() {
-        return Err(CliError::Failed("only root can do this: use sudo, or --print to see what it is".to_owned()));
+        return Err(CliError::Failed("only root can do this: use sudo, or --dry-run to see what it is".to_owned()));
     }
     if !Path::new("/run/systemd/system").is_dir() {
-        let text = "systemd does not run here: --print shows the files, and docs/running.md how to start the programs";
+        let text =
+            "systemd does not run here: --dry-run shows the files, and docs/running.md how to start the programs";
         return Err(CliError::Failed(text.to_owned()));
     }
     // The gateway's user reads these files.
@@ -133,7 +151,7 @@ fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
 
 /// Whether `isthmus setup` has written a file.
 fn is_marked(file: &Path) -> bool {
-    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
+    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK_START))
 }
 
 /// Whether a command ends well.

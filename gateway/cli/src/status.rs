@@ -2,10 +2,9 @@
 
 use std::fmt::Write as _;
 
-use isthmus_api::{Issuance, Member, RegistryState, Role, Status, UnboundVip, Vips, WithoutLandlock};
+use isthmus_api::{Issuance, Member, RegistryState, Role, Status, UnboundVip, Vips, WithoutLandlock, time};
 
 use super::table::printable;
-use super::time;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -18,7 +17,7 @@ pub(super) fn table(status: &Status) -> String {
     let unknown = if clusters.unknown == 0 { String::new() } else { format!(", {} not heard yet", clusters.unknown) };
     let problems = match status.problems {
         0 => "none".to_owned(),
-        count => format!("{count}: see `isthmus problems`"),
+        count => format!("{count}: see `isthmus problem list`"),
     };
     let stale = status
         .services_stale_for_ms
@@ -79,9 +78,9 @@ fn issuance_line(issuance: &Issuance) -> String {
     let own = own.unwrap_or_default();
     let waits = match (issuance.waiting, issuance.longest_wait_ms) {
         (0, _) | (_, None) => "nothing waits for the root".to_owned(),
-        (1, Some(wait)) => format!("1 gateway waits for the root, for {}: see `isthmus ca pending`", time::span(wait)),
+        (1, Some(wait)) => format!("1 gateway waits for the root, for {}: see `isthmus csr list`", time::span(wait)),
         (count, Some(wait)) => {
-            format!("{count} gateways wait for the root, for up to {}: see `isthmus ca pending`", time::span(wait))
+            format!("{count} gateways wait for the root, for up to {}: see `isthmus csr list`", time::span(wait))
         }
     };
     match issuance.offline {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use isthmus_api::{TapRequest, Tapped};
 use isthmus_config::duration;
-use isthmus_model::name::ServiceName;
 use isthmus_model::telemetry::LogFilter;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -32,7 +31,7 @@ const LASTS_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Args {
     /// The service whose requests to show: namespace/name
     #[arg(value_name = "SERVICE")]
-    service: ServiceName,
+    service: String,
     /// Only requests of this caller: namespace/name of a workload, app or service account
     #[arg(long, value_name = "CALLER")]
     from: Option<String>,
@@ -101,8 +100,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let request = TapRequest {
         id: RandomState::new().hash_one(0),
         filter: args.filter()?,
-        service: args.service,
-        from: args.from,
+        service: asker.namespace.qualify(&args.service)?,
+        from: if asker.namespace.0.is_some() { asker.namespace.qualify_any(args.from.as_deref())? } else { args.from },
         headers: args.headers.iter().map(ToString::to_string).collect(),
     };
     let mut stopped = std::pin::pin!(tokio::signal::ctrl_c());

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use ipnet::IpNet;
-use isthmus_api::{Grant, Invitation, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
+use isthmus_api::{Grant, Invitation, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens, time};
 use isthmus_config::duration;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::token::TokenId;
-use isthmus_model::spiffe::WorkloadName;
 
 use super::table::Table;
-use super::{Asker, CliError, Output, tell, time};
+use super::{Asker, CliError, Output, tell};
+use crate::namespace::Namespace;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   isthmus token create --cluster us-west --ttl 10m
   isthmus token list
-  isthmus token revoke 00010203040506ff";
+  isthmus token delete 00010203040506ff";
 
 const CREATE_EXAMPLES: &str = "\
 Only the token goes to standard output. It is shown once; the federation keeps a hash.
@@ -36,11 +36,11 @@ Examples:
   isthmus token list
   isthmus token list -o json | jq -r '.tokens[] | select(.state == \"open\") | .id'";
 
-const REVOKE_EXAMPLES: &str = "\
+const DELETE_EXAMPLES: &str = "\
 Revoking needs the Unix socket: --admin unix:PATH.
 
 Examples:
-  isthmus token revoke 00010203040506ff";
+  isthmus token delete 00010203040506ff";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -50,9 +50,9 @@ pub(super) enum Command {
     /// List the tokens on record
     #[command(after_help = LIST_EXAMPLES)]
     List,
-    /// Make a token useless from now on
-    #[command(after_help = REVOKE_EXAMPLES)]
-    Revoke {
+    /// Revoke a token: it is useless from now on
+    #[command(after_help = DELETE_EXAMPLES)]
+    Delete {
         /// The token's id, as `isthmus token list` shows it
         id: TokenId,
     },
@@ -84,13 +84,13 @@ struct GrantArgs {
     from: Option<IpNet>,
     /// A workload token: lets sidecars of this workload attach, until it expires
     #[arg(long, value_name = "NAMESPACE/SERVICE-ACCOUNT", conflicts_with_all = ["cluster", "region"])]
-    workload: Option<WorkloadName>,
+    workload: Option<String>,
 }
 
 impl GrantArgs {
-    fn read(self) -> Result<Grant, CliError> {
+    fn read(self, namespace: &Namespace) -> Result<Grant, CliError> {
         let Self { cluster, region, uses, from, workload } = self;
-        match workload {
+        match namespace.qualify_any(workload.as_deref())? {
             Some(workload) => Ok(Grant::Workload { workload }),
             None if cluster.is_none() && region.is_none() => {
                 Err(CliError::Usage("token create: give --cluster, --region or --workload".to_owned()))
@@ -100,11 +100,17 @@ impl GrantArgs {
     }
 }
 
+impl Command {
+    pub(crate) fn takes_namespace(&self) -> bool {
+        matches!(self, Self::Create(args) if args.grant.workload.is_some())
+    }
+}
+
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
         Command::Create(args) => create(asker, args).await,
         Command::List => asker.show("/v1/tokens", table).await,
-        Command::Revoke { id } => {
+        Command::Delete { id } => {
             let answer = asker.client.delete(&format!("/v1/tokens/{id}")).await?;
             asker.print(answer, revoked)
         }
@@ -112,7 +118,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
 }
 
 async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
-    let grant = args.grant.read()?;
+    let grant = args.grant.read(&asker.namespace)?;
     let hint = match &grant {
         Grant::Join(Invitation { cluster: Some(cluster), .. }) => {
             format!("in cluster {cluster}: isthmus gateway --config FILE --join @TOKEN_FILE")

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;
 
-use isthmus_api::{Calls, Sum, Traffic};
+use isthmus_api::{Calls, Sum, TrafficReport};
 use isthmus_model::name::ServiceName;
 
 use super::table::Table;
@@ -26,17 +26,17 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 pub(super) struct Args {
     /// Only calls that this service gets or makes: namespace/name
     #[arg(value_name = "SERVICE")]
-    service: Option<ServiceName>,
+    service: Option<String>,
     /// Print once and exit. This is the default if the output is not a terminal
     #[arg(long)]
     once: bool,
 }
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
+    let service = asker.namespace.qualify_any(args.service.as_deref())?;
     let stays = !args.once && asker.output == Output::Table && stdout().is_terminal();
     let clear = if stays { CLEAR } else { "" };
-    let show =
-        async || asker.show("/v1/traffic", |traffic| format!("{clear}{}", table(args.service.as_ref(), traffic))).await;
+    let show = async || show_calls(asker, |traffic| format!("{clear}{}", table(service.as_ref(), traffic))).await;
     show().await?;
     if !stays {
         return Ok(());
@@ -49,13 +49,18 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
 }
 
+/// Prints the recent calls from or to the namespace of `-n`, or all.
+pub(super) async fn show_calls(asker: &Asker, table: impl FnOnce(&TrafficReport) -> String) -> Result<(), CliError> {
+    asker.list("/v1/traffic", "calls", &["source", "service"], table).await
+}
+
 /// Whether the service gets or makes the calls.
 pub(super) fn is_about(calls: &Calls, service: Option<&ServiceName>) -> bool {
     let Some(service) = service.map(ToString::to_string) else { return true };
     [&calls.source, &calls.service].into_iter().flatten().any(|end| *end == service)
 }
 
-fn table(service: Option<&ServiceName>, traffic: &Traffic) -> String {
+fn table(service: Option<&ServiceName>, traffic: &TrafficReport) -> String {
     let mut sums: BTreeMap<[&str; 3], Sum> = BTreeMap::new();
     for calls in traffic.calls.iter().filter(|calls| calls.per_second > 0.0 && is_about(calls, service)) {
         sums.entry([caller(calls), called(calls), cluster(calls)]).or_default().add(calls);
@@ -124,7 +129,8 @@ mod tests {
         let outside = Calls { service: Some("shop/other".to_owned()), per_second: 0.5, ..Calls::default() };
         let idle = Calls { per_second: 0.0, ..calls.clone() };
         let silent_gateways = vec!["us-west/gw-1".to_owned()];
-        let traffic = Traffic { step_seconds: 10, calls: vec![calls, other_version, outside, idle], silent_gateways };
+        let traffic =
+            TrafficReport { step_seconds: 10, calls: vec![calls, other_version, outside, idle], silent_gateways };
         let text = table(None, &traffic);
         let expected = "shop/productpage  shop/reviews  eu-central  1234     1.0 %   3.9 ms  2.4 s\n";
         assert!(text.contains(expected), "{text}");

@@ -134,7 +134,7 @@ fn backups_are_daily_in_the_data_directory_unless_said_otherwise() {
     assert_eq!((duration::format(backup.every), backup.keep), ("1d".to_owned(), 7));
     assert_eq!(backup.directory, found.data_dir.join("backups"));
     assert_eq!(GatewayConfig::parse(&found.to_string(), Path::new("")).expect("valid"), found);
-    assert!(the_problem("backup: {recipient: me}\n").contains("isthmus backup keygen"));
+    assert!(the_problem("backup: {recipient: me}\n").contains("isthmus backup create-key"));
 }
 
 #[test]

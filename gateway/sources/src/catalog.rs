@@ -70,7 +70,7 @@ pub(crate) fn build<'a>(
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
     let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
     objects.iter().for_each(|(key, object)| services.touch(key, [None, Some(object)]));
-    services.join(&mut catalog.services, (&Pods::new(), &TrustedNamespaces::All), |key| {
+    services.join(&mut catalog.services, &Pods::new(), &TrustedNamespaces::All, |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
     });
     let mut errors: Vec<_> = services.into_errors().collect();
@@ -256,7 +256,8 @@ impl ServiceObjects<'_> {
     fn join(
         &self,
         name: &ServiceName,
-        (pods, trusted): (&Pods, &TrustedNamespaces),
+        pods: &Pods,
+        trusted: &TrustedNamespaces,
         mismatches: &mut Vec<ReferenceError>,
     ) -> Option<LocalService> {
         let Some(record) = self.service else {
@@ -271,7 +272,7 @@ impl ServiceObjects<'_> {
                     format!("none of its ports has the name of a port of Service {name}: check ports.name in both");
                 mismatches.push(ReferenceError { key: (*key).clone(), reason });
             }
-            instances.add(&name.namespace, (slice, &ports), pods, record);
+            instances.add(&name.namespace, slice, &ports, pods, record);
         }
         let dual_stack = instances.dual_stack();
         let hostnames =
@@ -346,7 +347,8 @@ impl Instances {
     fn add(
         &mut self,
         namespace: &Label,
-        (slice, ports): (&SliceRecord, &BTreeMap<u16, u16>),
+        slice: &SliceRecord,
+        ports: &BTreeMap<u16, u16>,
         pods: &Pods,
         service: &ServiceRecord,
     ) {

@@ -153,7 +153,9 @@ mod tests {
     /// are not part of this repository.
     #[test]
     fn examples_of_other_projects_are_followed_as_documented() {
-        let Some(bookinfo) = std::env::var_os("ISTHMUS_TEST_BOOKINFO") else { return };
+        let Some(bookinfo) = std::env::var_os("ISTHMUS_TEST_BOOKINFO") else {
+            return isthmus_tests::skip("ISTHMUS_TEST_BOOKINFO does not name a manifest");
+        };
         let examples = Path::new(&bookinfo).ancestors().nth(4).expect("a directory of examples");
         let manual = include_str!("../../../docs/istio.md");
         let (_, table) = manual.split_once("## Examples of other projects").expect("a section");

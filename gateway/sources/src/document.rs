@@ -5,22 +5,19 @@
 //! else, not even within a quoted or block scalar (YAML 1.2.2 §9.1.2). JSON is YAML and has one document. `%`
 //! directives are ignored: no manifest needs them.
 
+mod outline;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Endpoints, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use outline::Outline;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, MessageFormatter, Options, UserMessageFormatter};
 
 use crate::kube::gateways;
-use crate::object::{
-    self, FieldError, Kind, Object, ObjectKey, ReadOptions, ServiceExport, Subject, authorization_policy, backend_tls,
-    brief, destination_rule, extension_policy, http_route, istio_gateway, peer_authentication, rate_limit,
-    reference_grant, request_authentication, service_entry, telemetry, virtual_service, wasm_plugin,
-};
+use crate::object::{self, FieldError, Object, ObjectKey, ReadOptions, Subject, brief};
 use crate::problem::{Problem, Problems, Severity};
 
 /// The most documents and list items in one file. A file of the maximum size holds about this many of realistic length.
@@ -185,7 +182,11 @@ impl Chunk<'_> {
 
     /// Returns the line that contains the text an error refers to, or else the first line.
     fn line_of(&self, remark: &FieldError) -> u32 {
-        self.line_naming(remark.about.as_deref().unwrap_or_default())
+        let outline = (!remark.path.is_empty()).then(|| parse::<Outline>(self).ok()).flatten();
+        match outline.and_then(|outline| outline.line_at(&remark.path)) {
+            Some(line) => self.line.saturating_add(line.saturating_sub(1)),
+            None => self.line_naming(remark.about.as_deref().unwrap_or_default()),
+        }
     }
 
     /// Returns the first line that contains `words`, or else the document's first line.
@@ -221,7 +222,7 @@ impl Reader<'_> {
 
     /// Reads one document. Returns `false` if the file has too many.
     fn document(&mut self, chunk: &Chunk<'_>) -> bool {
-        match parse::<Value>(chunk, &options()) {
+        match parse::<Value>(chunk) {
             Ok(mut manifest) => {
                 object::drop_nulls(&mut manifest);
                 match brief::expand(&manifest) {
@@ -270,9 +271,7 @@ impl Reader<'_> {
                     _ => self.manifest(chunk, item, false),
                 });
             }
-            Ok(Subject::List(_)) => {
-                self.unreadable(chunk, &FieldError { reason: "a List within a List".into(), about: None })
-            }
+            Ok(Subject::List(_)) => self.unreadable(chunk, &FieldError::new("a List within a List")),
             Ok(Subject::Unused) => {}
             Ok(Subject::Unknown(remark)) => {
                 let gateway = if self.rules.has_gateways { gateways::check(manifest) } else { None };
@@ -307,8 +306,7 @@ impl Reader<'_> {
                 self.reading.accepted.push(Accepted { key, line, object: Arc::new(object) });
             }
             Err(remark) => {
-                let located = if remark.about.is_none() { locate(chunk, key.kind) } else { None };
-                let line = located.unwrap_or_else(|| chunk.line_of(&remark));
+                let line = chunk.line_of(&remark);
                 self.report(Severity::Error, Some(line), Some(key.clone()), &remark.reason);
                 self.broken(key, manifest);
             }
@@ -321,40 +319,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the line on which a document of a known kind has a value of the wrong type. Only parsing the text as that
-/// type reveals the line.
-fn locate(chunk: &Chunk<'_>, kind: Kind) -> Option<u32> {
-    // Kubernetes rejects a number where a string is expected; by default, this parser would accept it as a string.
-    let mut options = options();
-    options.no_schema = true;
-    let error = match kind {
-        Kind::Service => parse::<Service>(chunk, &options).err(),
-        Kind::Endpoints => parse::<Endpoints>(chunk, &options).err(),
-        Kind::EndpointSlice => parse::<EndpointSlice>(chunk, &options).err(),
-        Kind::ServiceExport => parse::<ServiceExport>(chunk, &options).err(),
-        Kind::GrpcRoute => parse::<http_route::grpc::Manifest>(chunk, &options).err(),
-        Kind::HttpRoute => parse::<http_route::Manifest>(chunk, &options).err(),
-        Kind::TlsRoute | Kind::TcpRoute => parse::<http_route::connections::Manifest>(chunk, &options).err(),
-        Kind::VirtualService => parse::<virtual_service::Manifest>(chunk, &options).err(),
-        Kind::DestinationRule => parse::<destination_rule::Manifest>(chunk, &options).err(),
-        Kind::IstioGateway => parse::<istio_gateway::Manifest>(chunk, &options).err(),
-        Kind::BackendTrafficPolicy => parse::<rate_limit::Manifest>(chunk, &options).err(),
-        Kind::ExtensionPolicy => parse::<extension_policy::Manifest>(chunk, &options).err(),
-        Kind::BackendTlsPolicy => parse::<backend_tls::Manifest>(chunk, &options).err(),
-        Kind::ConfigMap => None,
-        Kind::ReferenceGrant => parse::<reference_grant::Manifest>(chunk, &options).err(),
-        Kind::ServiceEntry => parse::<service_entry::Manifest>(chunk, &options).err(),
-        Kind::AuthorizationPolicy => parse::<authorization_policy::Manifest>(chunk, &options).err(),
-        Kind::PeerAuthentication => parse::<peer_authentication::Manifest>(chunk, &options).err(),
-        Kind::RequestAuthentication => parse::<request_authentication::Manifest>(chunk, &options).err(),
-        Kind::Telemetry => parse::<telemetry::Manifest>(chunk, &options).err(),
-        Kind::WasmPlugin => parse::<wasm_plugin::Manifest>(chunk, &options).err(),
-    };
-    error.map(|(line, _)| line)
-}
-
-fn parse<T: DeserializeOwned>(chunk: &Chunk<'_>, options: &Options) -> Result<T, (u32, String)> {
-    serde_saphyr::from_str_with_options(chunk.text, options.clone()).map_err(|error| {
+fn parse<T: DeserializeOwned>(chunk: &Chunk<'_>) -> Result<T, (u32, String)> {
+    serde_saphyr::from_str_with_options(chunk.text, options()).map_err(|error| {
         let offset = error.location().map_or(0, |at| u32::try_from(at.line()).unwrap_or(u32::MAX).saturating_sub(1));
         let reason = UserMessageFormatter.format_message(error.without_snippet()).into_owned();
         (chunk.line.saturating_add(offset), reason)

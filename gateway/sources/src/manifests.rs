@@ -43,7 +43,7 @@ impl Manifests {
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, Pods::new());
         // One team writes the directory, so all addresses in it are trusted.
-        self.services.join(&mut next.services, (&pods, &TrustedNamespaces::All), |key| {
+        self.services.join(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
         });
         let objects = index.objects().map(|(key, placed)| (key, &*placed.object));

@@ -61,7 +61,7 @@ pub(crate) use request_authentication::TokenRecord;
 pub(crate) use route_targets::RouteTargets;
 pub use service::OPAQUE_PORTS;
 pub(crate) use service::ServiceRecord;
-pub(crate) use service_export::{ExportRecord, ServiceExport};
+pub(crate) use service_export::ExportRecord;
 pub(crate) use target::{LabelSelector, Target};
 pub(crate) use telemetry::TelemetryRecord;
 pub(crate) use wasm_plugin::PluginRecord;
@@ -242,15 +242,17 @@ pub(crate) struct FieldError {
     pub(crate) reason: String,
     /// The text in the manifest that the message refers to, used to find the line.
     pub(crate) about: Option<String>,
+    /// The names and indices that lead to a field of the wrong type, used to find the line. Otherwise empty.
+    pub(crate) path: Vec<String>,
 }
 
 impl FieldError {
     pub(crate) fn new(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), about: None }
+        Self { reason: reason.into(), about: None, path: Vec::new() }
     }
 
     fn about(about: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), about: Some(about.into()) }
+        Self { about: Some(about.into()), ..Self::new(reason) }
     }
 }
 

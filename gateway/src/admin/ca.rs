@@ -67,7 +67,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
     let (unsigned, waits_for) = state.read(SystemTime::now().into()).waited_for(&root, from);
     if let Some(named) = unsigned.first() {
         let message = format!(
-            "{named} waits for the root, whose key is offline: see `isthmus ca pending`, sign, and `isthmus ca import`"
+            "{named} waits for the root, whose key is offline: see `isthmus csr list`, sign, and `isthmus csr import`"
         );
         return Err(Failure::new(StatusCode::CONFLICT, message));
     }
@@ -75,7 +75,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
         let others = waits_for.len() - 1;
         let more = if others == 0 { String::new() } else { format!(" and {others} more") };
         let message = format!(
-            "{named}{more} has not done its part yet: see `isthmus ca status`; bring it back, or let the federation \
+            "{named}{more} has not done its part yet: see `isthmus ca show`; bring it back, or let the federation \
              go on without it (--fence {named})"
         );
         return Err(Failure::new(StatusCode::CONFLICT, message));

@@ -41,7 +41,7 @@ impl Reading {
         let mut nodes = self.registry.nodes().iter();
         let named = nodes.find(|(_, node)| node.cluster == signed.cluster && node.gateway == signed.gateway);
         let (id, node) = named.ok_or_else(|| {
-            let message = format!("{who} is not a gateway of this federation: see `isthmus ca pending`");
+            let message = format!("{who} is not a gateway of this federation: see `isthmus csr list`");
             Failure::new(StatusCode::NOT_FOUND, message)
         })?;
         if let Some(known) = node.issued.iter().find(|issued| issued.authority_key == signed.authority_key) {

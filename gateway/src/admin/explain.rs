@@ -11,7 +11,7 @@ use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use isthmus_api::{ExplainRequest, Explanation, Proxy};
 use isthmus_model::catalog::AppProtocol;
-use isthmus_wire::observe::{Probe, Probed};
+use isthmus_wire::observe::{DryRun, DryRunResult};
 use tokio::time::timeout;
 
 use super::failure::{Failure, read_json};
@@ -42,7 +42,7 @@ pub(super) async fn answer(
         let message = "this port does not speak HTTP, so that no request can be sent: leave --send out";
         return Err(Failure::new(StatusCode::BAD_REQUEST, message));
     }
-    let probe = port.map(|port| Probe {
+    let dry_run = port.map(|port| DryRun {
         number: 0,
         service: asked.to.to_string(),
         port: port.into(),
@@ -52,25 +52,32 @@ pub(super) async fn answer(
         is_local: asked.local,
         wants_view: false,
     });
-    let probed = async {
-        match callers.first().filter(|caller| caller.silent_for_ms.is_none()).zip(probe) {
-            Some((caller, probe)) => timeout(ANSWER_WITHIN, ask(&state, caller, probe)).await.ok().flatten(),
+    let dry_run_result = async {
+        match callers.first().filter(|caller| caller.silent_for_ms.is_none()).zip(dry_run) {
+            Some((caller, dry_run)) => timeout(ANSWER_WITHIN, ask(&state, caller, dry_run)).await.ok().flatten(),
             None => None,
         }
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
-    let (probed, no_names) = tokio::join!(probed, names);
+    let (dry_run_result, no_names) = tokio::join!(dry_run_result, names);
     let is_on_kubernetes = state.pod.is_some();
-    let facts =
-        Facts { now: &now, asked: &asked, callers: &callers, proxies: &proxies, is_on_kubernetes, no_names, probed };
+    let facts = Facts {
+        now: &now,
+        asked: &asked,
+        callers: &callers,
+        proxies: &proxies,
+        is_on_kubernetes,
+        no_names,
+        dry_run_result,
+    };
     Ok(Json(explain::explain(&facts)))
 }
 
 /// Asks the sidecar, which may be attached to another gateway of the cluster.
-pub(super) async fn ask(state: &AdminState, caller: &Proxy, probe: Probe) -> Option<Probed> {
+pub(super) async fn ask(state: &AdminState, caller: &Proxy, dry_run: DryRun) -> Option<DryRunResult> {
     let workload = caller.workload.parse().ok()?;
     match caller.gateway.as_ref().filter(|gateway| **gateway != state.config.gateway) {
-        Some(gateway) => state.others.as_ref()?.probe(gateway, &workload, caller.address, probe).await,
-        None => state.attached.probe(&workload, caller.address, probe).await,
+        Some(gateway) => state.others.as_ref()?.dry_run(gateway, &workload, caller.address, dry_run).await,
+        None => state.attached.dry_run(&workload, caller.address, dry_run).await,
     }
 }

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use futures_util::future::join_all;
 use isthmus_api::{KnownDestination, KnownService, Proxy, SidecarView, ViewRequest, Views};
-use isthmus_wire::observe::{self, Probe, Probed};
+use isthmus_wire::observe::{self, DryRun, DryRunResult};
 use tokio::time::timeout;
 
 use super::explain::ask;
@@ -32,8 +32,8 @@ pub(super) async fn answer(
 }
 
 async fn view(state: &AdminState, proxy: &Proxy) -> SidecarView {
-    let probe = Probe { wants_view: true, ..Probe::default() };
-    let known = timeout(ANSWER_WITHIN, ask(state, proxy, probe)).await.ok().flatten();
+    let dry_run = DryRun { wants_view: true, ..DryRun::default() };
+    let known = timeout(ANSWER_WITHIN, ask(state, proxy, dry_run)).await.ok().flatten();
     let destination = |destination: observe::KnownDestination| KnownDestination {
         name: destination.name,
         ready: destination.ready,
@@ -44,6 +44,6 @@ async fn view(state: &AdminState, proxy: &Proxy) -> SidecarView {
         name: service.name,
         destinations: service.destinations.into_iter().map(destination).collect(),
     };
-    let services = known.map(|Probed { known, .. }| known.into_iter().map(service).collect());
+    let services = known.map(|DryRunResult { known, .. }| known.into_iter().map(service).collect());
     SidecarView { address: proxy.address, services }
 }

@@ -131,7 +131,7 @@ struct TrafficQuery {
 async fn recent_calls(
     State(state): State<AdminState>,
     query: Result<Query<TrafficQuery>, QueryRejection>,
-) -> Result<Json<api::Traffic>, Failure> {
+) -> Result<Json<api::TrafficReport>, Failure> {
     let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(traffic::traffic(&state, query.history).await))
 }

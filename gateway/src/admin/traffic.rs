@@ -31,7 +31,7 @@ pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
 }
 
 /// The recent calls of the federation, as far as this gateway may know them.
-pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traffic {
+pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::TrafficReport {
     let others = async {
         match &state.others {
             Some(others) => others.recent(with_history).await,
@@ -39,11 +39,11 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
         }
     };
     let (own, others) = tokio::join!(state.live.look(|_| true, with_history), others);
-    api::Traffic { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
+    api::TrafficReport { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
 }
 
 /// Sums by caller and destination: the instances of both may have different gateways.
-fn joined(observed: impl IntoIterator<Item = Observed>) -> api::Traffic {
+fn joined(observed: impl IntoIterator<Item = Observed>) -> api::TrafficReport {
     let mut sums: BTreeMap<Edge, Observed> = BTreeMap::new();
     for observed in observed {
         match sums.get_mut(&observed.edge) {
@@ -58,7 +58,7 @@ fn joined(observed: impl IntoIterator<Item = Observed>) -> api::Traffic {
     }
     let mut calls: Vec<api::Calls> = sums.into_values().map(calls).collect();
     calls.sort_by(|one, other| other.per_second.total_cmp(&one.per_second));
-    api::Traffic { step_seconds: STEP.as_secs(), calls, silent_gateways: Vec::new() }
+    api::TrafficReport { step_seconds: STEP.as_secs(), calls, silent_gateways: Vec::new() }
 }
 
 fn calls(Observed { edge, present, steps }: Observed) -> api::Calls {

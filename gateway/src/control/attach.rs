@@ -24,7 +24,7 @@ use isthmus_wire::control::{
 };
 use isthmus_wire::observe::{Instruction, Report};
 use isthmus_wire::quota::{self, LIMITS_PER_SIDECAR_MAX};
-use isthmus_wire::view::{Asked, difference, is_overtaxed};
+use isthmus_wire::view::{Asked, difference, is_sidecar_too_old};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -233,7 +233,7 @@ impl Session {
             // What it did not take over from this gateway is the latest now, even if it is the same still.
             self.sent.roots = Arc::from([]);
         }
-        if is_overtaxed(current, &self.asked) && !std::mem::replace(&mut self.overtaxed, true) {
+        if is_sidecar_too_old(current, &self.asked) && !std::mem::replace(&mut self.overtaxed, true) {
             let identity = &self.identity;
             tracing::warn!(
                 %identity,
@@ -315,16 +315,15 @@ async fn serve(
     inputs.refused.remove(own_address);
     let identity = SpiffeId::workload(site.trust_domain(), workload.clone());
     let ticket = random_digest().map_err(|error| Status::internal(error.to_string()))?;
-    let seat = inputs.attached.sit_down(identity.clone(), own_address, certificate_ends, (ticket, proof)).ok_or_else(
-        || {
+    let seat =
+        inputs.attached.sit_down(identity.clone(), own_address, certificate_ends, ticket, proof).ok_or_else(|| {
             let reason = format!(
                 "{PER_WORKLOAD_MAX} sidecars of {workload} are attached to this gateway, the most for one workload: \
              add a gateway to the cluster, or give some of them another workload's token"
             );
             tracing::warn!(%own_address, why = reason, "refused a sidecar");
             Status::resource_exhausted(reason)
-        },
-    )?;
+        })?;
     tracing::info!(%identity, %own_address, "a sidecar attached");
     let welcome = Welcome {
         federation: site.federation.to_string(),
@@ -368,7 +367,7 @@ async fn serve(
     }
 }
 
-/// Authenticates the client. Logs a refusal, and records it for `isthmus problems`.
+/// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
 async fn introduce(
     inputs: &Inputs,
     hello: &Hello,

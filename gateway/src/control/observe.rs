@@ -8,7 +8,7 @@ use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::telemetry::{Edge, LogFilter, PerSide, Settings, Tally};
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
-use isthmus_wire::observe::{Instruction, Probe, Probed, Report, Taps};
+use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, Report, Taps};
 use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_calls, encode_settings};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -36,7 +36,7 @@ pub(super) async fn serve(
         watched.ok_or_else(|| Status::unauthenticated("unknown ticket: no attached sidecar has it"))?;
     watched.heard(UnixMillis(first.clock), Some(first.software));
     tokio::select! {
-        ended = follow(&inputs, (&watched, asked), incoming, outgoing) => ended,
+        ended = follow(&inputs,&watched, asked, incoming, outgoing) => ended,
         // Also while the sidecar does not read.
         () = watched.detached() => Ok(()),
         () = inputs.shutdown.cancelled() => Err(Status::unavailable("the gateway is stopping")),
@@ -45,13 +45,14 @@ pub(super) async fn serve(
 
 async fn follow(
     inputs: &Inputs,
-    (watched, mut asked): (&Watched, mpsc::Receiver<Question>),
+    watched: &Watched,
+    mut asked: mpsc::Receiver<Question>,
     mut incoming: Streaming<Report>,
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
     let gone = |_| Status::cancelled("the sidecar is gone");
     // The number of the last probe, and where its answer goes.
-    let (mut probe, mut waiting) = (0, None::<oneshot::Sender<Probed>>);
+    let (mut dry_run, mut waiting) = (0, None::<oneshot::Sender<DryRunResult>>);
     let (mut view, orders) = (inputs.view.clone(), inputs.live.orders());
     let (mut interval, mut told, mut taps) = (REPORT_INTERVAL, None, None);
     let mut ordered_anew = orders.watch();
@@ -69,7 +70,7 @@ async fn follow(
                 settings: is_new.then(|| encode_settings(&settings)),
                 report_interval: u64::try_from(next.as_millis()).unwrap_or_default(),
                 taps: has_other_taps.then(|| Taps { taps: ordered.taps.clone() }),
-                probe: None,
+                dry_run: None,
             };
             (interval, told, taps) = (next, Some(settings), Some(ordered.taps));
             outgoing.send(Ok(instruction)).await.map_err(gone)?;
@@ -81,16 +82,16 @@ async fn follow(
             changed = view.changed() => if changed.is_err() { return Ok(()) },
             () = given_up(&mut waiting) => waiting = None,
             Some((question, answer)) = asked.recv(), if waiting.is_none() => {
-                (probe, waiting) = (probe + 1, Some(answer));
-                let instruction = Instruction { probe: Some(Probe { number: probe, ..question }), ..Instruction::default() };
+                (dry_run, waiting) = (dry_run + 1, Some(answer));
+                let instruction = Instruction { dry_run: Some(DryRun { number: dry_run, ..question }), ..Instruction::default() };
                 outgoing.send(Ok(instruction)).await.map_err(gone)?;
             }
             report = incoming.message() => {
                 let Some(mut report) = report? else { return Ok(()) };
-                if let Some(probed) = report.probed.take() {
+                if let Some(dry_run_result) = report.dry_run_result.take() {
                     // The client of an earlier probe has given up.
-                    if let Some(answer) = waiting.take_if(|_| probed.number == probe) {
-                        let _ = answer.send(probed);
+                    if let Some(answer) = waiting.take_if(|_| dry_run_result.number == dry_run) {
+                        let _ = answer.send(dry_run_result);
                     }
                     continue;
                 }
@@ -110,7 +111,7 @@ async fn follow(
 }
 
 /// Returns when the client of the probe has given up.
-async fn given_up(waiting: &mut Option<oneshot::Sender<Probed>>) {
+async fn given_up(waiting: &mut Option<oneshot::Sender<DryRunResult>>) {
     match waiting {
         Some(answer) => answer.closed().await,
         None => std::future::pending().await,
@@ -118,9 +119,9 @@ async fn given_up(waiting: &mut Option<oneshot::Sender<Probed>>) {
 }
 
 /// The log settings for a sidecar.
-fn settings_for(usual: &Settings, view: &View, watched: &Watched, logged: Option<LogFilter>) -> Settings {
+fn settings_for(defaults: &Settings, view: &View, watched: &Watched, logged: Option<LogFilter>) -> Settings {
     let target = PolicyTarget::Workload(watched.identity.as_workload(), watched.address);
-    let mut settings = usual.with(view.telemetry_about(target));
+    let mut settings = defaults.with(view.telemetry_for(target));
     if let Some(filter) = logged {
         settings.logged = PerSide::both(filter);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_api::{Calls, Graph, GraphEdge, Node, Sum, Traffic};
+use isthmus_api::{Calls, Graph, GraphEdge, Node, Sum, TrafficReport};
 
 /// More cannot be told apart on a screen.
 const NODES_MAX: usize = 40;
@@ -16,7 +16,7 @@ type Place = (Option<String>, String);
 
 /// The graph of the present calls. If it has too many places, only the busiest stand alone, and the others of a namespace together. Those of
 /// namespaces that are `open` all stand alone.
-pub(crate) fn graph(traffic: &Traffic, open: &BTreeSet<String>) -> Graph {
+pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
     let present: Vec<&Calls> = traffic.calls.iter().filter(|calls| calls.per_second > 0.0).collect();
     let mut all = busiest(&present, |place| place);
     let namespace = |(cluster, name): &Place| {
@@ -145,7 +145,7 @@ mod tests {
 
     fn graph_of(calls: Vec<Calls>, open: &[&str]) -> Graph {
         let open = open.iter().map(|id| (*id).to_owned()).collect();
-        graph(&Traffic { calls, ..Traffic::default() }, &open)
+        graph(&TrafficReport { calls, ..TrafficReport::default() }, &open)
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isthmus_api::time::{moment, span};
-use isthmus_api::{Calls, ClusterTraffic, Event, Link, Overview, Severity, Sum, Traffic, Verdict, WorstCalls};
+use isthmus_api::{Calls, ClusterTraffic, Event, Link, Overview, Severity, Sum, TrafficReport, Verdict, WorstCalls};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::time::UnixMillis;
@@ -22,7 +22,7 @@ const FAILURES_BAD: f64 = 0.05;
 const RATE_NOTABLE: f64 = 0.5;
 
 /// The page.
-pub(crate) fn overview(now: &Reading, traffic: &Traffic, events: Vec<Event>) -> Overview {
+pub(crate) fn overview(now: &Reading, traffic: &TrafficReport, events: Vec<Event>) -> Overview {
     let clusters = clusters(now, &traffic.calls);
     let worst = worst(&traffic.calls);
     Overview {
@@ -123,12 +123,12 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
         let names = down.iter().map(|cluster| cluster.name.as_str()).collect::<Vec<_>>().join(", ");
         let (verb, since) = (if down.len() == 1 { "does" } else { "do" }, since(now.now, first.heard_at));
         let text = format!("{names} {verb} not answer{since}. {}{callers}", moved(now, &first.name));
-        return verdict(Severity::Bad, text, "isthmus clusters");
+        return verdict(Severity::Bad, text, "isthmus cluster list");
     }
     if let Some(stale) = now.status.stale_since {
         let since = since(now.now, Some(stale));
         let text = format!("The registry has no quorum{since}: traffic goes on, and changes wait. {callers}");
-        return verdict(Severity::Bad, text, "isthmus registry status");
+        return verdict(Severity::Bad, text, "isthmus registry show");
     }
     let failing = worst.first().filter(|calls| {
         calls.per_second >= RATE_NOTABLE && calls.failed_per_second / calls.per_second >= FAILURES_NOTABLE
@@ -142,10 +142,12 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
     }
     match now.problems().problems.iter().filter(|problem| problem.severity != "notice").count() {
         0 => verdict(Severity::Good, format!("All clusters answer. {callers}"), ""),
-        1 => verdict(Severity::Notice, format!("There is 1 problem to look at. {callers}"), "isthmus problems"),
-        count => {
-            verdict(Severity::Notice, format!("There are {count} problems to look at. {callers}"), "isthmus problems")
-        }
+        1 => verdict(Severity::Notice, format!("There is 1 problem to look at. {callers}"), "isthmus problem list"),
+        count => verdict(
+            Severity::Notice,
+            format!("There are {count} problems to look at. {callers}"),
+            "isthmus problem list",
+        ),
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) fn rules(now: &Reading, name: &ServiceName) -> Vec<RuleRow> {
     let policies: BTreeSet<_> = endpoints
         .flat_map(|endpoint| {
             let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
-            now.snapshot.rules_about(target).map(|(object, says)| (object, access(&says.action)))
+            now.snapshot.access_rules_for(target).map(|(object, says)| (object, access(&says.action)))
         })
         .collect();
     let policies = policies.into_iter().map(|(object, outcome)| RuleRow {

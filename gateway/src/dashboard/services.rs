@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_api::{self as api, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Sum, Traffic};
+use isthmus_api::{self as api, Calls, Event, Instances, ServicePage, ServiceRow, ServiceRows, Sum, TrafficReport};
 use isthmus_model::name::ServiceName;
 
 use super::parts;
@@ -14,7 +14,7 @@ use crate::state::Reading;
 const ROWS_MAX: usize = 100;
 
 /// A page of the services whose name contains `search`, the worst first.
-pub(crate) fn services(now: &Reading, traffic: &Traffic, search: &str, page: usize) -> ServiceRows {
+pub(crate) fn services(now: &Reading, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in &traffic.calls {
         if let Some(service) = &calls.service {
@@ -59,7 +59,12 @@ fn row(service: api::Service, sum: Sum) -> ServiceRow {
 }
 
 /// The page of one service. `None` if it is not known.
-pub(crate) fn service(now: &Reading, traffic: &Traffic, events: Vec<Event>, name: &ServiceName) -> Option<ServicePage> {
+pub(crate) fn service(
+    now: &Reading,
+    traffic: &TrafficReport,
+    events: Vec<Event>,
+    name: &ServiceName,
+) -> Option<ServicePage> {
     let known = now.services().services.into_iter().find(|service| service.name == *name)?;
     let (endpoints, text) = (now.endpoints(name, None).ok()?, name.to_string());
     let gets = || traffic.calls.iter().filter(|calls| calls.service.as_ref() == Some(&text));

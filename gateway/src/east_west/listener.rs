@@ -162,7 +162,7 @@ impl Shared {
                 Box::pin(self.hand_over(admitted, bytes, &self.newcomers, &self.newcomer_server, pending)).await;
             }
             SniTarget::Service { service, clients } => {
-                Box::pin(self.session((&service, clients), admitted, bytes, pending)).await;
+                Box::pin(self.session(&service, clients, admitted, bytes, pending)).await;
             }
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
@@ -217,7 +217,8 @@ impl Shared {
     /// same instance each time.
     async fn session(
         &self,
-        (service, clients): (&Service, Option<u8>),
+        service: &Service,
+        clients: Option<u8>,
         admitted: Admitted,
         read: Bytes,
         pending: PendingConnection,

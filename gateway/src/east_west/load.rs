@@ -43,8 +43,9 @@ impl Load {
     /// The instances among `endpoints` that take sessions, the least loaded first.
     pub(super) fn order(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
         // A failed probe is a hint: without another instance, those that do not answer are tried.
-        let some_answer = endpoints.iter().any(|one| one.takes_work() && !one.is_silent());
-        let ready = endpoints.iter().filter(|endpoint| endpoint.takes_work() && !(some_answer && endpoint.is_silent()));
+        let some_answer = endpoints.iter().any(|one| one.accepts_traffic() && !one.is_silent());
+        let ready =
+            endpoints.iter().filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.is_silent()));
         let mut landings: Vec<Landing> = ready.map(Landing::of).collect();
         if !landings.is_empty() {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % landings.len();

@@ -56,7 +56,7 @@ impl SniTarget {
                 Some(instance) => (service.within(Extent::Instance(instance.address)), None),
                 None => return Self::Unknown,
             },
-            _ => (Arc::new(service.selected_now(cluster, &selection)), selection.clients()),
+            _ => (Arc::new(service.selected_or_fallback(cluster, &selection)), selection.clients()),
         };
         if selected.endpoints.is_empty() { Self::Unknown } else { Self::Service { service: selected, clients } }
     }

@@ -39,20 +39,24 @@ fn now() -> Reading {
 }
 
 /// The step that fails, what it says, and the remedy.
-fn failure(asked: &ExplainRequest, caller: Option<Proxy>, probed: Option<Probed>) -> Option<(String, String, String)> {
-    failure_at(&now(), asked, caller, probed)
+fn failure(
+    asked: &ExplainRequest,
+    caller: Option<Proxy>,
+    dry_run_result: Option<DryRunResult>,
+) -> Option<(String, String, String)> {
+    failure_at(&now(), asked, caller, dry_run_result)
 }
 
 fn failure_at(
     now: &Reading,
     asked: &ExplainRequest,
     caller: Option<Proxy>,
-    probed: Option<Probed>,
+    dry_run_result: Option<DryRunResult>,
 ) -> Option<(String, String, String)> {
     let proxies: Vec<Proxy> = caller.into_iter().collect();
     let callers: Vec<&Proxy> = proxies.iter().collect();
     let (is_on_kubernetes, no_names) = (true, None);
-    let facts = Facts { now, asked, callers: &callers, proxies: &proxies, is_on_kubernetes, no_names, probed };
+    let facts = Facts { now, asked, callers: &callers, proxies: &proxies, is_on_kubernetes, no_names, dry_run_result };
     let Explanation { works, steps, remedy } = explain(&facts);
     assert_eq!(steps.len(), 7);
     let bad = steps.into_iter().find(|step| step.state == StepState::Bad);
@@ -60,16 +64,17 @@ fn failure_at(
     bad.map(|step| (step.name, step.text, remedy.expect("a remedy")))
 }
 
-fn probed(cause: Cause, reason: &str) -> Option<Probed> {
+fn dry_run_result(cause: Cause, reason: &str) -> Option<DryRunResult> {
     let (cluster, upstream) = ("us-west".to_owned(), "127.0.0.1:7".to_owned());
     let (reason, backend) = (reason.to_owned(), "shop/reviews:80".to_owned());
-    Some(Probed { cause: cause.into(), reason, backend, cluster, upstream, ..Probed::default() })
+    Some(DryRunResult { cause: cause.into(), reason, backend, cluster, upstream, ..DryRunResult::default() })
 }
 
 #[test]
 fn each_cause_is_found_at_its_step() {
     let reviews = question("shop/reviews", Some(80));
-    let step = |asked: &ExplainRequest, caller, probed| failure(asked, caller, probed).map(|(step, ..)| step);
+    let step =
+        |asked: &ExplainRequest, caller, dry_run_result| failure(asked, caller, dry_run_result).map(|(step, ..)| step);
     for asked in [question("shop/none", None), question("shop/reviews", Some(81))] {
         assert_eq!(step(&asked, Some(proxy()), None).as_deref(), Some("name"));
     }
@@ -77,9 +82,10 @@ fn each_cause_is_found_at_its_step() {
     let silent = Proxy { silent_for_ms: Some(30_000), ..proxy() };
     assert_eq!(step(&reviews, Some(silent), None).as_deref(), Some("catalog"));
     let astray = Proxy { clock_ahead_ms: Some(-3_600_000), ..proxy() };
-    let (_, text, _) = failure(&reviews, Some(astray.clone()), probed(Cause::Identity, "a reason")).expect("it fails");
+    let (_, text, _) =
+        failure(&reviews, Some(astray.clone()), dry_run_result(Cause::Identity, "a reason")).expect("it fails");
     assert!(text.contains("60 min behind"), "{text}");
-    assert_eq!(step(&reviews, Some(astray), probed(Cause::None, "")), None, "it works");
+    assert_eq!(step(&reviews, Some(astray), dry_run_result(Cause::None, "")), None, "it works");
     assert_eq!(step(&reviews, Some(proxy()), None).as_deref(), Some("catalog"), "no answer");
     for (cause, expected) in [
         (Cause::Route, "route"),
@@ -88,16 +94,16 @@ fn each_cause_is_found_at_its_step() {
         (Cause::Policy, "policy"),
         (Cause::Instance, "instance"),
     ] {
-        let (step, text, _) = failure(&reviews, Some(proxy()), probed(cause, "a reason")).expect("it fails");
+        let (step, text, _) = failure(&reviews, Some(proxy()), dry_run_result(cause, "a reason")).expect("it fails");
         assert!(step == expected && text.contains("a reason"), "{step}: {text}");
     }
-    assert_eq!(step(&reviews, Some(proxy()), probed(Cause::None, "")), None);
+    assert_eq!(step(&reviews, Some(proxy()), dry_run_result(Cause::None, "")), None);
 }
 
 #[test]
 fn a_caller_that_finds_no_names_is_told_before_all_else() {
-    let lost =
-        probed(Cause::Connection, "a reason").map(|probed| Probed { unresolved: "no such name".to_owned(), ..probed });
+    let lost = dry_run_result(Cause::Connection, "a reason")
+        .map(|dry_run_result| DryRunResult { unresolved: "no such name".to_owned(), ..dry_run_result });
     let (step, text, remedy) = failure(&question("shop/reviews", Some(80)), Some(proxy()), lost).expect("it fails");
     assert!(step == "name" && text.ends_with("reviews.shop.svc.clusterset.local: no such name"), "{step}: {text}");
     assert!(remedy.contains("dnsPolicy"), "{remedy}");
@@ -106,18 +112,19 @@ fn a_caller_that_finds_no_names_is_told_before_all_else() {
 #[test]
 fn a_refusal_comes_with_the_principal_to_allow() {
     let asked = question("shop/reviews", Some(80));
-    let remedy = |probed| failure(&asked, Some(proxy()), probed).expect("it fails").2;
+    let remedy = |dry_run_result| failure(&asked, Some(proxy()), dry_run_result).expect("it fails").2;
     let allow = "in us-west, let the policies allow the principal us-east.acme.mesh/ns/shop/sa/productpage";
-    assert_eq!(remedy(probed(Cause::Policy, "no")), allow);
-    let named = remedy(probed(Cause::Policy, "AuthorizationPolicy shop/closed there denies it"));
+    assert_eq!(remedy(dry_run_result(Cause::Policy, "no")), allow);
+    let named = remedy(dry_run_result(Cause::Policy, "AuthorizationPolicy shop/closed there denies it"));
     assert_eq!(named, format!("{allow}: `kubectl -n shop edit authorizationpolicy closed`"));
-    let unproven = probed(Cause::Policy, "no token").map(|probed| Probed { status: NO_TOKEN, ..probed });
+    let unproven = dry_run_result(Cause::Policy, "no token")
+        .map(|dry_run_result| DryRunResult { status: NO_TOKEN, ..dry_run_result });
     assert!(remedy(unproven).contains("token"));
 }
 
 #[test]
 fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
-    let (asked, distrust) = (question("shop/reviews", Some(80)), || probed(Cause::Identity, "a reason"));
+    let (asked, distrust) = (question("shop/reviews", Some(80)), || dry_run_result(Cause::Identity, "a reason"));
     let expired = Proxy { certificate_ends: Some(UnixMillis(1)), ..proxy() };
     let (_, text, remedy) = failure(&asked, Some(expired), distrust()).expect("it fails");
     assert!(text.contains("has expired") && remedy.contains("status.podIP=127.0.11.9"), "{text}: {remedy}");

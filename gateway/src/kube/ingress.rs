@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use isthmus_config::kube::{NAMESPACE, cause};
 use isthmus_identity::{Certificate, IdentityError, PublicCertificates};
 use isthmus_model::catalog::LocalCatalog;
@@ -22,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::InPod;
-use crate::ingress::{Addresses, listen};
+use crate::ingress::{Addresses, Proxies, listen};
 
 /// The pods' ports behind 80 and 443 of the gateways' Service.
 pub(super) const HTTP: u16 = 8080;
@@ -46,14 +45,14 @@ enum Lacking {
 }
 
 impl InPod {
-    /// Takes requests from outside until `shutdown`. `proxies` are load balancers that send a PROXY header, and trusted proxies. Returns what is wrong with certificates, now and later.
+    /// Takes requests from outside until `shutdown`. Returns what is wrong with certificates, now and later.
     ///
     /// # Errors
     /// When a port is taken.
     pub async fn serve_ingress(
         &self,
         plane: &DataPlane,
-        proxies: (&[IpNet], &[IpNet]),
+        proxies: Proxies<'_>,
         catalog: watch::Receiver<Arc<LocalCatalog>>,
         tasks: &TaskTracker,
         shutdown: &CancellationToken,

@@ -10,9 +10,9 @@ use isthmus_config::OutboundPolicy;
 use isthmus_config::kube::{SIDECAR_CONTAINER, SIDECAR_USER, container_index, other_mesh, unsuitable};
 use isthmus_model::name::TrustDomain;
 use isthmus_model::registry::token::Digest;
+use isthmus_proxy::app_health::{AppHealthCheck, PATH};
 use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
 use isthmus_proxy::observe::peer::WorkloadNames;
-use isthmus_proxy::probes::{PATH, Probe};
 use isthmus_sources::SIDECAR_LABEL;
 use serde_json::{Value, json};
 
@@ -175,7 +175,7 @@ impl Sidecars {
         })
     }
 
-    fn proxy(&self, probes: &BTreeMap<String, Probe>, names: Option<&WorkloadNames>) -> Value {
+    fn proxy(&self, probes: &BTreeMap<String, AppHealthCheck>, names: Option<&WorkloadNames>) -> Value {
         let token_file = format!("{TOKEN_DIRECTORY}/token");
         let loopback = if self.ipv6 { IpAddr::from(Ipv6Addr::LOCALHOST) } else { Ipv4Addr::LOCALHOST.into() };
         let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
@@ -265,7 +265,7 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
 }
 
 /// Has the kubelet ask the sidecar instead of the application. Probes over TLS pass the sidecar as they are.
-fn take_over_probes(spec: &Value) -> (BTreeMap<String, Probe>, Vec<Value>) {
+fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Value>) {
     let (mut probes, mut patch) = (BTreeMap::new(), Vec::new());
     // Of init containers, only sidecars have probes.
     let containers = ["containers", "initContainers"].into_iter().flat_map(|list| {
@@ -289,7 +289,7 @@ fn take_over_probes(spec: &Value) -> (BTreeMap<String, Probe>, Vec<Value>) {
 }
 
 /// A probe that the sidecar can make, and its field.
-fn original(container: &Value, probe: &Value) -> Option<(Probe, &'static str)> {
+fn original(container: &Value, probe: &Value) -> Option<(AppHealthCheck, &'static str)> {
     let handler = ["httpGet", "tcpSocket", "grpc"].into_iter().find(|handler| probe[handler].is_object())?;
     let action = &probe[handler];
     // Another host, or TLS with a certificate that nobody checks.
@@ -308,7 +308,7 @@ fn original(container: &Value, probe: &Value) -> Option<(Probe, &'static str)> {
     let path = || format!("/{}", action["path"].as_str().unwrap_or_default().trim_start_matches('/'));
     let path = (handler == "httpGet").then(path);
     let grpc = (handler == "grpc").then(|| text(&action["service"]).unwrap_or_default());
-    Some((Probe { port: u16::try_from(port).ok()?, path, grpc, headers }, handler))
+    Some((AppHealthCheck { port: u16::try_from(port).ok()?, path, grpc, headers }, handler))
 }
 
 /// Sets entries of an object that may be missing.

@@ -79,7 +79,7 @@ impl Written {
 
 /// The instances of headless services.
 fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
-    let elsewhere = view.homes_elsewhere.keys().filter_map(|(_, name)| name.as_ref());
+    let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());
     let names: BTreeSet<&ServiceName> = view.offered_instances.keys().chain(elsewhere).collect();
     let services = names.into_iter().filter_map(|name| view.services.get(name));
     let headless = services.map(|service| {

@@ -39,10 +39,10 @@ const ACCEPTED: &str = "isthmus.dev/Accepted";
 impl InPod {
     /// Writes the condition for as long as this gateway leads.
     pub(super) async fn report_policies(&self, inputs: LeaderInputs) {
-        join_all(KINDS.map(|(kind, group, name)| self.report_kind(kind, (group, name), inputs.clone()))).await;
+        join_all(KINDS.map(|(kind, group, name)| self.report_kind(kind, group, name, inputs.clone()))).await;
     }
 
-    async fn report_kind(&self, kind: Kind, (group, name): (&str, &str), mut inputs: LeaderInputs) {
+    async fn report_kind(&self, kind: Kind, group: &str, name: &str, mut inputs: LeaderInputs) {
         let mut watch: StatusWatch<NamespacedName> =
             StatusWatch::start(&self.client, group, &["v1", "v1beta1", "v1alpha3", "v1alpha1"], name).await;
         while watch.is_due(&mut inputs).await {

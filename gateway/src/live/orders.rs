@@ -181,7 +181,7 @@ mod tests {
             locality: "us-east-1".parse().expect("valid"),
         };
         let mut view = View::empty(site, Coverage::Complete);
-        view.homes.insert((here, Some(service.clone())), ());
+        view.local_instances.insert((here, Some(service.clone())), ());
         let tap = || Tap { id: 1, filter: "all".to_owned(), ..Tap::default() };
         orders.tap(&service, tap()).expect("room");
         orders.log(&service, LogFilter::All, Duration::from_secs(60)).expect("room");

@@ -70,8 +70,8 @@ struct Series {
 pub async fn calls_by_cluster(server: &Uri, service: &ServiceName, hours: u32) -> Result<Vec<Part>, QueryError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (all, failed) = tokio::try_join!(
-        query(server, service, "", (now, hours)),
-        query(server, service, ",response_code=~\"0|5..\"", (now, hours))
+        query(server, service, "", now, hours),
+        query(server, service, ",response_code=~\"0|5..\"", now, hours)
     )?;
     let per_second = |rates: &[f64]| rates.iter().sum::<f64>() / as_number(STEPS as u64);
     let step = as_number(step(hours));
@@ -102,7 +102,8 @@ async fn query(
     server: &Uri,
     service: &ServiceName,
     which: &str,
-    (now, hours): (u64, u32),
+    now: u64,
+    hours: u32,
 ) -> Result<BTreeMap<String, Vec<f64>>, QueryError> {
     let (step, ServiceName { namespace, name }) = (step(hours), service);
     let over = step.max(RATE_OVER_MIN);

@@ -22,8 +22,8 @@ use isthmus_model::view::View;
 use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
 use isthmus_wire::observe::{
-    AttachedSidecars, History, LogRequest, Logging, Probe, Probed, RecentCalls, RecentRequest, SidecarsRequest, Tap,
-    TryRequest, WatchRequest, Watched,
+    AttachedSidecars, DryRun, DryRunResult, History, LogRequest, Logging, RecentCalls, RecentRequest, SidecarsRequest,
+    Tap, TryRequest, WatchRequest, Watched,
 };
 use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, encode_calls};
 use tokio::sync::watch;
@@ -120,13 +120,13 @@ impl Traffic for TrafficService {
         Ok(Response::new(Logging { sidecars: self.watchable(&service) }))
     }
 
-    async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<Probed>, Status> {
+    async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
         self.only_siblings(&request)?;
-        let TryRequest { workload, address, probe } = request.into_inner();
+        let TryRequest { workload, address, dry_run } = request.into_inner();
         let (workload, address) =
             (parse::<WorkloadName>("workload", &workload)?, parse::<IpAddr>("address", &address)?);
-        let probed = self.attached.probe(&workload, address, probe.unwrap_or_default()).await;
-        probed.map(Response::new).ok_or_else(|| Status::not_found("no such sidecar answers here"))
+        let dry_run_result = self.attached.dry_run(&workload, address, dry_run.unwrap_or_default()).await;
+        dry_run_result.map(Response::new).ok_or_else(|| Status::not_found("no such sidecar answers here"))
     }
 }
 
@@ -230,18 +230,19 @@ impl OtherGateways {
     }
 
     /// Has a sidecar that is attached to one of the other gateways of the own cluster try something.
-    pub async fn probe(
+    pub async fn dry_run(
         &self,
         gateway: &Label,
         workload: &WorkloadName,
         address: IpAddr,
-        probe: Probe,
-    ) -> Option<Probed> {
+        dry_run: DryRun,
+    ) -> Option<DryRunResult> {
         let registry = self.handle.registry().borrow().clone();
         let is_meant = |node: &&Node| node.cluster == self.cluster && node.gateway == *gateway;
         let address_of = registry.members().map(|(_, node)| node).find(is_meant).map(PeerAddress::from)?;
         let mut client = TrafficClient::new(self.handle.dialer().channel(&address_of));
-        let request = TryRequest { workload: workload.to_string(), address: address.to_string(), probe: Some(probe) };
+        let request =
+            TryRequest { workload: workload.to_string(), address: address.to_string(), dry_run: Some(dry_run) };
         client.r#try(request).await.ok().map(Response::into_inner)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use isthmus_model::catalog::{AppProtocol, HealthCheck, LocalCatalog, ServicePort};
 use isthmus_model::health::FailedEndpoints;
-use isthmus_proxy::probes::Probe;
+use isthmus_proxy::app_health::AppHealthCheck;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -75,8 +75,8 @@ impl Health {
     }
 }
 
-async fn ask((address, check): (SocketAddr, Arc<HealthCheck>)) -> (SocketAddr, bool) {
-    let probe = Probe { port: address.port(), path: check.path.clone(), grpc: None, headers: Vec::new() };
+async fn ask(address: SocketAddr, check: Arc<HealthCheck>) -> (SocketAddr, bool) {
+    let probe = AppHealthCheck { port: address.port(), path: check.path.clone(), grpc: None, headers: Vec::new() };
     let answer = timeout(ANSWER_WITHIN, probe.run(address)).await;
     // As the kubelet judges.
     (address, matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection()))
@@ -98,7 +98,11 @@ pub(super) fn start(
             let is_due = |address: &SocketAddr| known.get(address).is_none_or(|health| health.due <= now);
             let due = targets.iter().filter(|(address, _)| is_due(address));
             let due: Vec<_> = due.map(|(address, target)| (*address, target.check.clone())).collect();
-            let answers: Vec<_> = futures_util::stream::iter(due).map(ask).buffer_unordered(AT_ONCE).collect().await;
+            let answers: Vec<_> = futures_util::stream::iter(due)
+                .map(|(address, check)| ask(address, check))
+                .buffer_unordered(AT_ONCE)
+                .collect()
+                .await;
             for (address, is_good) in answers {
                 if let Some(target) = targets.get(&address) {
                     let health = Health::hear(known.remove(&address), &target.check, is_good, now);

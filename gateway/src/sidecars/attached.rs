@@ -12,7 +12,7 @@ use isthmus_model::registry::token::Digest;
 use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::View;
-use isthmus_wire::observe::{PluginState, Probe, Probed};
+use isthmus_wire::observe::{DryRun, DryRunResult, PluginState};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -130,12 +130,12 @@ struct Sidecar {
     clock_ahead: Option<i64>,
     plugins: Vec<PluginState>,
     /// Takes what it is to try, if it can.
-    probes: Option<mpsc::Sender<Question>>,
+    dry_runs: Option<mpsc::Sender<Question>>,
     detach: CancellationToken,
 }
 
 /// A probe, and who takes the answer.
-pub(crate) type Question = (Probe, oneshot::Sender<Probed>);
+pub(crate) type Question = (DryRun, oneshot::Sender<DryRunResult>);
 
 impl Sidecar {
     fn describe(&self) -> AttachedSidecar {
@@ -178,7 +178,8 @@ impl Attached {
         identity: SpiffeId,
         address: IpAddr,
         certificate_ends: Option<SystemTime>,
-        (ticket, proof): (Digest, Proof),
+        ticket: Digest,
+        proof: Proof,
     ) -> Option<Seat> {
         let detach = CancellationToken::new();
         let sidecar = Sidecar {
@@ -195,7 +196,7 @@ impl Attached {
             heard: None,
             clock_ahead: None,
             plugins: Vec::new(),
-            probes: None,
+            dry_runs: None,
             detach: detach.clone(),
         };
         let number = self.seats().take(sidecar)?;
@@ -237,8 +238,8 @@ impl Attached {
     pub(crate) fn watch(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
         let mut seats = self.seats();
         let (number, sidecar) = seats.taken.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
-        let (probes, asked) = mpsc::channel(1);
-        sidecar.probes = Some(probes);
+        let (dry_runs, asked) = mpsc::channel(1);
+        sidecar.dry_runs = Some(dry_runs);
         let watched = Watched {
             number: *number,
             identity: sidecar.identity.clone(),
@@ -250,12 +251,12 @@ impl Attached {
     }
 
     /// Has the sidecar of `workload` at `address` try something. `None` if there is none that answers such questions.
-    pub async fn probe(&self, workload: &WorkloadName, address: IpAddr, probe: Probe) -> Option<Probed> {
+    pub async fn dry_run(&self, workload: &WorkloadName, address: IpAddr, dry_run: DryRun) -> Option<DryRunResult> {
         let is_meant =
             |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
-        let probes = self.seats().taken.values().filter(is_meant).find_map(|sidecar| sidecar.probes.clone())?;
+        let dry_runs = self.seats().taken.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
         let (answer, answered) = oneshot::channel();
-        probes.send((probe, answer)).await.ok()?;
+        dry_runs.send((dry_run, answer)).await.ok()?;
         answered.await.ok()
     }
 
@@ -411,19 +412,17 @@ mod tests {
     }
 
     fn attach(attached: &Attached) -> Seat {
-        attached.sit_down(identity(), [10, 0, 0, 9].into(), None, (Digest([7; 32]), Proof::default())).expect("a seat")
+        attached.sit_down(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default()).expect("a seat")
     }
 
     #[test]
     fn one_workload_takes_no_more_seats_than_its_own() {
         let attached = Attached::default();
         let mut seats: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
-        assert!(
-            attached.sit_down(identity(), [10, 0, 0, 9].into(), None, (Digest([8; 32]), Proof::default())).is_none()
-        );
+        assert!(attached.sit_down(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), Proof::default()).is_none());
         let other = "spiffe://us-east.acme.mesh/ns/shop/sa/details".parse().expect("valid");
         assert!(
-            attached.sit_down(other, [10, 0, 0, 9].into(), None, (Digest([9; 32]), Proof::default())).is_some(),
+            attached.sit_down(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), Proof::default()).is_some(),
             "another workload has its own"
         );
         seats.pop();

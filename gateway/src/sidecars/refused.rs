@@ -1,4 +1,4 @@
-//! Sidecars that the gateway refused recently, with the reason, for `isthmus problems` and `isthmus endpoints`.
+//! Sidecars that the gateway refused recently, with the reason, for `isthmus problem list` and `isthmus service show`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

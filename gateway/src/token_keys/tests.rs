@@ -59,7 +59,7 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let catalog = LocalCatalog { authentications: OrdMap::unit(name.clone(), policy), ..LocalCatalog::default() };
     let (_source, catalog) = watch::channel(Arc::new(catalog));
     let outside = Some(on_loopback(tls));
-    let (issuers, problems) = (Kept::new(Some(FETCH_EVERY)), FetchProblems::default());
+    let (issuers, problems) = (FetchCache::new(Some(FETCH_EVERY)), FetchProblems::default());
     let mut fetcher = Fetcher { catalog, servers: Servers::default(), issuers, outside, problems };
     let catalog = fetcher.catalog.borrow().clone();
     let known = |fetcher: &Fetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {

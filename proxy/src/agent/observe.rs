@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_model::name::NamespacedName;
 use isthmus_model::time::UnixMillis;
 use isthmus_wire::control::control_client::ControlClient;
-use isthmus_wire::observe::{Instruction, PluginState as PluginMessage, Probe, Probed, Report, Taps};
+use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,17 +25,17 @@ const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// The last probe that the gateway asked for, and who takes the answer.
-pub type ProbeRequest = Option<(Probe, mpsc::Sender<Probed>)>;
+pub type DryRunRequest = Option<(DryRun, mpsc::Sender<DryRunResult>)>;
 
 /// Reports over streams of the connection of `client` until this is dropped with it.
 pub(super) async fn keep(
     client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: Arc<Metrics>,
-    probes: watch::Sender<ProbeRequest>,
+    dry_runs: watch::Sender<DryRunRequest>,
 ) {
     loop {
-        if let Err(status) = report(client.clone(), ticket.clone(), &metrics, &probes).await {
+        if let Err(status) = report(client.clone(), ticket.clone(), &metrics, &dry_runs).await {
             tracing::debug!(%status, "the gateway takes no reports at present");
         }
         // The next gateway sends its own taps.
@@ -48,7 +48,7 @@ fn clock() -> u64 {
     UnixMillis::from(SystemTime::now()).0
 }
 
-fn encode_plugin((name, state): (NamespacedName, PluginState)) -> PluginMessage {
+fn encode_plugin(name: NamespacedName, state: PluginState) -> PluginMessage {
     PluginMessage {
         name: name.to_string(),
         url: state.url,
@@ -62,7 +62,7 @@ async fn report(
     mut client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: &Metrics,
-    probes: &watch::Sender<ProbeRequest>,
+    dry_runs: &watch::Sender<DryRunRequest>,
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
     let first = Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: clock(), ..Report::default() };
@@ -78,7 +78,7 @@ async fn report(
         let pause = if taps.is_on() || has_news { REPORT_INTERVAL_MIN } else { interval };
         tokio::select! {
             instruction = instructions.message() => {
-                let Some(Instruction { settings, report_interval, probe, taps }) = instruction? else { return Ok(()) };
+                let Some(Instruction { settings, report_interval, dry_run, taps }) = instruction? else { return Ok(()) };
                 if let Some(settings) = settings {
                     match decode_settings(settings) {
                         Ok(settings) => metrics.telemetry.follow(Arc::new(settings)),
@@ -91,12 +91,12 @@ async fn report(
                 if let Some(taps) = taps {
                     metrics.telemetry.taps().follow(taps);
                 }
-                if let Some(probe) = probe {
-                    probes.send_replace(Some((probe, answers.clone())));
+                if let Some(dry_run) = dry_run {
+                    dry_runs.send_replace(Some((dry_run, answers.clone())));
                 }
             }
-            probed = answered.recv() => {
-                if outbox.send(Report { probed, ..Report::default() }).await.is_err() {
+            dry_run_result = answered.recv() => {
+                if outbox.send(Report { dry_run_result, ..Report::default() }).await.is_err() {
                     return Ok(());
                 }
             }
@@ -108,7 +108,7 @@ async fn report(
                 let covers = u64::try_from(covers.as_millis()).unwrap_or(u64::MAX);
                 let calls = calls.iter().map(|(edge, tally)| encode_calls(edge, tally)).collect();
                 reported = Instant::now();
-                let plugins = plugins.borrow().clone().into_iter().map(encode_plugin).collect();
+                let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
                 let report = Report { calls, covers, clock: clock(), tapped: taps.take(), plugins, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());

@@ -99,11 +99,11 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) 
         takes_plaintext_clients: welcome.takes_plaintext_clients,
         takes_limit_usages: welcome.takes_limit_usages,
     };
-    session.agent.limits.ask_anew();
+    session.agent.limits.reattach();
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
     let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
-        let (metrics, probes) = (session.agent.metrics.clone(), session.agent.probes.clone());
-        let observing = observe::keep(client, welcome.observe_ticket, metrics, probes);
+        let (metrics, dry_runs) = (session.agent.metrics.clone(), session.agent.dry_runs.clone());
+        let observing = observe::keep(client, welcome.observe_ticket, metrics, dry_runs);
         AbortOnDropHandle::new(tokio::spawn(observing))
     });
     loop {

@@ -76,10 +76,10 @@ async fn find(handle: &AgentHandle, service: &str) -> Lookup {
     let service = name(service);
     let look = |view: &Arc<View>| view.find_service(&service, 80);
     let current = handle.view.borrow().clone();
-    if let Lookup::Unasked(question) = look(&current) {
+    if let Lookup::NotRequested(question) = look(&current) {
         handle.demand.send(question).await.expect("the agent lives");
     }
-    look(&eventually(&handle.view, |view| !matches!(look(view), Lookup::Unasked(_))).await)
+    look(&eventually(&handle.view, |view| !matches!(look(view), Lookup::NotRequested(_))).await)
 }
 
 #[tokio::test]

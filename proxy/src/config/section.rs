@@ -10,7 +10,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::tree::{Located, Problem, Value, parse, usual};
+use super::tree::{Located, Problem, Value, normalize, parse};
 
 /// The size of a configuration file. The longest have under 100 lines; anything near this is not a configuration.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
@@ -80,7 +80,7 @@ fn read_tree<T>(
     prepare: impl FnOnce(&mut Value),
     read: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, Vec<Problem>> {
-    let plain = if dialect == Dialect::Gateway { usual } else { str::to_owned };
+    let plain = if dialect == Dialect::Gateway { normalize } else { str::to_owned };
     let mut root = parse(text, plain).map_err(|problem| vec![problem])?;
     prepare(&mut root.value);
     let mut problems = Vec::new();
@@ -127,7 +127,7 @@ fn white_space(text: &str) -> Option<Problem> {
 /// # Errors
 /// When it is none, or too large.
 pub fn number<T: FromStr>(text: &str) -> Result<T, T::Err> {
-    usual(text).parse()
+    normalize(text).parse()
 }
 
 /// Takes any text, for the methods of [`Section`].

@@ -65,7 +65,7 @@ pub(super) fn parse(text: &str, plain: Plain) -> Result<Located<Value>, Problem>
 }
 
 /// What YAML takes a scalar for, written in the usual way: `yes` is `true`, and both `0x10` and `1_6` are `16`.
-pub(super) fn usual(text: &str) -> String {
+pub(super) fn normalize(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
         "true" | "yes" | "y" | "on" => return "true".to_owned(),
@@ -259,7 +259,7 @@ mod tests {
             ("a_b", "a_b"),
             ("_1", "_1"),
         ] {
-            assert_eq!(usual(text), expected, "{text}");
+            assert_eq!(normalize(text), expected, "{text}");
         }
     }
 

@@ -30,6 +30,7 @@ use crate::pipeline::classify::{Detected, Detector};
 use crate::pipeline::departures::belongs_elsewhere;
 use crate::pipeline::identify::{Peer, PeerSession};
 use crate::pipeline::listener::{Listener, Role, UNREAD_PEER_MAX};
+use crate::pipeline::passthrough::Flow;
 use crate::pipeline::resolve::{LastDestination, ServiceDestination, service};
 use crate::pipeline::respond::Error;
 use crate::pipeline::tunnel::{self, Serving};
@@ -46,7 +47,8 @@ impl Listener {
     fn connection(
         self: Arc<Self>,
         plane: DataPlane,
-        (peer, scope): (Peer, Scope),
+        peer: Peer,
+        scope: Scope,
         life: Lifetime,
         permit: impl Into<Option<Arc<ConnectionPermit>>>,
     ) -> Connection {
@@ -82,13 +84,13 @@ impl Listener {
                 None => {
                     let Accepted { stream, life, permit, .. } = accepted;
                     let connection =
-                        self.connection(plane, (Peer::OwnWorkload, Scope::Authority), life, Arc::new(permit));
+                        self.connection(plane, Peer::OwnWorkload, Scope::Authority, life, Arc::new(permit));
                     connection.serve_http(Box::new(stream))
                 }
             },
             Role::ForwardProxy { .. } => {
                 let Accepted { stream, life, permit, .. } = accepted;
-                let connection = self.connection(plane, (client, Scope::Authority), life, Arc::new(permit));
+                let connection = self.connection(plane, client, Scope::Authority, life, Arc::new(permit));
                 connection.serve_http(Box::new(stream))
             }
             Role::Service { name, port } => {
@@ -124,18 +126,19 @@ impl Listener {
                 let destination = ServiceDestination { service: service.within(extent), port, extent };
                 self.for_service(plane, Peer::OwnWorkload, destination, accepted).await;
             }
-            Lookup::Unasked(_) if self.role.has_services_at(original.ip()) => {
+            Lookup::NotRequested(_) if self.role.has_services_at(original.ip()) => {
                 tracing::warn!(%original, "no gateway says how to reach this service: connection closed");
             }
             // A gateway that does not answer must not cut a workload off from everything else.
-            Lookup::NotFound | Lookup::NotOurs | Lookup::Unasked(_) => {
+            Lookup::NotFound | Lookup::NotOurs | Lookup::NotRequested(_) => {
                 if self.external.is_some() {
                     Box::pin(self.listed(plane, original, accepted)).await;
                 } else {
                     let Accepted { stream, peer, permit, .. } = accepted;
                     Box::pin(self.passthrough.forward(
-                        (plane.observer(), Called::Passthrough),
-                        (peer, original),
+                        plane.observer(),
+                        Called::Passthrough,
+                        Flow::new(peer, original),
                         &[original],
                         stream,
                     ))
@@ -154,7 +157,7 @@ impl Listener {
     async fn listed(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
         let Some(external) = &self.external else { return };
         let Accepted { mut stream, peer, life, permit } = accepted;
-        let (view, way) = (plane.view(), (peer, original));
+        let (view, flow) = (plane.view(), Flow::new(peer, original));
         let is_here = |service: &Arc<Service>| {
             let serves = |port: &u16| *port == original.port();
             let mut there = service.endpoints.iter().filter(|instance| instance.address == original.ip());
@@ -164,11 +167,11 @@ impl Listener {
         if let Some(address) = inside.or_else(|| external.fixed_address(&view, original)) {
             // Connections outlive views.
             drop(view);
-            self.passthrough.forward((plane.observer(), Called::Passthrough), way, &[address], stream).await;
+            self.passthrough.forward(plane.observer(), Called::Passthrough, flow, &[address], stream).await;
             return drop(permit);
         }
-        let scope = (Peer::OwnWorkload, Scope::Authority);
-        let connection = self.clone().connection(plane.clone(), scope, life, Arc::new(permit));
+        let connection =
+            self.clone().connection(plane.clone(), Peer::OwnWorkload, Scope::Authority, life, Arc::new(permit));
         let mut detector = Detector::default();
         let detecting = async {
             detector.client_first(&mut stream).await?;
@@ -204,7 +207,7 @@ impl Listener {
         drop(view);
         match addresses {
             Ok((addresses, called)) => {
-                self.passthrough.forward((plane.observer(), called), way, &addresses, stream).await
+                self.passthrough.forward(plane.observer(), called, flow, &addresses, stream).await
             }
             Err(error) => {
                 plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
@@ -224,7 +227,7 @@ impl Listener {
     ) -> Serving {
         let Accepted { stream, life, permit, .. } = accepted;
         let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
-        let connection = self.connection(plane, (peer, scope), life, Arc::new(permit));
+        let connection = self.connection(plane, peer, scope, life, Arc::new(permit));
         tunnel::serve(connection, destination, Box::new(stream))
     }
 
@@ -248,7 +251,7 @@ impl Listener {
         let target = Arc::new(PlaintextApplication { services, address: workload.address, application, protocol });
         let peer = Peer::Address(peer.ip().to_canonical());
         let scope = Scope::Plaintext(target.clone());
-        let connection = self.connection(plane, (peer, scope), life, Arc::new(permit));
+        let connection = self.connection(plane, peer, scope, life, Arc::new(permit));
         Box::pin(plaintext::serve(connection, target, Box::new(stream)))
     }
 
@@ -320,8 +323,8 @@ impl Listener {
             }
         };
         let (listener, peer) = (self.clone(), session.clone());
-        let scope = (Peer::Mesh(source), Scope::Session(session, site));
-        let connection = Arc::new(self.connection(plane, scope, life, permit));
+        let connection =
+            Arc::new(self.connection(plane, Peer::Mesh(source), Scope::Session(session, site), life, permit));
         let handle = move |request: Request<Received>| -> Answering {
             if listener.departures.take_notice(&request, peer.peer.id(), own.as_ref(), source) {
                 return Box::pin(std::future::ready(reply::empty(StatusCode::OK)));
@@ -350,12 +353,12 @@ impl Listener {
         let stream = Prefixed::new(preface.rest(), stream);
         let (permit, peer) = (Arc::new(permit), Peer::Address(client.ip().to_canonical()));
         if let Some(name) = server_name {
-            let connection = self.connection(plane, (peer, Scope::Routes(None)), life, permit);
+            let connection = self.connection(plane, peer, Scope::Routes(None), life, permit);
             return tunnel::pass_on(connection, routes, &name, Box::new(stream)).await;
         }
         drop(routes);
         let Some(tls) = self.tls.clone() else {
-            let connection = self.connection(plane, (peer, Scope::Routes(None)), life, permit);
+            let connection = self.connection(plane, peer, Scope::Routes(None), life, permit);
             return connection.serve_http(Box::new(stream)).await;
         };
         let handshake = tokio::select! {
@@ -370,7 +373,7 @@ impl Listener {
             None => None,
         };
         let server_name = negotiated.server_name().map(str::to_ascii_lowercase);
-        let connection = self.connection(plane, (peer, Scope::Routes(server_name)), life, permit);
+        let connection = self.connection(plane, peer, Scope::Routes(server_name), life, permit);
         connection.serve_negotiated(protocol, tls).await;
     }
 }

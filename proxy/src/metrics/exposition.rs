@@ -115,7 +115,8 @@ impl<'a, V: AddAssign> Series<'a, V> {
     /// that have one twice.
     fn write(
         self,
-        (help, kind): (&str, &str),
+        help: &str,
+        kind: &str,
         text: &mut String,
         line: impl Fn(&V, &str, &str, &mut String) -> fmt::Result,
     ) -> fmt::Result {
@@ -149,8 +150,8 @@ impl<'a, V: AddAssign> Series<'a, V> {
 
 impl<const BOUNDS: usize> Series<'_, Distribution<BOUNDS>> {
     /// Writes histograms.
-    fn histograms(self, help: &str, (bounds, has_exemplars): (&[f64; BOUNDS], bool), text: &mut String) -> fmt::Result {
-        self.write((help, "histogram"), text, |distribution, metric, labels, text| {
+    fn histograms(self, help: &str, bounds: &[f64; BOUNDS], has_exemplars: bool, text: &mut String) -> fmt::Result {
+        self.write(help, "histogram", text, |distribution, metric, labels, text| {
             let Distribution { within, above, sum, exemplar } = distribution;
             let mut exemplar = exemplar.as_ref().filter(|_| has_exemplars);
             let (mut count, comma) = (0, if labels.is_empty() { "" } else { "," });
@@ -174,7 +175,7 @@ impl<const BOUNDS: usize> Series<'_, Distribution<BOUNDS>> {
 impl Series<'_, u64> {
     /// Writes counters.
     fn counters(self, help: &str, text: &mut String) -> fmt::Result {
-        self.write((help, "counter"), text, |count, metric, labels, text| {
+        self.write(help, "counter", text, |count, metric, labels, text| {
             writeln!(text, "{metric}_total{{{labels}}} {count}")
         })
     }
@@ -216,10 +217,10 @@ fn requests_of(pairs: &[&Arc<Pair>], settings: &Settings, has_exemplars: bool, t
         lengths.iter_mut().zip(&counts.lengths).for_each(|(series, sizes)| series.add(&pair.key, None, sizes.clone()));
     }
     let help = "Time from a request to the last byte of its response";
-    durations.histograms(help, (&DURATION_BOUNDS, has_exemplars), text)?;
+    durations.histograms(help, &DURATION_BOUNDS, has_exemplars, text)?;
     let [received, sent] = lengths;
-    received.histograms("Lengths of the bodies of requests", (&LENGTH_BOUNDS, false), text)?;
-    sent.histograms("Lengths of the bodies of responses", (&LENGTH_BOUNDS, false), text)
+    received.histograms("Lengths of the bodies of requests", &LENGTH_BOUNDS, false, text)?;
+    sent.histograms("Lengths of the bodies of responses", &LENGTH_BOUNDS, false, text)
 }
 
 fn connections_of(pairs: &[&Arc<Pair>], settings: &Settings, text: &mut String) -> fmt::Result {
@@ -332,7 +333,8 @@ mod tests {
         (registry, metrics)
     }
 
-    fn text((registry, metrics): &(Registry, Metrics), accept: Option<&str>) -> String {
+    fn text(exposed: &(Registry, Metrics), accept: Option<&str>) -> String {
+        let (registry, metrics) = exposed;
         let asked = accept.map(|accept| (header::ACCEPT, accept.parse().expect("valid")));
         expose(registry, metrics, &asked.into_iter().collect()).expect("valid").1
     }

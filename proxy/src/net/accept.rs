@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::metrics::{Direction, Metrics, ReasonLabels};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 
 /// Pause after an accept that failed for lack of resources (file descriptors, memory), so that the loop
 /// does not spin until some are freed.
@@ -133,7 +133,7 @@ impl Lifetime {
         // Boxed first: spawning moves a future a few times, and an async block has room for it twice. One type for all also means that the
         // code that runs tasks is compiled once.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
-        let stop = Seldom::new(self.stop.clone().cancelled_owned());
+        let stop = OnWake::new(self.stop.clone().cancelled_owned());
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;

@@ -57,20 +57,20 @@ pub enum OpeningError {
 }
 
 impl OpeningError {
-    /// The metric label of a failed handshake, if it is one: `usual` when the bytes read are at fault.
-    fn reason(&self, usual: Reason) -> Option<Reason> {
+    /// The metric label of a failed handshake, if it is one: `default` when the bytes read are at fault.
+    fn reason(&self, default: Reason) -> Option<Reason> {
         match self {
             Self::Nothing => None,
             Self::Timeout => Some(Reason::Timeout),
-            _ => Some(usual),
+            _ => Some(default),
         }
     }
 }
 
-/// The value read, or `None` after counting the failure: as `usual` when the bytes read are at fault.
-pub fn usable<T>(read: Result<T, OpeningError>, usual: Reason, peer: SocketAddr, metrics: &Metrics) -> Option<T> {
+/// The value read, or `None` after counting the failure: as `default` when the bytes read are at fault.
+pub fn usable<T>(read: Result<T, OpeningError>, default: Reason, peer: SocketAddr, metrics: &Metrics) -> Option<T> {
     read.inspect_err(|error| {
-        if let Some(reason) = error.reason(usual) {
+        if let Some(reason) = error.reason(default) {
             tracing::debug!(%peer, %error, "a connection that cannot be routed");
             metrics.handshake_failed(reason);
         }

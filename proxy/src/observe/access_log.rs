@@ -223,7 +223,7 @@ mod tests {
         Pairs::new(9).get(PairKey { reporter, protocol, source, destination: End::default(), service })
     }
 
-    fn note((log, settings): (&AccessLog, &Settings), details: &Details, code: u16, flag: &'static str) {
+    fn note(log: &AccessLog, settings: &Settings, details: &Details, code: u16, flag: &'static str) {
         let (pair, outcome) = (pair(), Outcome { code, grpc_status: None, flag });
         let ended = Ended { pair: &pair, outcome, took: Duration::from_millis(12), lengths: [5, 70] };
         log.note(settings, details, &ended);
@@ -238,7 +238,7 @@ mod tests {
     fn a_line_is_json_with_the_keys_of_istio_and_no_query() {
         let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
         let audited = Some(NamespacedName { namespace: "shop".parse().expect("valid"), name: "watch".to_owned() });
-        note((&log, &settings), &Details { audited, ..details() }, 200, NONE);
+        note(&log, &settings, &Details { audited, ..details() }, 200, NONE);
         let lines = taken(&log);
         let line: serde_json::Value = serde_json::from_str(&lines[0]).expect("JSON");
         for (key, value) in [
@@ -268,8 +268,8 @@ mod tests {
         let (log, settings) =
             (log(), Settings { logged, format: LogFormat::Text, with_query: true, ..Settings::default() });
         let failed = Details { reason: Some("no instance".into()), ..details() };
-        note((&log, &settings), &failed, 404, NONE);
-        note((&log, &settings), &failed, 503, "UH");
+        note(&log, &settings, &failed, 404, NONE);
+        note(&log, &settings, &failed, 503, "UH");
         let lines = taken(&log);
         assert_eq!(lines.len(), 1);
         assert_eq!(
@@ -306,14 +306,14 @@ mod tests {
     fn by_default_failures_are_logged_and_ten_of_them_a_second() {
         let (log, settings) = (log(), Settings::default());
         let details = details();
-        note((&log, &settings), &details, 200, NONE);
-        note((&log, &settings), &details, 404, NONE);
+        note(&log, &settings, &details, 200, NONE);
+        note(&log, &settings, &details, 404, NONE);
         assert!(taken(&log).is_empty());
-        (0..50).for_each(|_| note((&log, &settings), &details, 503, "UF"));
+        (0..50).for_each(|_| note(&log, &settings, &details, 503, "UF"));
         assert_eq!(taken(&log).len(), 10);
         let begun = Instant::now().checked_sub(Duration::from_secs(2)).expect("later");
         log.lines().failures.as_mut().expect("they are counted").begun = begun;
-        note((&log, &settings), &details, 200, "DC");
+        note(&log, &settings, &details, 200, "DC");
         let lines = taken(&log);
         assert!(lines.len() == 2 && lines[0] == "{\"failed_requests_left_out\":40}", "{lines:?}");
     }
@@ -322,7 +322,7 @@ mod tests {
     fn a_reader_that_does_not_read_costs_lines_and_not_memory() {
         let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
         let details = details();
-        (0..2_000).for_each(|_| note((&log, &settings), &details, 200, NONE));
+        (0..2_000).for_each(|_| note(&log, &settings, &details, 200, NONE));
         assert!(log.lines().waiting.len() < BUFFER_MAX + 4_096 && log.0.dropped.get() > 100);
         let mut out = Vec::new();
         log.lines().is_last = true;

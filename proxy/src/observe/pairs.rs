@@ -270,7 +270,9 @@ impl LastPair {
     /// The pair of a call; `find` looks up another one than the last.
     pub(crate) fn get(
         &self,
-        (protocol, service, destination): (Protocol, &Called, &End),
+        protocol: Protocol,
+        service: &Called,
+        destination: &End,
         find: impl FnOnce() -> Arc<Pair>,
     ) -> Arc<Pair> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);

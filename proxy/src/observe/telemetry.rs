@@ -15,7 +15,7 @@ use super::access_log::AccessLog;
 use super::flow::NONE;
 use super::pairs::{Outcome, Pair, Protocol, Reporter};
 use super::tap::Taps;
-use super::trace::{Finished, Spans, Trace};
+use super::trace::{Finished, Position, Spans, Trace};
 
 /// Access log and spans. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -146,14 +146,14 @@ impl Telemetry {
     pub(crate) fn trace(
         &self,
         headers: &mut HeaderMap,
-        (is_client, trusts): (bool, bool),
+        position: Position,
         random: impl Fn() -> u64,
     ) -> Option<Box<Trace>> {
         if !self.0.is_tracing.load(Ordering::Relaxed) {
             return None;
         }
         let settings = self.settings();
-        Trace::begin(settings.tracing.as_ref()?, headers, (is_client, trusts), random).map(Box::new)
+        Trace::begin(settings.tracing.as_ref()?, headers, position, random).map(Box::new)
     }
 
     fn logs(&self, is_client: bool) -> &[AtomicBool; 2] {

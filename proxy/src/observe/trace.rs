@@ -42,25 +42,34 @@ pub(crate) struct Trace {
     formats: Formats,
 }
 
+/// The place of a span on a request's path.
+#[derive(Clone, Copy)]
+pub(crate) struct Position {
+    /// Whether this is the caller's side.
+    pub(crate) is_client: bool,
+    /// Whether the client's decision to sample counts. That of a client from outside does not.
+    pub(crate) trusts_sampling: bool,
+}
+
 impl Trace {
-    /// Begins the own span of a request, if its trace is sampled. Its headers say so from now on. `trusts`: whether the sender's sampling
+    /// Begins the own span of a request, if its trace is sampled. Its headers say so from now on. `position.trusts_sampling`: whether the sender's sampling
     /// decision is followed.
     pub(super) fn begin(
         tracing: &Tracing,
         headers: &mut HeaderMap,
-        (is_client, trusts): (bool, bool),
+        position: Position,
         random: impl Fn() -> u64,
     ) -> Option<Self> {
         let told = Context::read(headers);
         let PerSide { client, server } = tracing.sample;
-        let draw = || random() % u64::from(SHARE_MAX) < u64::from(if is_client { client } else { server });
-        let is_sampled = told.is_sampled.filter(|_| trusts).unwrap_or_else(draw);
+        let draw = || random() % u64::from(SHARE_MAX) < u64::from(if position.is_client { client } else { server });
+        let is_sampled = told.is_sampled.filter(|_| position.trusts_sampling).unwrap_or_else(draw);
         let id = told.trace.unwrap_or_else(|| u128::from(random()) << 64 | u128::from(random()));
         let (span, formats) = (random().max(1), told.formats);
         if !told.has_w3c {
             headers.remove(TRACE_STATE);
         }
-        if is_sampled || !trusts || told.trace.is_none() || told.is_sampled != Some(false) {
+        if is_sampled || !position.trusts_sampling || told.trace.is_none() || told.is_sampled != Some(false) {
             // The next data planes follow this decision.
             formats.write(headers, id, if is_sampled { span } else { told.span.unwrap_or(span) }, is_sampled);
         }
@@ -167,7 +176,15 @@ mod tests {
         let fields = headers.iter().map(|(name, value)| (name.parse().expect("valid"), value.parse().expect("valid")));
         let (mut headers, next): (HeaderMap, _) = (fields.collect(), AtomicU64::new(5));
         let random = || next.fetch_add(1, Ordering::Relaxed);
-        (Trace::begin(&Tracing::new(collector, sample), &mut headers, (true, trusts), random), headers)
+        (
+            Trace::begin(
+                &Tracing::new(collector, sample),
+                &mut headers,
+                Position { is_client: true, trusts_sampling: trusts },
+                random,
+            ),
+            headers,
+        )
     }
 
     #[test]

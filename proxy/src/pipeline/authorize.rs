@@ -199,19 +199,19 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
     let own = connection.plane.identity().id();
     let own = own.as_ref().and_then(SpiffeId::as_workload);
     let mut rules: Vec<&JwtRule> = Vec::new();
-    let mut add = |target| rules.extend(view.tokens_about(target).flat_map(|(_, rules)| rules.iter()));
+    let mut add = |target| rules.extend(view.jwt_rules_for(target).flat_map(|(_, rules)| rules.iter()));
     match &connection.scope {
         Scope::Session(_, LandingSite::Workload(workload)) => {
             let target = PolicyTarget::Workload(own, workload.address);
             add(target);
-            rules.extend(last.iter().flat_map(|last| last.tokens_about(target)).flat_map(|(_, rules)| rules.iter()));
+            rules.extend(last.iter().flat_map(|last| last.jwt_rules_for(target)).flat_map(|(_, rules)| rules.iter()));
         }
         Scope::Session(session, LandingSite::Gateway) => {
             // Any of the instances may get the request.
             let service = view.services.get(&session.service);
             for endpoint in service.iter().flat_map(|service| service.endpoints.iter()) {
                 let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
-                for rule in view.tokens_about(target).flat_map(|(_, rules)| rules.iter()) {
+                for rule in view.jwt_rules_for(target).flat_map(|(_, rules)| rules.iter()) {
                     if !rules.contains(&rule) {
                         rules.push(rule);
                     }
@@ -231,7 +231,7 @@ pub(super) fn check_token_at_ingress(
     exchange: &mut Exchange,
 ) -> Result<(), Error> {
     let view = connection.plane.view();
-    let rules = view.tokens_about(PolicyTarget::Ingress(gateways)).flat_map(|(_, rules)| rules.iter());
+    let rules = view.jwt_rules_for(PolicyTarget::Ingress(gateways)).flat_map(|(_, rules)| rules.iter());
     exchange.token = authenticate(&rules.collect::<Vec<_>>(), &mut exchange.request)?.map(Box::new);
     Ok(())
 }
@@ -256,7 +256,7 @@ pub(super) fn at_ingress(
         port: listener.port(),
         http: Some(&JudgedRequest { exchange, scheme: listener.scheme() }),
     };
-    Ok(judge(view.rules_about(PolicyTarget::Ingress(gateways)), &request)?)
+    Ok(judge(view.access_rules_for(PolicyTarget::Ingress(gateways)), &request)?)
 }
 
 /// Judges a connection from outside whose TLS is not opened here, as [`at_ingress`] does with requests.
@@ -277,7 +277,7 @@ pub(super) fn connection_at_ingress(
         port: connection.listener.port(),
         http: None,
     };
-    only_requests(&judge(connection.plane.view().rules_about(PolicyTarget::Ingress(gateways)), &request)?)
+    only_requests(&judge(connection.plane.view().access_rules_for(PolicyTarget::Ingress(gateways)), &request)?)
 }
 
 /// The address of a client that nobody vouches for, also behind trusted proxies.
@@ -410,7 +410,7 @@ impl Call<'_> {
             port: app_port,
             http: self.http,
         };
-        judge(view.rules_about(PolicyTarget::Workload(workload, address)), &request)
+        judge(view.access_rules_for(PolicyTarget::Workload(workload, address)), &request)
     }
 
     /// The instances without a sidecar that may be called. Policies may select some of them only: a path that is judged for one of
@@ -421,7 +421,7 @@ impl Call<'_> {
         // The session may have come here because a sidecar that was meant takes no work.
         let selected = self.selection.map(|selection| found.selected(&view.site.cluster, &selection.widened()));
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
-        let is_bare = |endpoint: &Endpoint| endpoint.takes_work() && endpoint.sidecar_port.is_none();
+        let is_bare = |endpoint: &Endpoint| endpoint.accepts_traffic() && endpoint.sidecar_port.is_none();
         let bare = || endpoints.iter().filter(|endpoint| is_bare(endpoint));
         // A failed probe is a hint: without another instance, those that do not answer are tried.
         let some_answer = bare().any(|endpoint| endpoint.answers(port));
@@ -479,7 +479,7 @@ impl PlaintextApplication {
             http: judged.as_ref().map(|judged| judged as &dyn HttpRequest),
         };
         let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
-        let permitted = judge(view.rules_about(target), &request)?;
+        let permitted = judge(view.access_rules_for(target), &request)?;
         if exchange.is_none() {
             only_requests(&permitted)?;
         }

@@ -70,7 +70,7 @@ impl Departures {
     /// Follows the services that have an instance at `address`. Never returns.
     pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>, address: IpAddr) {
         let mut last = views.borrow_and_update().clone();
-        let all = last.services.values().filter(|service| takes_work(service, address));
+        let all = last.services.values().filter(|service| accepts_traffic(service, address));
         let all = all.map(|service| service.name.clone()).collect();
         self.presence.send_modify(|presence| presence.services = all);
         loop {
@@ -97,8 +97,8 @@ impl Departures {
                 DiffItem::Remove(name, was) => (name, Some(was), None),
                 DiffItem::Update { old: (name, was), new: (_, is) } => (name, Some(was), Some(is)),
             };
-            let takes_work = |service: &Arc<Service>| takes_work(service, address);
-            match (was.is_some_and(takes_work), is.is_some_and(takes_work)) {
+            let accepts_traffic = |service: &Arc<Service>| accepts_traffic(service, address);
+            match (was.is_some_and(accepts_traffic), is.is_some_and(accepts_traffic)) {
                 (false, true) => come.push(name.clone()),
                 (true, false) => gone.push(name.clone()),
                 _ => {}
@@ -176,7 +176,7 @@ fn is_at(service: &Service, address: IpAddr) -> bool {
 }
 
 /// Whether the instance is ready, by whichever of its addresses the cluster calls it.
-fn takes_work(service: &Service, address: IpAddr) -> bool {
+fn accepts_traffic(service: &Service, address: IpAddr) -> bool {
     service.endpoints.iter().any(|endpoint| endpoint.address == address && endpoint.ready)
 }
 
@@ -197,7 +197,7 @@ pub(crate) async fn belongs_elsewhere(
         service.is_some_and(|service| {
             let meant = service.selected(&view.site.cluster, selection);
             service.endpoints.iter().any(is_own)
-                && meant.endpoints.iter().any(|endpoint| endpoint.address != address && endpoint.takes_work())
+                && meant.endpoints.iter().any(|endpoint| endpoint.address != address && endpoint.accepts_traffic())
         })
     };
     if !is_elsewhere {

@@ -57,8 +57,8 @@ pub(super) async fn enter(
         // What was judged must be what arrives.
         let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target());
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
-            let called = (server_name, &*called.host);
-            let (verdict, gateways) = Box::pin(admit(connection, called, &routes, exchange, is_first)).await?;
+            let (verdict, gateways) =
+                Box::pin(admit(connection, server_name, &called.host, &routes, exchange, is_first)).await?;
             match verdict {
                 Verdict::Admitted(headers) => added = headers,
                 Verdict::Refused(response) => return Ok(record.denied(response)),
@@ -84,7 +84,7 @@ pub(super) async fn enter(
     // What the client speaks with this gateway says nothing about the application.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
-    let followed = Box::pin(follow(connection, matched, (called, None), exchange, record)).await;
+    let followed = Box::pin(follow(connection, matched, called, None, exchange, record)).await;
     let mut response = followed.map_err(Error::for_public)?;
     ext_authz::add(response.headers_mut(), &added);
     Ok(response)
@@ -107,7 +107,8 @@ fn route_at_ingress<'r>(
 /// send a request show no credentials, so that the route answers them. `is_first`: its token was not checked before.
 async fn admit<'r>(
     connection: &Connection,
-    (server_name, host): (Option<&str>, &str),
+    server_name: Option<&str>,
+    host: &str,
     routes: &'r Routes,
     exchange: &mut Exchange,
     is_first: bool,

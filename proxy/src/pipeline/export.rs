@@ -158,7 +158,7 @@ async fn answer(
             Box::pin(request.send(plane, &backend, called)).await?
         }
         // It may be in the mesh, and must not get spans in plaintext then.
-        Lookup::Unasked(_) => return Err("the gateway does not say whether the collector is in the mesh".into()),
+        Lookup::NotRequested(_) => return Err("the gateway does not say whether the collector is in the mesh".into()),
         _ => {
             let mut found = tokio::net::lookup_host((host.as_str(), *port)).await?;
             let address = found.next().ok_or("its name has no address")?;

@@ -104,7 +104,7 @@ pub(super) fn sees(connection: &Connection, port: u16) -> bool {
 /// Finds them at the ingress, for the Gateways that take the request's route.
 pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchange, gateways: &[NamespacedName]) {
     let view = connection.plane.view();
-    let about = view.plugins_about(PolicyTarget::Ingress(gateways));
+    let about = view.plugins_for(PolicyTarget::Ingress(gateways));
     let port = connection.listener.port();
     begin(connection, exchange, |running| {
         about.iter().any(|(name, _)| **name == running.name) && running.plugin.sees(true, port)

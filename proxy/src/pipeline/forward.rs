@@ -42,7 +42,7 @@ use super::read::Exchange;
 use super::resolve::ServiceDestination;
 use super::respond::{Error, NO_CAPACITY};
 use super::route::CalledPort;
-use super::{Connection, affinity, probe};
+use super::{Connection, affinity, dry_run};
 use crate::data_plane::DataPlane;
 use crate::http::body::BodyError;
 use crate::http::fields::{DeliveryStatus, PeerFields, strip};
@@ -54,7 +54,7 @@ use crate::metrics::ServiceLabels;
 use crate::observe::pairs::Protocol as CallProtocol;
 use crate::observe::trace::{Finished, Trace};
 use crate::upstream::application::{AppError, Pool};
-use crate::upstream::balance::Traffic;
+use crate::upstream::balance::PortBalancer;
 use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::balance::outliers::Failure;
@@ -228,7 +228,7 @@ impl<'a> Outgoing<'a> {
     /// Notes that there is another attempt.
     fn begin_next(&self, plane: &DataPlane, service: &Service, other: &mut OtherEnd) {
         self.trace_next(plane, other);
-        if !probe::is_probe(self.head) {
+        if !dry_run::is_dry_run(self.head) {
             plane.metrics().retries.get_or_create(&ServiceLabels { service: service.name.to_string() }).inc();
         }
     }
@@ -269,14 +269,14 @@ impl<'a> Outgoing<'a> {
         peer: Option<HeaderValue>,
     ) -> Result<Request<Body>, http::Error> {
         let mut request = self.request();
-        let is_probe = probe::is_probe(self.head);
-        let host = request.headers_mut().remove(HOST).filter(|host| is_probe || host != authority.as_str());
+        let is_dry_run = dry_run::is_dry_run(self.head);
+        let host = request.headers_mut().remove(HOST).filter(|host| is_dry_run || host != authority.as_str());
         let method = request.extensions_mut().remove::<OriginalMethod>().map(|OriginalMethod(method)| method);
         let is_http2 = (port == AppProtocol::Detect).then_some(self.is_http2);
         let (is_private, client) = (self.private.is_some(), self.client_address);
         let told = PeerFields { authority: host, method, is_http2, is_private, client, peer };
         told.write(request.headers_mut());
-        let authority = if is_probe { probe::authority(authority)? } else { authority.clone() };
+        let authority = if is_dry_run { dry_run::authority(authority)? } else { authority.clone() };
         *request.uri_mut() = absolute(authority, std::mem::take(request.uri_mut()))?;
         Ok(request)
     }
@@ -325,21 +325,29 @@ pub(super) async fn to_service(
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
-    let to = (destination, &traffic, &authority);
-    let mut response = deliver(plane, client, to, &outgoing, (protocol, &mut record.other)).await?;
+    let to = ServiceTarget { destination, traffic: &traffic, authority: &authority };
+    let mut response = deliver(plane, client, to, &outgoing, protocol, &mut record.other).await?;
     if let Some(client) = kept {
         client.tell(&mut response);
     }
     Ok(response)
 }
 
+/// The service that a request is for, with its balancer.
+struct ServiceTarget<'a> {
+    destination: &'a ServiceDestination,
+    traffic: &'a Arc<PortBalancer>,
+    authority: &'a uri::Authority,
+}
+
 /// Sends a prepared request, again if need be, and returns the response.
 async fn deliver(
     plane: &DataPlane,
     client: Option<IpAddr>,
-    (destination, traffic, authority): (&ServiceDestination, &Arc<Traffic>, &uri::Authority),
+    ServiceTarget { destination, traffic, authority }: ServiceTarget<'_>,
     outgoing: &Outgoing<'_>,
-    (protocol, other): (Option<CallProtocol>, &mut OtherEnd),
+    protocol: Option<CallProtocol>,
+    other: &mut OtherEnd,
 ) -> Result<Response<Body>, Error> {
     let view = plane.view();
     let refreshed = destination.refreshed(&view);
@@ -348,13 +356,13 @@ async fn deliver(
     let (service, port) = (&destination.service, destination.port.port);
     let permit = traffic.permits().take(Kind::Requests, &service.policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
-    let mut attempts = Attempts::new(plane.balancer(), traffic, (service, port), client, outgoing.deadline);
+    let mut attempts = Attempts::new(plane.balancer(), traffic, service, port, client, outgoing.deadline);
     attempts.prefer(outgoing.private.and_then(PrivateUpstream::destination));
     attempts.follow(outgoing.retry);
     attempts.keep(outgoing.client);
     attempts.use_open(plane.sessions());
     let mut last: Option<(Delivery, StatusCode, String)> = None;
-    let is_probe = probe::is_probe(outgoing.head);
+    let is_dry_run = dry_run::is_dry_run(outgoing.head);
     // The last response, until another attempt has begun.
     let mut answered = None;
     while let Some(mut pick) = attempts.next().await {
@@ -386,7 +394,7 @@ async fn deliver(
             Err(AttemptError::Failed { delivery, status, fault, reason, cause }) => {
                 other.failed_at = cause;
                 // What a probe finds out says nothing about requests.
-                (delivery, status, fault.filter(|_| !is_probe), reason)
+                (delivery, status, fault.filter(|_| !is_dry_run), reason)
             }
         };
         let is_clients_fault = outgoing.body.broke();
@@ -441,7 +449,9 @@ fn cluster_of<'a>(upstream: &'a Upstream, site: &'a Site) -> &'a ClusterName {
 /// that names none.
 pub(super) async fn to_application(
     connection: &Connection,
-    (addresses, protocol, tls): (&[SocketAddr], AppProtocol, Option<&Arc<ServerTls>>),
+    addresses: &[SocketAddr],
+    protocol: AppProtocol,
+    tls: Option<&Arc<ServerTls>>,
     exchange: &mut Exchange,
     host: &(dyn Fn() -> String + Sync),
 ) -> Result<Response<Body>, Error> {

@@ -33,7 +33,7 @@ pub(super) fn count(
     let federated = connection.plane.federated_limits();
     federated.take(&shared, SystemTime::now()).map_err(Error::over_limit)?;
     limiter.take(&own, Instant::now()).map_err(|waits| {
-        federated.give_back(&shared);
+        federated.refund(&shared);
         Error::over_limit(waits)
     })
 }

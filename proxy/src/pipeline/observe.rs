@@ -86,7 +86,7 @@ pub(crate) struct Record {
     pub(super) is_upgraded: bool,
     is_finished: bool,
     /// Whether it is a probe. Only those that are refused count.
-    pub(super) is_probe: bool,
+    pub(super) is_dry_run: bool,
 }
 
 /// The other end of a request.
@@ -143,7 +143,7 @@ impl Record {
             flag: NONE,
             is_upgraded: false,
             is_finished: false,
-            is_probe: false,
+            is_dry_run: false,
         }
     }
 
@@ -184,9 +184,8 @@ impl Record {
             Scope::Plaintext(_) => observer.incoming(self.protocol(), self.service.clone(), End::default(), false),
             Scope::Authority | Scope::Port(..) | Scope::Routes(_) => {
                 let destination = End { cluster: self.other.cluster.clone(), ..End::default() };
-                let call = (self.protocol(), &self.service, &destination);
                 let find = || observer.outgoing(self.protocol(), self.service.clone(), destination.clone());
-                self.connection.paired.get(call, find)
+                self.connection.paired.get(self.protocol(), &self.service, &destination, find)
             }
         }
     }
@@ -205,7 +204,7 @@ impl Record {
         mut response: Response<Body>,
     ) -> Response<Body> {
         self.is_finished = true;
-        if self.is_probe && error.is_none() {
+        if self.is_dry_run && error.is_none() {
             return response;
         }
         let connection = &self.connection;
@@ -292,7 +291,7 @@ impl Record {
 
     /// Counts a request whose client left before the response began.
     fn abandon(&mut self, exchange: &mut Exchange) {
-        if self.is_probe {
+        if self.is_dry_run {
             return;
         }
         if self.is_connect {

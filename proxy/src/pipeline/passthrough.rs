@@ -37,7 +37,7 @@ struct Ends {
 
 /// Where a connection comes from, and where it is meant to go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Flow {
+pub(crate) struct Flow {
     source: SocketAddr,
     original: SocketAddr,
 }
@@ -57,21 +57,23 @@ struct Noted<'a> {
 }
 
 impl Passthrough {
-    /// Connects to the first of `addresses` that accepts, and copies until both sides ended. `client` comes from `peer` and was on its way to
-    /// `original`. The connection is counted for what was `called`.
+    /// Connects to the first of `addresses` that accepts, and copies until both sides ended. `flow` has the
+    /// addresses of `client`. The connection counts as a call of `called`.
     pub(crate) async fn forward<S>(
         &self,
-        (observer, called): (&Observer, Called),
-        (peer, original): (SocketAddr, SocketAddr),
+        observer: &Observer,
+        called: Called,
+        flow: Flow,
         addresses: &[SocketAddr],
         client: S,
     ) where
         S: AsyncRead + AsyncWrite + Send,
     {
+        let Flow { source: peer, original } = flow;
         let pair = observer.outgoing(Protocol::Tcp, called, End::default());
         let (telemetry, source) = (observer.telemetry().clone(), Some(peer.ip()));
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
-        if let Err(error) = self.copy(Flow::new(peer, original), addresses, client, ends).await {
+        if let Err(error) = self.copy(flow, addresses, client, ends).await {
             tracing::debug!(%error, %original, %peer, "redirected connection ended");
         }
     }
@@ -125,7 +127,7 @@ impl Passthrough {
 
 impl Flow {
     /// A dual-stack listener sees IPv4 addresses mapped.
-    fn new(source: SocketAddr, original: SocketAddr) -> Self {
+    pub(crate) fn new(source: SocketAddr, original: SocketAddr) -> Self {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         Self { source: canonical(source), original: canonical(original) }
     }

@@ -27,7 +27,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplicati
         Some(Err(error)) => Err(error),
         Some(Ok((Detected { protocol: Protocol::Bytes, read, said }, Some(application)))) => {
             let client = Box::new(Prefixed::new(read, stream));
-            copy(&Arc::new(connection), &target, client, (said, application)).await
+            copy(&Arc::new(connection), &target, client, said, application).await
         }
         // Requests open connections of their own. An application may serve one at a time, so that this one must not stay open.
         Some(Ok((Detected { protocol, read, .. }, application))) => {
@@ -45,7 +45,8 @@ async fn copy(
     connection: &Arc<Connection>,
     target: &PlaintextApplication,
     mut client: Stream,
-    (said, application): (Bytes, TcpStream),
+    said: Bytes,
+    application: TcpStream,
 ) -> io::Result<()> {
     connection.note_plaintext();
     let port = target.application.port();

@@ -21,7 +21,7 @@ use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, enter_at_edge, strip};
 use crate::http::head::{Authority, BadRequest, requested};
 use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass};
 use crate::net::limits::ConnectionPermit;
-use crate::observe::trace::Trace;
+use crate::observe::trace::{Position, Trace};
 
 /// A request on its way through the stages.
 pub(crate) struct Exchange {
@@ -76,7 +76,7 @@ impl Exchange {
     pub(super) fn trace(&mut self, connection: &Connection) {
         if !self.is_connect {
             let (plane, trusts) = (&connection.plane, !matches!(connection.scope, Scope::Routes(_)));
-            let side = (connection.is_for_callers(), trusts);
+            let side = Position { is_client: connection.is_for_callers(), trusts_sampling: trusts };
             self.trace = plane.telemetry().trace(self.request.headers_mut(), side, || plane.balancer().random());
         }
     }

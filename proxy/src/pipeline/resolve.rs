@@ -49,7 +49,7 @@ impl ServiceDestination {
 
     /// The same as the backend of a rule, for calls of that extent.
     pub(super) fn kept_within(self, called: Extent) -> Self {
-        if self.service.stays_as_backend(called) { self.within(Extent::Cluster) } else { self }
+        if self.service.is_local_backend(called) { self.within(Extent::Cluster) } else { self }
     }
 
     /// The same as the present view has it, if that is another one by now: reading a request may take a while. What is gone
@@ -148,9 +148,9 @@ pub(crate) fn service(
             let ports: Vec<String> = others.map(|port| port.port.to_string()).collect();
             not_found(format!("{} has no port {port}; it has {}", service.name, ports.join(", ")))
         }
-        Lookup::NotFound => not_found(format!("no cluster exports {:?}; check `isthmus services`", host())),
+        Lookup::NotFound => not_found(format!("no cluster exports {:?}; check `isthmus service list`", host())),
         Lookup::NotOurs => Err(not_ours(&host())),
-        Lookup::Unasked(_) => {
+        Lookup::NotRequested(_) => {
             let reason = plane.failure_reason("this cluster's gateway does not answer; check the gateway");
             Err(Error::unavailable(format!("{:?} has not been used here before, and {reason}", host())))
         }

@@ -211,7 +211,7 @@ async fn destination(plane: &DataPlane, backend: &Backend, called: CalledPort) -
     let service = &destination.service;
     let subset = service.subsets.get(name).cloned();
     let subset = subset.ok_or_else(|| leads_astray(backend, &format!("has no subset {name}")))?;
-    let stays = service.stays_as_backend(called.extent);
+    let stays = service.is_local_backend(called.extent);
     let subset = ServiceDestination { service: subset, extent: Extent::Clusterset, ..destination };
     Ok(if stays { subset.within(Extent::Cluster) } else { subset })
 }

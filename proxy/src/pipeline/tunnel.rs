@@ -126,7 +126,7 @@ pub(super) async fn open(
         |kind| traffic.permits().take(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")));
     let permit = take(Kind::Connections)?;
     let site = plane.view().site.clone();
-    let mut attempts = Attempts::new(plane.balancer(), &traffic, (service, port), source, None);
+    let mut attempts = Attempts::new(plane.balancer(), &traffic, service, port, source, None);
     attempts.use_open(plane.sessions());
     let mut last = None;
     while let Some(mut pick) = attempts.next().await {
@@ -138,7 +138,7 @@ pub(super) async fn open(
         };
         let opened = tokio::select! {
             biased;
-            opened = open_at(plane, destination, source, &site, (&mut pick, &silence)) => opened,
+            opened = open_at(plane, destination, source, &site,&mut pick, &silence) => opened,
             fault = leaving => Err(NotOpened::Failed(Delivery::NotDelivered, Some(fault), "it gives no sign of life".to_owned())),
         };
         drop(pending);
@@ -172,7 +172,8 @@ async fn open_at(
     destination: &ServiceDestination,
     client: Option<IpAddr>,
     site: &Arc<Site>,
-    (pick, silence): (&mut Pick, &Notify),
+    pick: &mut Pick,
+    silence: &Notify,
 ) -> Result<(Way, Arc<Pair>), NotOpened> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
@@ -200,7 +201,7 @@ async fn open_at(
         let mut response = match lease.send(request, Some(silence)).await {
             Ok(response) => response,
             // The session was just closing: the next is tried.
-            Err(error) if plane.sessions().may_try_another(&lease, &error, (pick.key(), name)) => {
+            Err(error) if plane.sessions().may_try_another(&lease, &error, pick.key(), name) => {
                 over = error.to_string();
                 continue;
             }
@@ -410,7 +411,8 @@ pub(super) async fn connect_to_service(
 /// connection is counted in `pair`.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
-    (addresses, protocol): (&[SocketAddr], AppProtocol),
+    addresses: &[SocketAddr],
+    protocol: AppProtocol,
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {

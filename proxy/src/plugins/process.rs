@@ -72,8 +72,8 @@ pub(super) async fn keep(
 async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String> {
     let module = &running.plugin.module;
     let missing = || match &*module.url {
-        "" => "its WasmPlugin is invalid; see `isthmus problems`".to_owned(),
-        url => format!("the gateway has not fetched {url}; see `isthmus problems`"),
+        "" => "its WasmPlugin is invalid; see `isthmus problem list`".to_owned(),
+        url => format!("the gateway has not fetched {url}; see `isthmus problem list`"),
     };
     let digest = module.digest.ok_or_else(missing)?;
     modules.fetch(digest).await

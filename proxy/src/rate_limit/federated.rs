@@ -62,14 +62,14 @@ impl FederatedLimits {
             }
         }
         let Some(waits) = refused else { return Ok(()) };
-        taken.iter().filter_map(|key| counts.get_mut(key).map(Count::give_back)).for_each(drop);
+        taken.iter().filter_map(|key| counts.get_mut(key).map(Count::refund)).for_each(drop);
         Err(Duration::from_millis(waits))
     }
 
     /// Takes back a request that another limit refused.
-    pub(crate) fn give_back(&self, limits: &[(u64, &RateLimit)]) {
+    pub(crate) fn refund(&self, limits: &[(u64, &RateLimit)]) {
         let mut counts = self.counts();
-        limits.iter().filter_map(|(key, _)| counts.get_mut(key).map(Count::give_back)).for_each(drop);
+        limits.iter().filter_map(|(key, _)| counts.get_mut(key).map(Count::refund)).for_each(drop);
     }
 
     /// Resolves when there is something to report.
@@ -96,9 +96,9 @@ impl FederatedLimits {
         usages
     }
 
-    /// Call this when the sidecar attaches to a gateway ([`Count::ask_anew`]).
-    pub fn ask_anew(&self) {
-        self.counts().values_mut().for_each(Count::ask_anew);
+    /// Call this when the sidecar attaches to a gateway ([`Count::reattach`]).
+    pub fn reattach(&self) {
+        self.counts().values_mut().for_each(Count::reattach);
     }
 
     /// Takes over what the gateway says.

@@ -13,8 +13,8 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, WWW_AUTHENTICATE
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 
-use super::kept::{CONNECTIONS_PER_ADDRESS, Http1, Kept, Next, Returning};
 use super::over_tls::TlsClient;
+use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, Http1, Next, Returning};
 use super::private::{PrivateUpstream, logs_connection_in};
 use super::streams;
 use crate::http::h1::client::{Connection, NoResponse};
@@ -61,7 +61,7 @@ impl AppError {
 
 /// The connections of one process, or those over one kind of TLS. Clones share them.
 #[derive(Clone, Default)]
-pub struct Pool(Arc<Kept>, Option<Arc<TlsClient>>);
+pub struct Pool(Arc<ConnectionPool>, Option<Arc<TlsClient>>);
 
 impl Pool {
     pub(super) fn over_tls(client: TlsClient) -> Self {

@@ -27,7 +27,7 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::view::Service;
 pub use load::Load;
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
-pub use locality::{Pick, Traffic};
+pub use locality::{Pick, PortBalancer};
 
 use crate::metrics::Metrics;
 
@@ -38,9 +38,9 @@ pub const SERVICES_MAX: usize = 16_384;
 /// Load, failures and retry budgets of every service in use.
 #[derive(Debug)]
 pub struct Balancer {
-    services: RwLock<BTreeMap<ServiceName, Arc<Traffic>>>,
+    services: RwLock<BTreeMap<ServiceName, Arc<PortBalancer>>>,
     /// The same for subsets and ports with a policy of their own.
-    parts: RwLock<BTreeMap<Part, Arc<Traffic>>>,
+    parts: RwLock<BTreeMap<Part, Arc<PortBalancer>>>,
     chance: Chance,
     /// Stands for the clients beside this sidecar, which are one client to services that keep theirs.
     own_client: u64,
@@ -63,7 +63,7 @@ impl Balancer {
 
     /// Load, failures and retry budget of a service's port. Callers read the policy from the present `service`, so that a changed policy applies
     /// to the next request.
-    pub fn traffic(&self, service: &Service, port: u16) -> Arc<Traffic> {
+    pub fn traffic(&self, service: &Service, port: u16) -> Arc<PortBalancer> {
         let own_port = service.traffic.ports.contains_key(&port).then_some(port);
         if service.subset.is_none() && own_port.is_none() {
             return self.known(&self.services, &service.name, service, port);
@@ -74,11 +74,11 @@ impl Balancer {
 
     fn known<K: Ord + Clone>(
         &self,
-        all: &RwLock<BTreeMap<K, Arc<Traffic>>>,
+        all: &RwLock<BTreeMap<K, Arc<PortBalancer>>>,
         key: &K,
         service: &Service,
         port: u16,
-    ) -> Arc<Traffic> {
+    ) -> Arc<PortBalancer> {
         let known = all.read().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
         if let Some(known) = known {
             return known;
@@ -88,13 +88,16 @@ impl Balancer {
             all.retain(|_, traffic| Arc::strong_count(traffic) > 1 || traffic.permits().are_taken());
         }
         let place = || (self.place.clone(), self.own_client);
-        let new = || Arc::new(Traffic::new(service, port, place(), self.metrics.clone()));
+        let new = || {
+            let (place, seed) = place();
+            Arc::new(PortBalancer::new(service, port, place, seed, self.metrics.clone()))
+        };
         all.entry(key.clone()).or_insert_with(new).clone()
     }
 
     /// The destinations that get no requests at present because they failed, and for how long.
     pub fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
-        let all = |traffic: &Arc<Traffic>| traffic.ejections(now);
+        let all = |traffic: &Arc<PortBalancer>| traffic.ejections(now);
         let mut ejections: Vec<_> =
             self.services.read().unwrap_or_else(PoisonError::into_inner).values().flat_map(all).collect();
         ejections.extend(self.parts.read().unwrap_or_else(PoisonError::into_inner).values().flat_map(all));

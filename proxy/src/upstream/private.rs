@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, Request, Version};
 use isthmus_model::locality::plan::UpstreamKey;
 use tokio::sync::OwnedMutexGuard;
 
-use super::kept::Http1;
+use super::pool::Http1;
 use crate::upstream::session::PrivateSession;
 
 /// Authentication schemes whose login holds for the connection.

@@ -30,7 +30,7 @@ use crate::http::h2::client::{Connection, Sender};
 use crate::http::server::STREAMS_MAX;
 use crate::metrics::{Metrics, Reason};
 use crate::observe::peer::SessionPair;
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
 
@@ -153,7 +153,8 @@ impl Pool {
         &self,
         lease: &Lease,
         error: &SendError,
-        (destination, service): (&UpstreamKey, &ServiceName),
+        destination: &UpstreamKey,
+        service: &ServiceName,
     ) -> bool {
         match error {
             SendError::NotSent(_) => true,
@@ -306,11 +307,11 @@ impl Shared {
     }
 
     /// Whether requests should avoid this destination: its gateway, or the sidecar, is gone.
-    fn is_deserted(&self, (destination, service): &Key) -> bool {
+    fn is_gateway_down(&self, (destination, service): &Key) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();
-        view.is_deserted(cluster, *east_west)
-            || matches!(selection, Selection::Sidecar { id, .. } if view.has_lost(*id, cluster, service))
+        view.is_gateway_down(cluster, *east_west)
+            || matches!(selection, Selection::Sidecar { id, .. } if view.is_sidecar_gone(*id, cluster, service))
     }
 
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.
@@ -441,15 +442,15 @@ async fn drive(
     let Some(metrics) = pool.upgrade().map(|pool| pool.metrics.clone()) else { return };
     metrics.tunnels.inc();
     let mut connection = pin!(connection.run());
-    let mut check = Seldom::new(sleep(NEED_CHECK));
+    let mut check = OnWake::new(sleep(NEED_CHECK));
     let ended = loop {
         tokio::select! {
             biased;
             ended = connection.as_mut() => break ended,
             () = &mut check => {
-                check = Seldom::new(sleep(NEED_CHECK));
+                check = OnWake::new(sleep(NEED_CHECK));
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
-                    && (session.idle_for() >= SESSION_IDLE || pool.is_deserted(&key))
+                    && (session.idle_for() >= SESSION_IDLE || pool.is_gateway_down(&key))
                 {
                     pool.forget(&key, &session);
                 }

@@ -42,14 +42,14 @@ async fn a_rate_limit_counts_each_value_of_a_header() {
 }
 
 /// The application that each client's request reaches.
-async fn homes(outbound: SocketAddr, clients: u32) -> BTreeMap<u32, String> {
-    let mut homes = BTreeMap::new();
+async fn local_instances(outbound: SocketAddr, clients: u32) -> BTreeMap<u32, String> {
+    let mut local_instances = BTreeMap::new();
     for client in 0..clients {
         let response = get(outbound, "/", &format!("cookie: a=b; user={client}\r\n")).await;
         assert!(status(&response) == "200" && !response.contains("set-cookie"), "{response}");
-        homes.insert(client, response.split_once("\r\n\r\n").expect("a body").1.to_owned());
+        local_instances.insert(client, response.split_once("\r\n\r\n").expect("a body").1.to_owned());
     }
-    homes
+    local_instances
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,12 +65,12 @@ async fn clients_stay_with_an_instance_and_few_move_when_another_one_comes() {
     let traffic = Arc::new(TrafficPolicy { affinity, ..TrafficPolicy::default() });
     let with = |count: usize| Service { traffic: traffic.clone(), ..reviews(endpoints[..count].to_vec(), vec![]) };
     let client = federation.outbound("us-east", with(4)).await;
-    let before = homes(client.address, 1_000).await;
-    let again = homes(client.address, 100).await;
+    let before = local_instances(client.address, 1_000).await;
+    let again = local_instances(client.address, 100).await;
     assert!(again.iter().all(|(client, home)| before[client] == *home), "{again:?}");
     assert_eq!(before.values().collect::<std::collections::BTreeSet<_>>().len(), 4, "{before:?}");
     client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([with(5)])));
-    let after = homes(client.address, 1_000).await;
+    let after = local_instances(client.address, 1_000).await;
     let moved: Vec<&String> =
         after.iter().filter(|(client, home)| before[client] != **home).map(|(_, home)| home).collect();
     assert!((150..=250).contains(&moved.len()), "{} of 1,000 moved", moved.len());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use isthmus_proxy::listeners::{BoundListener, ClientSources, OutboundPolicy, Role};
 use isthmus_tests::harness::Netns;
+use isthmus_tests::skip;
 
 use crate::federation::{Federation, reviews};
 
@@ -30,7 +31,7 @@ fn machines() -> Result<(Netns, Netns), String> {
 fn clients_on_other_machines_are_served_only_if_they_are_listed() {
     let (own, neighbour) = match machines() {
         Ok(machines) => machines,
-        Err(reason) => return eprintln!("SKIPPED: needs root, ip and curl: {reason}"),
+        Err(reason) => return skip(format!("needs root, ip and curl: {reason}")),
     };
     // This thread's runtime listens in the first namespace.
     own.enter().expect("a namespace");

@@ -20,7 +20,7 @@ use isthmus_model::catalog::AppProtocol;
 use isthmus_model::locality::Proximity::OtherRegion;
 use isthmus_model::traffic::{CircuitBreaker, TrafficPolicy};
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::http::rest::STUCK_AFTER;
+use isthmus_proxy::http::unsent::STUCK_AFTER;
 use isthmus_tests::harness::wait_until;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

@@ -31,7 +31,9 @@ pub(crate) fn spawn(valgrind: &Path, name: &str, program: &Path, directory: &Pat
 
 /// The instructions that `process` runs for each GET of `host` that a client sends to `at`, over one connection.
 pub(crate) async fn instructions(
-    (process, name, directory): (&Process, &str, &Path),
+    process: &Process,
+    name: &str,
+    directory: &Path,
     at: SocketAddr,
     host: &str,
 ) -> io::Result<f64> {

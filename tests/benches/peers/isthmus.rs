@@ -65,7 +65,7 @@ impl Cluster {
     /// # Errors
     /// When it does not get ready.
     pub(crate) async fn start(stage: &Stage, host: u8, manifests: &[(String, String)]) -> io::Result<Self> {
-        Self::start_with(stage, host, manifests, ("", None)).await
+        Self::start_with(stage, host, manifests, "", None).await
     }
 
     /// The same with further configuration, and under Valgrind if that is given.
@@ -76,7 +76,8 @@ impl Cluster {
         stage: &Stage,
         host: u8,
         manifests: &[(String, String)],
-        (extra, valgrind): (&str, Option<&Path>),
+        extra: &str,
+        valgrind: Option<&Path>,
     ) -> io::Result<Self> {
         let ip = stage.ip(host);
         let directory = stage.directory().join(format!("gateway-{host}"));

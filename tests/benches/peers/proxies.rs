@@ -47,7 +47,7 @@ async fn envoy(
 
 /// One Envoy, HTTP in and out.
 pub(crate) async fn envoy_hop(stage: &Stage, programs: &Programs) -> io::Result<Option<Peer>> {
-    envoy_hop_with(stage, programs, (ENVOY, hosts::ENVOY), "").await
+    envoy_hop_with(stage, programs, ENVOY, hosts::ENVOY, "").await
 }
 
 /// The same with a plug-in.
@@ -57,13 +57,14 @@ pub(crate) async fn envoy_hop_with_plugin(
     plugin: &Path,
 ) -> io::Result<Option<Peer>> {
     let filter = fill(include_str!("config/envoy-plugin.yaml"), &[("PLUGIN", plugin.display().to_string())])?;
-    envoy_hop_with(stage, programs, (ENVOY_PLUGIN, hosts::PLUGIN_ENVOY), &filter).await
+    envoy_hop_with(stage, programs, ENVOY_PLUGIN, hosts::PLUGIN_ENVOY, &filter).await
 }
 
 async fn envoy_hop_with(
     stage: &Stage,
     programs: &Programs,
-    (row, host): (&str, u8),
+    row: &str,
+    host: u8,
     filter: &str,
 ) -> io::Result<Option<Peer>> {
     let Some(program) = programs.envoy.found() else { return Ok(None) };

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::skip;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
@@ -33,7 +34,7 @@ async fn has_browser() -> bool {
     let has_all = installed(["chromium", "chromedriver"], "apt-get install chromium-driver").is_some()
         && imports.is_some_and(|ended| ended.status.success());
     if !has_all {
-        eprintln!("SKIPPED: no Chromium, or no selenium and axe-playwright-python from PyPI");
+        skip("no Chromium, or no selenium and axe-playwright-python from PyPI");
     }
     has_all
 }

@@ -42,7 +42,7 @@ async fn a_cause_is_named_with_its_remedy() {
     for (expected, way) in [
         ("ServiceExport", [from, "shop/none", "name"]),
         ("it has", [from, "shop/reviews:81", "name"]),
-        ("isthmus proxies", ["shop/nobody", &to, "catalog"]),
+        ("isthmus sidecar list", ["shop/nobody", &to, "catalog"]),
     ] {
         let told = failing(&east, way).await;
         assert!(told.contains(expected), "{told}");

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::skip;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -119,12 +120,12 @@ async fn both_ends_tell_the_same_of_a_call() {
 /// Has Prometheus' own tool read the metrics. It wants seconds where Istio has milliseconds.
 async fn lint(address: SocketAddr) {
     let Some(scraped) = run("curl", &["-s", &format!("http://{address}/metrics")]).await else {
-        return eprintln!("SKIPPED: curl is not installed");
+        return skip("curl is not installed");
     };
     let mut promtool = Command::new("promtool");
     promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let Ok(mut running) = promtool.spawn() else {
-        return eprintln!("SKIPPED: promtool is not installed");
+        return skip("promtool is not installed");
     };
     let mut stdin = running.stdin.take().expect("piped");
     stdin.write_all(&scraped.stdout).await.expect("written");

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use isthmus_tests::harness::{Process, Spawn, http, wait_for, wait_until};
+use isthmus_tests::skip;
 use serde_json::Value;
 
 use crate::edge::run;
@@ -139,7 +140,7 @@ async fn collector(name: &str, place: &Cluster) -> Option<Process> {
     let python = FROM_PYPI.join("python");
     let imports = ["-c", "import grpc, opentelemetry.proto.trace.v1.trace_pb2"];
     if !run(&python.to_string_lossy(), &imports).await.is_some_and(|ended| ended.status.success()) {
-        eprintln!("SKIPPED: opentelemetry-proto and grpcio are not installed from PyPI");
+        skip("opentelemetry-proto and grpcio are not installed from PyPI");
         return None;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/e2e/calls/collector.py");

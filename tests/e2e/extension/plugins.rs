@@ -87,9 +87,9 @@ async fn a_plugin_does_what_it_does_in_envoy() {
         let envoy = envoy(directory.path(), &shop.east, &filter(&file, configuration), &service).await;
         shop.plug("tested", program, &format!("  pluginConfig: {configuration}\n")).await;
         for (target, header, body) in requests {
-            let ours = ask(shop.client.outbound(), target.clone(), header, body).await;
+            let ours = ask(shop.client.outbound(), target.0.clone(), target.1, header, body).await;
             if let Some((_, address)) = &envoy {
-                let theirs = ask(*address, target.clone(), header, body).await;
+                let theirs = ask(*address, target.0.clone(), target.1, header, body).await;
                 assert_eq!(ours, theirs, "{program}: {target:?} {header:?}");
             }
             let marks = ["x-judge", "GET /A", "POST /B"];
@@ -124,7 +124,7 @@ async fn a_plugin_that_fails_harms_no_other_request() {
                 }
             }
         });
-        let answer = ask(to, (Method::POST, "/a"), ("x-harm", "trap"), "a whole body").await;
+        let answer = ask(to, Method::POST, "/a", ("x-harm", "trap"), "a whole body").await;
         assert_eq!((answer.status, answer.body.contains("a whole body")), (status, status == 200), "{answer:?}");
         for harm in ["loop", "memory", "trap", "loop"] {
             let answer = get(to, ("x-harm", harm)).await;

@@ -136,7 +136,7 @@ async fn a_processor_does_what_it_does_in_envoy() {
         shop.east.write("policy.yaml", &policy(fail_open));
         let failed = if fail_open { 200 } else { 500 };
         wait_until(SOON, "the processor to be asked", async || {
-            let failing = ask(to, (Method::GET, "/fail"), ("x-a", "b"), "").await;
+            let failing = ask(to, Method::GET, "/fail", ("x-a", "b"), "").await;
             failing.status == failed && get(to, ("x-a", "b")).await.headers.contains_key("x-count")
         })
         .await;
@@ -153,14 +153,14 @@ async fn a_processor_does_what_it_does_in_envoy() {
         ] {
             let headers = header.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             let expected = Answer { status, headers, body: expected };
-            let mut ours = ask(to, target.clone(), ("x-a", "b"), body).await;
+            let mut ours = ask(to, target.0.clone(), target.1, ("x-a", "b"), body).await;
             if ours.status == 500 {
                 // Envoy says nothing more.
                 ours.body.clear();
             }
             assert_eq!(ours, expected, "{target:?}, failOpen {fail_open}");
             if let Some((_, address)) = &envoy {
-                let theirs = ask(*address, target.clone(), ("x-a", "b"), body).await;
+                let theirs = ask(*address, target.0.clone(), target.1, ("x-a", "b"), body).await;
                 assert_eq!(theirs, expected, "{target:?}, failOpen {fail_open}, in Envoy");
             }
         }

@@ -115,7 +115,9 @@ async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
         "{config}ingress: {{gateway: public, http: '{ingress}', https: '{https}', certificates: tls}}\nplugins: {plugins}\n"
     );
     fs::create_dir(east.path("tls")).expect("a directory");
-    let Some(()) = certify_in(east, "a", "DNS:shop.example.com").await else { return };
+    let Some(()) = certify_in(east, "a", "DNS:shop.example.com").await else {
+        return isthmus_tests::skip("certificates need openssl");
+    };
     fs::write(east.path("gateway.yaml"), config).expect("written");
     federate(&mut clusters).await;
     let [east, west] = &clusters;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use isthmus_tests::harness::{Spawn, wait_until};
+use isthmus_tests::skip;
 
 use super::{Pair, Port, beside, installed, run};
 use crate::federation::{SOON, host};
@@ -64,7 +65,7 @@ async fn grpc_passes_its_own_interoperability_tests() {
     let Some([ruby]) = installed(["ruby"], "apt-get install ruby-grpc") else { return };
     let library = run(&ruby, ["-e", "require 'grpc'"], &[]).await;
     if !library.success {
-        return eprintln!("SKIPPED: gRPC's library for Ruby is not there: apt-get install ruby-grpc");
+        return skip("gRPC's library for Ruby is not there: apt-get install ruby-grpc");
     }
     let pair = Pair::run("interop", &[Port::new("grpc", PORT)], |directory, address| {
         let server = [beside("grpc_server.rb").into_os_string(), "--port".into(), PORT.to_string().into()];

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use isthmus_tests::harness::{Spawn, wait_until};
+use isthmus_tests::skip;
 
 use super::{FROM_PYPI, Pair, Port, beside, run, url};
 use crate::federation::{SOON, host};
@@ -17,7 +18,7 @@ async fn websockets_are_joined_as_if_there_were_nothing_between() {
     let python = FROM_PYPI.join("python");
     if !python.is_file() {
         let (at, install) = (python.display(), "python3 -m venv target/interop, then its pip install websockets");
-        return eprintln!("SKIPPED: {at} is not there: {install}");
+        return skip(format!("{at} is not there: {install}"));
     }
     let pair = Pair::run(SERVICE, &[Port::new("http", PORT)], |directory, address| {
         let args =

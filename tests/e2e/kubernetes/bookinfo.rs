@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use isthmus_tests::skip;
+
 use super::{Clusters, Kubernetes};
 
 /// As the first page of Istio's documentation labels it.
@@ -52,7 +54,7 @@ spec:
 async fn bookinfo_runs_unchanged() {
     let Some(Clusters { east: cluster, .. }) = Clusters::joined().await else { return };
     let Ok(manifest) = std::env::var("ISTHMUS_TEST_BOOKINFO") else {
-        return eprintln!("SKIPPED: ISTHMUS_TEST_BOOKINFO does not name a manifest");
+        return skip("ISTHMUS_TEST_BOOKINFO does not name a manifest");
     };
     cluster.apply(NAMESPACE).await;
     let kubectl = async |args: &str| cluster.kubectl(["-n", "bookinfo"].into_iter().chain(args.split(' ')), "").await;

@@ -52,7 +52,7 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
     let directory = tempfile::tempdir().expect("created");
     let file = |name: &str| directory.path().join(name).display().to_string();
     let (key, certificate) = (file("tls.key"), file("tls.crt"));
-    certify((&key, &certificate), "DNS:*.example.com").await.expect("openssl, which other tests need too");
+    certify(&key, &certificate, "DNS:*.example.com").await.expect("openssl, which other tests need too");
     let secret = ["-n", "books", "create", "secret", "tls", "wildcard", "--key", &key, "--cert", &certificate];
     cluster.kubectl(secret, "").await;
     cluster.apply(INGRESS).await;

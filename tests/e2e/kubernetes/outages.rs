@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use isthmus_proxy::config::METRICS_PORT;
 use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::skip;
 use tokio::process::Command;
 
 use super::{Clusters, SOON};
@@ -43,7 +44,7 @@ async fn calls_go_on_without_the_api_server() {
     clusters.with_reviews().await;
     let east = clusters.east;
     let Ok(script) = std::env::var("ISTHMUS_TEST_API_SERVER") else {
-        return eprintln!("SKIPPED: ISTHMUS_TEST_API_SERVER does not say how to stop an API server");
+        return skip("ISTHMUS_TEST_API_SERVER does not say how to stop an API server");
     };
     let switch = async |to: &str| {
         let ended = Command::new("sh").args(["-c", &script, "sh", to]).status().await;

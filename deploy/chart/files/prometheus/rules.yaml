@@ -40,22 +40,22 @@ groups:
         expr: isthmus_registry_problems > 0
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: "Replication with another gateway has stopped: `isthmus problems` shows why", runbook: docs/running.md#monitoring}
+        annotations: {summary: "Replication with another gateway has stopped: `isthmus problem list` shows why", runbook: docs/running.md#monitoring}
       - alert: IsthmusGatewayDown
         expr: isthmus_peers_down > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "A gateway does not answer: `isthmus clusters` shows which", runbook: docs/running.md#monitoring}
+        annotations: {summary: "A gateway does not answer: `isthmus cluster list` shows which", runbook: docs/running.md#monitoring}
       - alert: IsthmusManifestProblems
         expr: isthmus_manifest_problems > 0
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "Manifests have problems: `isthmus problems` lists them", runbook: docs/running.md#monitoring}
+        annotations: {summary: "Manifests have problems: `isthmus problem list` lists them", runbook: docs/running.md#monitoring}
       - alert: IsthmusIssuanceWaits
         expr: isthmus_issuance_longest_wait_seconds > 86400
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "A gateway has waited for a certificate for a day: `isthmus ca pending`", runbook: docs/running.md#monitoring}
+        annotations: {summary: "A gateway has waited for a certificate for a day: `isthmus csr list`", runbook: docs/running.md#monitoring}
       - alert: IsthmusCertificateEnds
         expr: isthmus_certificates_end_timestamp_seconds > 0 and isthmus_certificates_end_timestamp_seconds - time() < 14 * 86400
         for: 1h
@@ -70,7 +70,7 @@ groups:
         expr: isthmus_sidecars_silent > 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "Sidecars do not answer: `isthmus proxies` shows which", runbook: docs/running.md#monitoring}
+        annotations: {summary: "Sidecars do not answer: `isthmus sidecar list` shows which", runbook: docs/running.md#monitoring}
       - alert: IsthmusHandshakesFail
         expr: sum by (instance, reason) (rate(isthmus_handshakes_failed_total[5m])) > 0.1
         for: 10m
@@ -80,7 +80,7 @@ groups:
         expr: sum by (instance, service) (rate(isthmus_ejections_total[15m])) > 0 or sum by (instance, service) (rate(isthmus_retries_total[15m])) > 1
         for: 15m
         labels: {severity: warning}
-        annotations: {summary: "Something fails, and requests go elsewhere: `isthmus endpoints` shows what was left out", runbook: docs/running.md#monitoring}
+        annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/running.md#monitoring}
       - alert: IsthmusRequestsFail
         expr: isthmus:failed_requests:ratio_rate5m > 0.01 and isthmus:requests:rate5m > 0.1
         for: 5m

@@ -58,7 +58,7 @@ tests:
         alertname: IsthmusReplicationStopped
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
-            exp_annotations: {summary: "Replication with another gateway has stopped: `isthmus problems` shows why", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "Replication with another gateway has stopped: `isthmus problem list` shows why", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'isthmus_peers_down{instance="a"}', values: '1x90'}
@@ -67,7 +67,7 @@ tests:
         alertname: IsthmusGatewayDown
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
-            exp_annotations: {summary: "A gateway does not answer: `isthmus clusters` shows which", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "A gateway does not answer: `isthmus cluster list` shows which", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'isthmus_manifest_problems{instance="a"}', values: '2x90'}
@@ -76,7 +76,7 @@ tests:
         alertname: IsthmusManifestProblems
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
-            exp_annotations: {summary: "Manifests have problems: `isthmus problems` lists them", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "Manifests have problems: `isthmus problem list` lists them", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'isthmus_issuance_longest_wait_seconds{instance="a"}', values: '90000x90'}
@@ -85,7 +85,7 @@ tests:
         alertname: IsthmusIssuanceWaits
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
-            exp_annotations: {summary: "A gateway has waited for a certificate for a day: `isthmus ca pending`", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "A gateway has waited for a certificate for a day: `isthmus csr list`", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'isthmus_certificates_end_timestamp_seconds{instance="a"}', values: '86400x90'}
@@ -112,7 +112,7 @@ tests:
         alertname: IsthmusSidecarsSilent
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
-            exp_annotations: {summary: "Sidecars do not answer: `isthmus proxies` shows which", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "Sidecars do not answer: `isthmus sidecar list` shows which", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'isthmus_handshakes_failed_total{instance="a",reason="tls"}', values: '0+60x30'}
@@ -130,7 +130,7 @@ tests:
         alertname: IsthmusTrafficRoutedAround
         exp_alerts:
           - exp_labels: {instance: a, service: shop/reviews, severity: warning}
-            exp_annotations: {summary: "Something fails, and requests go elsewhere: `isthmus endpoints` shows what was left out", runbook: docs/running.md#monitoring}
+            exp_annotations: {summary: "Something fails, and requests go elsewhere: `isthmus service show` shows what was left out", runbook: docs/running.md#monitoring}
   - interval: 1m
     input_series:
       - {series: 'istio_requests_total{reporter="source",source_cluster="us-east",destination_cluster="us-west",destination_service_namespace="shop",destination_service_name="reviews",response_code="200"}', values: '0+900x30'}

@@ -109,7 +109,7 @@ impl PublicCertificates {
     /// Replaces the certificates with the first [`Self::MAX`] of `all`.
     pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> Reading {
         self.replace(all.into_iter().take(Self::MAX).map(|Certificate { name, chain, key, hosts }| {
-            let read = parse(&name, chain, (&name, key)).map(|read| ServerCertificate { hosts, ..read });
+            let read = parse(&name, chain, &name, key).map(|read| ServerCertificate { hosts, ..read });
             (name, read)
         }))
     }
@@ -170,10 +170,10 @@ impl fmt::Debug for PublicCertificates {
 fn read_one(file: &Path) -> Result<ServerCertificate, IdentityError> {
     let key_file = file.with_extension("key");
     let (chain, key) = (read_pem(file, Secrecy::World)?, read_pem(&key_file, Secrecy::World)?);
-    parse(file, &chain, (&key_file, &key))
+    parse(file, &chain, &key_file, &key)
 }
 
-fn parse(file: &Path, chain: &[u8], (key_file, key): (&Path, &[u8])) -> Result<ServerCertificate, IdentityError> {
+fn parse(file: &Path, chain: &[u8], key_file: &Path, key: &[u8]) -> Result<ServerCertificate, IdentityError> {
     let content = |path: &Path, expected| IdentityError::FileContent { path: path.to_owned(), expected };
     let chain: Result<Vec<CertificateDer<'static>>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.ok().filter(|chain| (1..=CHAIN_LEN_MAX).contains(&chain.len()));

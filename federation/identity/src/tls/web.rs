@@ -16,7 +16,7 @@ use super::{PROVIDER, protocols};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerTlsError {
     /// There is no trusted CA to verify its certificate against.
-    #[error("no certificate authority is known for the application, which speaks TLS: see `isthmus problems`")]
+    #[error("no certificate authority is known for the application, which speaks TLS: see `isthmus problem list`")]
     NoRoots,
     /// The name is neither a DNS name nor an IP address.
     #[error("{0:?} is no name that a certificate can be for")]

@@ -44,7 +44,7 @@ pub enum Lookup {
     /// A federation name that no cluster exports, or an address that belongs to no service.
     NotFound,
     /// The view is partial and has not requested this name or address yet.
-    Unasked(LookupKey),
+    NotRequested(LookupKey),
     /// Not a name of the federation at all.
     NotOurs,
 }
@@ -120,7 +120,7 @@ impl View {
             },
             None => match &self.coverage {
                 Coverage::Partial { absent, .. } if !absent.contains(name) => {
-                    Lookup::Unasked(LookupKey::Service(name.clone()))
+                    Lookup::NotRequested(LookupKey::Service(name.clone()))
                 }
                 _ => Lookup::NotFound,
             },
@@ -139,7 +139,7 @@ impl View {
             Some((service, port)) => Lookup::Service(service.clone(), port.clone()),
             None => match &self.coverage {
                 Coverage::Partial { absent_addresses, .. } if !absent_addresses.contains(&address.ip()) => {
-                    Lookup::Unasked(LookupKey::Address(address.ip()))
+                    Lookup::NotRequested(LookupKey::Address(address.ip()))
                 }
                 _ => Lookup::NotFound,
             },
@@ -388,7 +388,7 @@ fn candidates(
     });
     let remote = service.remotes.iter().filter(|backend| backend.ports.contains(&port));
     let remote = remote.filter_map(|backend| Some((share_of(Some(&backend.cluster.locality))?, backend)));
-    let remote = remote.flat_map(|offer| remote::candidates(service, port, offer, usable));
+    let remote = remote.flat_map(|(share, backend)| remote::candidates(service, port, share, backend, usable));
     let mut all: Vec<Candidate> = local.chain(remote).collect();
     if here.is_some() && service.preference == Preference::OnlyNode {
         all.retain(|candidate| candidate.proximity == Proximity::SamePlace);
@@ -400,7 +400,7 @@ fn candidates(
 fn spread(candidates: &[Candidate], shares: &[u32], healthy: impl Fn(usize) -> bool) -> (LocalityPlan, bool) {
     let mut levels = Vec::new();
     let divided = shares.iter().enumerate().filter(|(_, whole)| **whole > 0);
-    let unassigned = divided.map(|(share, whole)| fill(&mut levels, candidates, (share, (*whole).into()), &healthy));
+    let unassigned = divided.map(|(share, whole)| fill(&mut levels, candidates, share, (*whole).into(), &healthy));
     let unassigned = unassigned.sum();
     share_out_rest(&mut levels, unassigned);
     (LocalityPlan { levels }, unassigned > 0)
@@ -411,7 +411,8 @@ fn spread(candidates: &[Candidate], shares: &[u32], healthy: impl Fn(usize) -> b
 fn fill(
     levels: &mut Vec<Priority>,
     candidates: &[Candidate],
-    (share, whole): (usize, u64),
+    share: usize,
+    whole: u64,
     healthy: impl Fn(usize) -> bool,
 ) -> u64 {
     let mut unassigned = whole;

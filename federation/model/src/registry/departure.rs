@@ -41,7 +41,7 @@ pub struct Denied {
 /// The kind of a cluster's departure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Manner {
+pub enum DepartureKind {
     /// The cluster left gracefully.
     Left,
     /// An operator fenced the cluster.
@@ -55,7 +55,7 @@ pub enum Manner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
     /// The kind of departure.
-    pub manner: Manner,
+    pub manner: DepartureKind,
     /// The cluster whose operator requested the departure.
     pub by: ClusterName,
     /// The time of the departure.
@@ -66,7 +66,7 @@ pub struct Departure {
 
 impl Departure {
     fn is_fence(&self) -> bool {
-        matches!(self.manner, Manner::Fenced { .. })
+        matches!(self.manner, DepartureKind::Fenced { .. })
     }
 }
 
@@ -102,7 +102,7 @@ impl Registry {
 
     /// Whether a cluster left gracefully and has not rejoined.
     pub(super) fn has_left(&self, cluster: &ClusterName) -> bool {
-        !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == Manner::Left)
+        !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == DepartureKind::Left)
     }
 
     pub(super) fn leave(
@@ -115,7 +115,7 @@ impl Registry {
         if self.has_left(cluster) {
             return Ok(Outcome::Unchanged);
         }
-        self.depart(origin, cluster, Manner::Left, at)?;
+        self.depart(origin, cluster, DepartureKind::Left, at)?;
         self.record(at, origin, Event::Left { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
@@ -137,7 +137,7 @@ impl Registry {
         if !self.is_member(cluster) && self.departed.get(cluster).is_some_and(Departure::is_fence) {
             return Ok(Outcome::Unchanged);
         }
-        self.depart(origin, cluster, Manner::Fenced { why: why.to_owned() }, at)?;
+        self.depart(origin, cluster, DepartureKind::Fenced { why: why.to_owned() }, at)?;
         self.record(at, origin, Event::Fenced { cluster: cluster.clone(), why: why.to_owned() });
         Ok(Outcome::Changed)
     }
@@ -191,7 +191,7 @@ impl Registry {
         &mut self,
         by: &ClusterName,
         cluster: &ClusterName,
-        manner: Manner,
+        manner: DepartureKind,
         at: UnixMillis,
     ) -> Result<(), Refusal> {
         self.check_member_cluster(cluster)?;
@@ -230,7 +230,7 @@ impl Registry {
             oldest.map(|name| self.departed.remove(&name));
         }
         // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
-        let nodes = if manner == Manner::Left { BTreeMap::new() } else { nodes };
+        let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
         self.departed.insert(cluster.clone(), Departure { manner, by: by.clone(), at, nodes });
         Ok(())
     }

@@ -79,7 +79,7 @@ impl Registry {
         noted.map(Some).ok_or_else(|| Refusal::NotSigned { origin: entry.origin.clone() })
     }
 
-    pub(super) fn note_signature(&mut self, (node, accepted): (NodeId, Accepted)) {
+    pub(super) fn note_signature(&mut self, node: NodeId, accepted: Accepted) {
         let Some(all) = &mut self.signatures else { return };
         // Prune only when full, so that an unfenced cluster still has its replay windows.
         if all.len() >= NODES_MAX && !all.contains_key(&node) {

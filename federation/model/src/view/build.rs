@@ -134,7 +134,7 @@ impl Sources {
             return None;
         }
         let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed(local));
-        let headless = self.headless(name, (offers, clusters), local, &endpoints);
+        let headless = self.headless(name, offers, clusters, local, &endpoints);
         let vip = offers.and_then(|_| match imports {
             Some(_) if headless.is_some() => None,
             Some(imports) => imports.services.get(name)?.addresses.first().copied(),
@@ -162,7 +162,7 @@ impl Sources {
             exported_here: local.is_some_and(|local| local.exported),
             endpoints,
             remotes,
-            traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::usual),
+            traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),
             routes: routes.table(name),
             consumer_routes: routes.by_namespace(name, &ports).into(),
             ports,
@@ -220,7 +220,8 @@ impl Sources {
     fn headless(
         &self,
         name: &ServiceName,
-        (offers, clusters): (Option<&Offers>, &OrdMap<ClusterName, Arc<RemoteCluster>>),
+        offers: Option<&Offers>,
+        clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         local: Option<&LocalService>,
         endpoints: &[Endpoint],
     ) -> Option<InstancesByCluster> {

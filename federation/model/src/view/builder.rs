@@ -176,7 +176,7 @@ impl<'a> Change<'a> {
         if !Arc::ptr_eq(&before.failed, &now.failed) {
             let addresses = before.failed.symmetric_difference(&now.failed).map(std::net::SocketAddr::ip);
             let addresses: BTreeSet<IpAddr> = addresses.collect();
-            touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.homes, address)));
+            touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
         self.touched_by_peers(&mut touched);
         // A service holds the clusters that it refers to.

@@ -23,7 +23,7 @@ pub enum PolicyTarget<'a> {
 
 impl View {
     /// The access rules that apply at `target`, with the names of their policies.
-    pub fn rules_about<'a>(
+    pub fn access_rules_for<'a>(
         &'a self,
         target: PolicyTarget<'a>,
     ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<AccessRules>)> {
@@ -32,7 +32,7 @@ impl View {
     }
 
     /// The JWT rules that apply at `target`, with the names of their policies.
-    pub fn tokens_about<'a>(
+    pub fn jwt_rules_for<'a>(
         &'a self,
         target: PolicyTarget<'a>,
     ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<[JwtRule]>)> {
@@ -41,7 +41,7 @@ impl View {
     }
 
     /// The `Telemetry` objects that apply at `target`.
-    pub fn telemetry_about<'a>(
+    pub fn telemetry_for<'a>(
         &'a self,
         target: PolicyTarget<'a>,
     ) -> impl Iterator<Item = (&'a NamespacedName, &'a Telemetry)> {
@@ -50,7 +50,7 @@ impl View {
 
     /// The plug-ins that apply at `target`, in the order in which requests pass them.
     #[must_use]
-    pub fn plugins_about<'a>(&'a self, target: PolicyTarget<'a>) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
+    pub fn plugins_for<'a>(&'a self, target: PolicyTarget<'a>) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
         let about = self.plugins.iter().filter(|(_, object)| self.selects(&object.selects, target));
         let mut plugins: Vec<_> = about.map(|(name, object)| (name, &object.plugin)).collect();
         plugins.sort_by_key(|(name, plugin)| plugin.rank(name));

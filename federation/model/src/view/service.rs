@@ -139,7 +139,7 @@ impl Service {
             exported_here: false,
             endpoints: Arc::from([]),
             remotes: Vec::new(),
-            traffic: TrafficPolicy::usual(),
+            traffic: TrafficPolicy::shared_default(),
             routes: ServiceRoutes::default(),
             consumer_routes: Arc::default(),
             headless: None,
@@ -195,7 +195,7 @@ impl Service {
     /// ClusterIP, and either the call was for local instances or the cluster does not export it, whatever others export
     /// under its name.
     #[must_use]
-    pub fn stays_as_backend(&self, called: Extent) -> bool {
+    pub fn is_local_backend(&self, called: Extent) -> bool {
         !self.cluster_ips.addresses.is_empty() && (called == Extent::Cluster || !self.exported_here)
     }
 
@@ -268,10 +268,10 @@ impl Service {
     /// Like [`selected`](Self::selected), but falls back to the whole variant if the selected instances accept no
     /// traffic, which the caller may not know yet.
     #[must_use]
-    pub fn selected_now(&self, cluster: &ClusterName, selection: &Selection) -> Self {
+    pub fn selected_or_fallback(&self, cluster: &ClusterName, selection: &Selection) -> Self {
         let selected = self.selected(cluster, selection);
         let is_named = matches!(selection, Selection::Sidecar { .. } | Selection::Plain { .. });
-        if is_named && !selected.endpoints.iter().any(Endpoint::takes_work) {
+        if is_named && !selected.endpoints.iter().any(Endpoint::accepts_traffic) {
             self.selected(cluster, &selection.widened())
         } else {
             selected

@@ -340,9 +340,11 @@ fn gateways_carry_their_reach_and_members_are_known() {
     let west = &view.clusters[&cluster("us-west")];
     assert_eq!(west.gateways[&first].reach, Reach::Down);
     assert_eq!(west.gateways[&second].reach, Reach::Unknown);
-    let is_deserted = |of: &str, gateway| view.is_deserted(&cluster(of), west.gateways[gateway].east_west);
-    assert!(is_deserted("us-west", &first) && !is_deserted("us-west", &second), "down, and not heard of yet");
-    assert!(!is_deserted("nowhere", &first) && view.is_deserted(&cluster("us-west"), ([192, 0, 2, 1], 1).into()));
+    let is_gateway_down = |of: &str, gateway| view.is_gateway_down(&cluster(of), west.gateways[gateway].east_west);
+    assert!(is_gateway_down("us-west", &first) && !is_gateway_down("us-west", &second), "down, and not heard of yet");
+    assert!(
+        !is_gateway_down("nowhere", &first) && view.is_gateway_down(&cluster("us-west"), ([192, 0, 2, 1], 1).into())
+    );
     assert!(view.is_member(&cluster("us-east")) && view.is_member(&cluster("us-west")));
     assert!(!view.is_member(&cluster("nowhere")));
     assert_eq!(&*view.roots, [vec![0xde, 0xad, ROOT]]);

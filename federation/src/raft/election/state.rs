@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use crate::raft::clocks::Clocks;
 use crate::raft::config::Timing;
 use crate::raft::lineage::LineageCheck;
-use crate::raft::status::QuorumWord;
+use crate::raft::network::Network;
+use crate::raft::status::QuorumAck;
 use crate::raft::store::LogStore;
 use crate::raft::types::{LogId, Raft};
-use crate::raft::writer::{Rest, Writer};
+use crate::raft::writer::{Suspension, Writer};
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::Peer;
 
@@ -34,10 +35,10 @@ pub(crate) struct Election {
     pub(super) dialer: Dialer,
     pub(super) lineage: LineageCheck,
     pub(super) clocks: Clocks,
-    pub(super) quorum: QuorumWord,
+    pub(super) quorum: QuorumAck,
     pub(super) writer: Writer,
     /// While it is set, no entries are sent.
-    rest: Rest,
+    rest: Suspension,
     pub(super) timing: Timing,
     pub(super) shared: Arc<Shared>,
 }
@@ -57,15 +58,9 @@ pub(super) fn voters(metrics: &RaftMetrics<NodeId, Peer>) -> BTreeSet<NodeId> {
 }
 
 impl Election {
-    pub(crate) fn new(
-        (raft, log, writer): (Raft, LogStore, Writer),
-        dialer: Dialer,
-        lineage: LineageCheck,
-        clocks: Clocks,
-        quorum: QuorumWord,
-        rest: Rest,
-        timing: Timing,
-    ) -> Self {
+    /// Elections use the same connections and checks as the replica's `network`.
+    pub(crate) fn new(raft: Raft, writer: Writer, network: Network, timing: Timing) -> Self {
+        let Network { log, dialer, lineage, clocks, quorum, rest, .. } = network;
         let shared = Shared {
             heard: Mutex::new(Instant::now()),
             round_trips: Mutex::default(),

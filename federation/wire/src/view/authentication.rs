@@ -28,7 +28,7 @@ pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 /// The policies that a sidecar receives. Those past the limit are left out: the sidecar would refuse the whole message.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authentications {
     let Some(own) = asked.own_address else { return Authentications::new() };
-    let about = full.tokens_about(PolicyTarget::Workload(asked.workload.as_ref(), own));
+    let about = full.jwt_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own));
     let policy = |rules: &Arc<[JwtRule]>| RequestAuthentication { selects: vec![Selector::All], rules: rules.clone() };
     about.take(AUTHORIZATIONS_MAX).map(|(name, rules)| (name.clone(), policy(rules))).collect()
 }

@@ -32,7 +32,7 @@ pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 /// Whether the sidecar is too old to understand a policy that applies to its workload. Its view then omits the
 /// workload's own endpoints, so it admits no peer. A sidecar that accepts plaintext clients continues to accept them.
 #[must_use]
-pub fn is_overtaxed(full: &View, asked: &Asked) -> bool {
+pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
     asked.own_address.is_some_and(|own| {
         about(full, asked, own).any(|(_, says)| says.form() > asked.rules_form)
             || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
@@ -59,7 +59,7 @@ fn about<'a>(
     asked: &'a Asked,
     own: IpAddr,
 ) -> impl Iterator<Item = (&'a NamespacedName, Arc<AccessRules>)> {
-    let about = full.rules_about(PolicyTarget::Workload(asked.workload.as_ref(), own));
+    let about = full.access_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own));
     // An audit policy only logs, so it can be omitted for a sidecar that does not understand it.
     let is_known = |says: &AccessRules| says.action != Action::Audit || asked.rules_form >= AUDIT_FORM;
     about.filter(move |(_, says)| is_known(says)).map(|(name, says)| (name, says.clone()))

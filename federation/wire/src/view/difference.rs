@@ -63,7 +63,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
             }
         }
     }
-    let too_old = authorization::is_overtaxed(full, asked);
+    let too_old = authorization::is_sidecar_too_old(full, asked);
     if let Some(own_address) = asked.own_address {
         for service in full.at(own_address) {
             let is_own = service.owns(own_address, namespace);

@@ -21,11 +21,11 @@ fn cluster(cluster: &RemoteCluster) -> control::Cluster {
     control::Cluster {
         name: cluster.name.to_string(),
         locality: cluster.locality.to_string(),
-        gateways: cluster.gateways.iter().map(gateway).collect(),
+        gateways: cluster.gateways.iter().map(|(node, record)| gateway(node, record)).collect(),
     }
 }
 
-fn gateway((node, gateway): (&NodeId, &Gateway)) -> control::Gateway {
+fn gateway(node: &NodeId, gateway: &Gateway) -> control::Gateway {
     let reach = match gateway.reach {
         Reach::Unknown => control::Reach::Unknown,
         Reach::Up => control::Reach::Up,
@@ -84,11 +84,11 @@ pub(super) fn service(service: &Service) -> control::Service {
         }
         .into(),
         fails_over: service.fails_over,
-        subsets: service.known_subsets().iter().map(subset).collect(),
+        subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }
 }
 
-fn subset((name, subset): (&Label, &Members)) -> control::Subset {
+fn subset(name: &Label, subset: &Members) -> control::Subset {
     let elsewhere = subset.elsewhere.iter().map(|part| control::RemoteVariant {
         cluster: part.cluster.to_string(),
         variant: part.variant.map(|VariantId(id)| id),

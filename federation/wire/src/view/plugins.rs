@@ -5,7 +5,7 @@ use std::sync::Arc;
 use isthmus_model::authorization::Selector;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::plugin::{
-    CONFIGURATION_LEN_MAX, Module, PLUGINS_MAX, Phase, Plugin, TEXT_LEN_MAX, TRAFFIC_MAX, Traffic, VARIABLES_MAX,
+    CONFIGURATION_LEN_MAX, Module, PLUGINS_MAX, Phase, Plugin, PortSelector, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
     WasmPlugin,
 };
 use isthmus_model::registry::token::Digest;
@@ -26,7 +26,7 @@ pub(super) type Plugins = OrdMap<NamespacedName, WasmPlugin>;
 
 fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
     let own = asked.own_address;
-    own.map(|own| full.plugins_about(PolicyTarget::Workload(asked.workload.as_ref(), own))).unwrap_or_default()
+    own.map(|own| full.plugins_for(PolicyTarget::Workload(asked.workload.as_ref(), own))).unwrap_or_default()
 }
 
 /// Whether any of the workload's plug-ins fails closed.
@@ -54,7 +54,7 @@ fn plugin_of(name: &NamespacedName, plugin: &Plugin) -> control::Plugin {
         Phase::Stats => control::Phase::Stats,
         Phase::Last => control::Phase::Last,
     };
-    let traffic = |traffic: &Traffic| control::PluginTraffic {
+    let traffic = |traffic: &PortSelector| control::PluginTraffic {
         sent: traffic.sent,
         received: traffic.received,
         ports: traffic.ports.iter().copied().map(u32::from).collect(),
@@ -126,9 +126,9 @@ fn text(field: &'static str, text: &str) -> Result<String, WireError> {
     bounded(field, text, TEXT_LEN_MAX).map(str::to_owned)
 }
 
-fn traffic(record: &control::PluginTraffic) -> Result<Traffic, WireError> {
+fn traffic(record: &control::PluginTraffic) -> Result<PortSelector, WireError> {
     const PORTS: &str = "plugins.traffic.ports";
     field::count(PORTS, record.ports.len(), TRAFFIC_MAX)?;
     let ports = record.ports.iter().map(|port| field::port(PORTS, *port)).collect::<Result<_, _>>()?;
-    Ok(Traffic { sent: record.sent, received: record.received, ports })
+    Ok(PortSelector { sent: record.sent, received: record.received, ports })
 }

@@ -298,12 +298,12 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
     let about = asked
         .own_address
         .into_iter()
-        .flat_map(|own| full.rules_about(PolicyTarget::Workload(asked.workload.as_ref(), own)));
-    let sent = view.rules_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
+        .flat_map(|own| full.access_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own)));
+    let sent = view.access_rules_for(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
     prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
     let about = asked.own_address.map(|own| PolicyTarget::Workload(asked.workload.as_ref(), own));
-    let about = about.into_iter().flat_map(|target| full.tokens_about(target));
-    let sent = view.tokens_about(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
+    let about = about.into_iter().flat_map(|target| full.jwt_rules_for(target));
+    let sent = view.jwt_rules_for(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
     prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
     for (name, service) in &view.services {
         prop_assert_eq!(full.services.get(name), Some(service));
@@ -366,7 +366,7 @@ fn two_services(reach: Reach) -> View {
         let (name, vip, endpoints) = (service_name(number), Some(vip(number, 0)), Arc::from([]));
         let ports = std::vec![ServicePort { name: None, port: 80, protocol: AppProtocol::Http }];
         let (federated, exported_here, remotes) = (true, false, Vec::new());
-        let (traffic, routes) = (TrafficPolicy::usual(), ServiceRoutes::default());
+        let (traffic, routes) = (TrafficPolicy::shared_default(), ServiceRoutes::default());
         let service =
             Service { vip, ports, federated, exported_here, endpoints, remotes, traffic, routes, ..Service::new(name) };
         link(service, number, 0, &BTreeMap::from([(0, (false, 1))]), &clusters)
@@ -409,7 +409,7 @@ fn a_traffic_policy_is_sent_only_when_it_is_not_the_default() {
     let update = update.expect("news");
     let sent: Vec<_> = update.services.iter().map(|service| (&*service.name, service.traffic.as_ref())).collect();
     let limits = control::Limits { requests: 1, connections: 16_384, pending: 4_096, retries: 512 };
-    let traffic = control::Traffic { limits: Some(limits), ..control::Traffic::default() };
+    let traffic = control::TrafficPolicy { limits: Some(limits), ..control::TrafficPolicy::default() };
     assert_eq!(sent, [("shop/s1", Some(&traffic))]);
     let applied = apply(&from, update).expect("own message");
     assert_eq!(applied, to);

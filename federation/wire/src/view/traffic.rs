@@ -17,17 +17,17 @@ use crate::error::WireError;
 use crate::field;
 
 /// Returns `None` for the default policy, which most services have.
-pub(super) fn encode(policy: &TrafficPolicy) -> Option<control::Traffic> {
+pub(super) fn encode(policy: &TrafficPolicy) -> Option<control::TrafficPolicy> {
     let traffic = traffic(policy);
-    (traffic != control::Traffic::default()).then_some(traffic)
+    (traffic != control::TrafficPolicy::default()).then_some(traffic)
 }
 
-fn traffic(policy: &TrafficPolicy) -> control::Traffic {
+fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
     let port = |(port, policy): (&u16, &Arc<TrafficPolicy>)| control::PortTraffic {
         port: (*port).into(),
         traffic: Some(traffic(policy)),
     };
-    control::Traffic {
+    control::TrafficPolicy {
         ejection: non_default(&policy.outliers).map(|ejection| control::Ejection {
             unreachable: ejection.connect_failures,
             broken: ejection.resets,
@@ -114,8 +114,8 @@ fn affinity(record: &control::Affinity) -> Result<Affinity, WireError> {
 }
 
 /// Decodes a policy and checks its bounds.
-pub(super) fn decode(record: Option<&control::Traffic>) -> Result<Arc<TrafficPolicy>, WireError> {
-    let Some(record) = record else { return Ok(TrafficPolicy::usual()) };
+pub(super) fn decode(record: Option<&control::TrafficPolicy>) -> Result<Arc<TrafficPolicy>, WireError> {
+    let Some(record) = record else { return Ok(TrafficPolicy::shared_default()) };
     field::count("services.traffic.ports", record.ports.len(), PARTS_MAX)?;
     let ports = record.ports.iter().map(|of| {
         let traffic = of.traffic.as_ref().map(policy).transpose()?.unwrap_or_default();
@@ -123,11 +123,11 @@ pub(super) fn decode(record: Option<&control::Traffic>) -> Result<Arc<TrafficPol
     });
     let policy = TrafficPolicy { ports: ports.collect::<Result<_, WireError>>()?, ..policy(record)? };
     policy.check()?;
-    Ok(if policy == TrafficPolicy::default() { TrafficPolicy::usual() } else { Arc::new(policy) })
+    Ok(if policy == TrafficPolicy::default() { TrafficPolicy::shared_default() } else { Arc::new(policy) })
 }
 
 /// Decodes a policy without its per-port overrides.
-fn policy(record: &control::Traffic) -> Result<TrafficPolicy, WireError> {
+fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
     let outliers = record.ejection.as_ref().map(|ejection| OutlierDetection {
         connect_failures: ejection.unreachable,
         resets: ejection.broken,

@@ -178,7 +178,7 @@ async function service(parameters, [namespace, name]) {
   return [full, h("h1", null, full),
     h("p", { class: `verdict ${severity}` }, sign(severity), h("span", null,
       isReached ? `${rate(page.service.per_second)}, ${errors(page.service)} errors, p99 ${duration(page.service.p99_ms)}` : "No instance is ready anywhere."),
-      copy(`isthmus endpoints ${full}`)),
+      copy(`isthmus service show ${full}`)),
     h("div", { class: "columns" },
       h("section", null, h("h2", null, `Where calls go, in the last ${hours ? span(hours) : "15 minutes"}`), ranges, clusters.length ? clusters : h("p", null, "There were no calls."),
         part("Versions", "Version", page.versions, "There are no calls at present.")),

@@ -92,16 +92,16 @@ async fn tables_read_well() {
     let ends = "clusters    2 up, 0 down\n\
                 exports     1 of this cluster, 1 in the federation\n\
                 addresses   0 virtual, 1 more cannot be listened on: 10.11.0.1:80: not available\n\
-                problems    1: see `isthmus problems`\n";
+                problems    1: see `isthmus problem list`\n";
     assert!(status.ends_with(ends), "{status}");
 
-    let services = served.run("services").await;
+    let services = served.run("service list").await;
     assert_eq!(
         services,
         "SERVICE       SCOPE       VIP        PORTS    CLUSTERS (READY/ALL)\n\
          shop/reviews  federation  10.11.0.1  80/http  us-east 1/2, us-west 3/4\n"
     );
-    let endpoints = served.run("endpoints shop/reviews").await;
+    let endpoints = served.run("service show shop/reviews").await;
     let expected = "\
 shop/reviews (reviews.shop.svc.clusterset.local), port 80, at 10.11.0.1
 
@@ -111,13 +111,13 @@ same-cluster  0.0%   us-east       127.0.11.22:15006  0/1    not ready  spiffe:/
 other-region  30.0%  us-west/gw-1  127.0.0.1:25443    3/4    up         spiffe://us-west.acme.mesh/ns/shop/sa/reviews
 ";
     assert_eq!(endpoints, expected);
-    let clusters = served.run("clusters").await;
+    let clusters = served.run("cluster list").await;
     assert!(
         clusters.contains("us-east (administrator)  us-east-1  gw-1     1     127.0.0.1:15443  up     leader"),
         "{clusters}"
     );
     assert!(clusters.contains("us-west-1  gw-1     2     127.0.0.1:25443  up     learner"), "{clusters}");
-    let problems = served.run("problems").await;
+    let problems = served.run("problem list").await;
     assert!(problems.starts_with("shop.yaml:3: error: broken\nexports: notice: "), "{problems}");
     served.stop().await;
 }
@@ -134,5 +134,14 @@ async fn changes_go_over_the_socket_and_not_over_the_port() {
     assert_eq!(port.get("/v1/tokens").await.expect("listed")["tokens"].as_array().map(Vec::len), Some(2));
     let refused = port.post("/v1/tokens", &request).await.expect_err("read-only");
     assert!(refused.to_string().contains("admin.sock"), "{refused}");
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn a_namespace_completes_names_and_filters_lists() {
+    let served = TestServer::start().await;
+    assert_eq!(served.run("service show reviews -n shop").await, served.run("service show shop/reviews").await);
+    assert_eq!(served.run("-n shop service list").await, served.run("service list").await);
+    assert!(!served.run("service list -n other -o json").await.contains("reviews"));
     served.stop().await;
 }

@@ -1,78 +1,10 @@
 //! The command line as people and scripts meet it: help, exit codes and where output goes.
 
 mod admin;
+mod reference;
 
 use std::path::Path;
 use std::process::{Command, Output};
-
-/// Every command of the command line, by its words.
-const COMMANDS: [&str; 65] = [
-    "install",
-    "check",
-    "inject",
-    "uninstall",
-    "setup",
-    "setup gateway",
-    "setup sidecar",
-    "setup undo",
-    "service",
-    "service add",
-    "service remove",
-    "gateway",
-    "proxy",
-    "sample-app",
-    "status",
-    "clusters",
-    "services",
-    "endpoints",
-    "explain",
-    "tap",
-    "log",
-    "diagnose",
-    "completions",
-    "man",
-    "problems",
-    "proxies",
-    "top",
-    "graph",
-    "dashboard",
-    "token",
-    "token create",
-    "token list",
-    "token revoke",
-    "init",
-    "audit",
-    "cluster",
-    "cluster drain",
-    "cluster leave",
-    "cluster fence",
-    "cluster unfence",
-    "cluster administrator",
-    "exporters",
-    "exporters list",
-    "exporters set",
-    "exporters unset",
-    "backup",
-    "backup keygen",
-    "backup create",
-    "backup show",
-    "restore",
-    "registry",
-    "registry status",
-    "registry recover",
-    "registry discard",
-    "ca",
-    "ca status",
-    "ca rotate",
-    "ca keepers",
-    "ca root",
-    "ca pending",
-    "ca sign",
-    "ca import",
-    "config",
-    "config check",
-    "config show",
-];
 
 fn isthmus(arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
@@ -87,9 +19,53 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).expect("text")
 }
 
+/// The commands that `-h` lists below `of`, each before its own subcommands.
+fn subcommands(of: &str) -> Vec<String> {
+    let help = stdout(&isthmus(&format!("{of} -h")));
+    let lines = help.split("Commands:\n").nth(1).unwrap_or_default().lines().take_while(|line| !line.is_empty());
+    let names =
+        lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).filter(|name| !["", "help"].contains(name));
+    let commands = names.map(|name| format!("{of} {name}").trim().to_owned());
+    commands.flat_map(|command| [vec![command.clone()], subcommands(&command)].concat()).collect()
+}
+
+/// Every command, by its words.
+fn commands() -> Vec<String> {
+    let commands = subcommands("");
+    assert!(commands.iter().any(|command| command == "service list"), "{commands:?}");
+    commands
+}
+
+#[test]
+fn former_spellings_work_and_only_the_long_help_lists_them() {
+    for (former, present) in [
+        ("clusters", "cluster list"),
+        ("audit", "audit list"),
+        ("proxies shop/a --view", "sidecar show shop/a"),
+        ("log shop/a --all", "access-log enable shop/a --all"),
+        ("cluster unfence a", "cluster fence a --undo"),
+        ("cluster fence a --why b", "cluster fence a --reason b"),
+        ("ca keepers --voters", "ca set-keepers --undo"),
+        ("ca rotate --abort", "ca rotate --undo"),
+        ("ca pending --export a", "csr list --out a"),
+        ("setup undo --print", "setup --undo --dry-run"),
+        ("inject /nowhere.yaml", "inject -f /nowhere.yaml"),
+        ("install --print -f /nowhere.yaml", "install --dry-run --values /nowhere.yaml"),
+        ("proxy redirect --all --print", "proxy redirect --all --dry-run"),
+    ] {
+        let [output, expected] = [former, present].map(|command| isthmus(&format!("--admin unix:/nowhere {command}")));
+        assert_ne!(output.status.code(), Some(2), "{former}: {}", stderr(&output));
+        assert_eq!(output, expected, "{former}");
+    }
+    assert!(stdout(&isthmus("--help")).contains("Former spelling of `service show`"));
+    for arguments in ["-h", "completion fish"] {
+        assert!(!stdout(&isthmus(arguments)).contains("Former spelling"), "{arguments}");
+    }
+}
+
 #[test]
 fn every_command_has_help_with_examples() {
-    for command in COMMANDS {
+    for command in commands() {
         let help = isthmus(&format!("{command} --help"));
         assert!(help.status.success(), "{command}: {}", stderr(&help));
         assert!(stdout(&help).contains("Examples:\n"), "{command}: {}", stdout(&help));
@@ -97,42 +73,15 @@ fn every_command_has_help_with_examples() {
 }
 
 #[test]
-fn the_help_lists_every_command_and_no_other() {
-    let help = stdout(&isthmus("--help"));
-    assert!(help.contains("Exit codes: 0 done"), "{help}");
-    let listed: Vec<String> =
-        ["", "setup", "service", "token", "cluster", "exporters", "backup", "registry", "ca", "config"]
-            .iter()
-            .flat_map(|of| subcommands(of))
-            .collect();
-    for command in COMMANDS {
-        assert!(listed.iter().any(|listed| listed == command), "{command} is not listed");
-    }
-    for command in &listed {
-        // Needs nothing to be tried out but itself: it is tested with its module.
-        assert!(command == "demo" || COMMANDS.contains(&command.as_str()), "{command} has no test here");
-    }
-}
-
-/// The commands that the help of `of` lists.
-fn subcommands(of: &str) -> Vec<String> {
-    let help = stdout(&isthmus(&format!("{of} --help")));
-    let section = help.split("Commands:\n").nth(1).unwrap_or_default();
-    let lines = section.lines().take_while(|line| !line.is_empty());
-    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split_whitespace().next());
-    names.filter(|name| *name != "help").map(|name| format!("{of} {name}").trim().to_owned()).collect()
-}
-
-#[test]
 fn shells_and_man_know_every_command() {
     for (shell, begins) in [("bash", "_isthmus()"), ("zsh", "#compdef isthmus"), ("fish", "# Print an optspec")] {
-        let text = stdout(&isthmus(&format!("completions {shell}")));
+        let text = stdout(&isthmus(&format!("completion {shell}")));
         assert!(text.starts_with(begins) && text.contains("explain"), "{shell}: {text}");
     }
     let directory = tempfile::tempdir().expect("a directory");
     let written = isthmus(&format!("man --out {}", directory.path().display()));
     assert!(written.status.success(), "{}", stderr(&written));
-    for command in COMMANDS {
+    for command in commands() {
         let page = directory.path().join(format!("isthmus-{}.1", command.replace(' ', "-")));
         let text = std::fs::read_to_string(page).unwrap_or_default();
         assert!(text.contains(".TH ") && text.contains("Examples:"), "{command}: {text}");
@@ -146,14 +95,18 @@ fn wrong_usage_exits_with_2() {
         "nothing",
         "gateway",
         "gateway --config g.yaml --join not-a-token",
-        "endpoints reviews",
+        "service show reviews",
         "token create",
         "token create --cluster a --workload b/c",
         "token create --cluster A",
         "token create --cluster a --ttl 10",
-        "token revoke x",
+        "token delete x",
         "--admin tcp:1 status",
         "sample-app --service reviews",
+        "install -n shop",
+        "cluster fence us-west",
+        "setup --undo gateway",
+        "sidecar show reviews",
     ] {
         let output = isthmus(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments}: {}", stderr(&output));
@@ -169,7 +122,7 @@ fn a_damaged_token_is_not_repeated() {
         format!("gateway --config g.yaml --jion isthmus1.{secret}"),
         format!("gateway --config g.yaml --jion=isthmus1.{secret}"),
         format!("gateway --config g.yaml isthmus1.{secret}"),
-        format!("token revoke isthmus1.{secret}"),
+        format!("token delete isthmus1.{secret}"),
         format!("isthmus1.{secret}"),
     ] {
         let output = isthmus(&arguments);
@@ -184,7 +137,7 @@ fn a_damaged_token_is_not_repeated() {
 
 #[test]
 fn a_gateway_that_cannot_be_reached_exits_with_3_and_says_what_to_check() {
-    for arguments in ["status", "-o json clusters", "token create --cluster us-west", "endpoints shop/reviews"] {
+    for arguments in ["status", "-o json cluster list", "token create --cluster us-west", "service show shop/reviews"] {
         let output = isthmus(&format!("--admin unix:/nowhere/admin.sock {arguments}"));
         assert_eq!(output.status.code(), Some(3), "{arguments}");
         let told = stderr(&output);

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::status::{self, outdated, phase, short};
+use super::show::{self, outdated, phase, short};
 use crate::client::unreadable;
 use crate::root_source::{RootArgs, RootSource};
 use crate::{Asker, CliError, tell};
@@ -29,11 +29,11 @@ gone on with by running this again. Needs the Unix socket of a gateway that keep
 key, in a cluster that administers the federation: --admin unix:PATH.
 
 The next root is kept as the present one is, unless --root or --root-cert say otherwise. While
-everything is signed anew by a root that is offline, `isthmus ca pending` lists who waits for it.
+everything is signed anew by a root that is offline, `isthmus csr list` lists who waits for it.
 
 Examples:
   isthmus ca rotate
-  # To a root whose key is with you, from `isthmus ca root` on another machine, and back
+  # To a root whose key is with you, from `isthmus ca create` on another machine, and back
   isthmus ca rotate --root offline --root-cert root.crt
   isthmus ca rotate --root sealed
   # To a root or intermediate CA of your own
@@ -41,7 +41,7 @@ Examples:
   # Go on without a cluster that is lost, and cut it off: it can join again with a new token
   isthmus ca rotate --fence eu-central
   # Give up, as long as the new root has signed nothing
-  isthmus ca rotate --abort";
+  isthmus ca rotate --undo";
 
 /// How often the progress is looked at: a phase takes a second or so.
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);
@@ -64,18 +64,18 @@ pub(crate) struct Args {
     next: RootArgs,
     /// Give up the rotation that is under way
     #[arg(long, conflicts_with_all = ["fence", "root", "root_cert", "root_key"])]
-    abort: bool,
+    undo: bool,
 }
 
 impl Args {
     /// For a rotation to the root that these flags name.
     pub(super) fn to(next: RootArgs) -> Self {
-        Self { fence: Vec::new(), wait: WAIT_DEFAULT, next, abort: false }
+        Self { fence: Vec::new(), wait: WAIT_DEFAULT, next, undo: false }
     }
 }
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
-    if args.abort {
+    if args.undo {
         let answer = asker.client.delete("/v1/ca/rotation").await?;
         return asker.print(answer, |answer: &RotationChanged| match answer.changed {
             true => "the rotation is given up; the root stays as it was\n".to_owned(),
@@ -83,7 +83,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         });
     }
     // A new root's key is made, or opened, where it may be kept.
-    let asker = &Asker { client: asker.client.at_voter().await?, output: asker.output };
+    let asker =
+        &Asker { client: asker.client.at_voter().await?, output: asker.output, namespace: asker.namespace.clone() };
     let request = RotationRequest { next: next_root(asker, &args.next).await? };
     let started: RotationStarted = {
         let mut patience = Patience::new(args.wait);
@@ -120,7 +121,7 @@ async fn next_root(asker: &Asker, args: &RootArgs) -> Result<Option<NextRoot>, C
 
 fn finished(ca: &Ca) -> String {
     let tokens = if ca.outdated_tokens == 0 { String::new() } else { format!("{}\n", outdated(ca.outdated_tokens)) };
-    let status = status::table(&Ca { outdated_tokens: 0, ..ca.clone() });
+    let status = show::table(&Ca { outdated_tokens: 0, ..ca.clone() });
     format!(
         "the root is replaced: everything is signed by the new one, and the old one is not trusted any more\n{tokens}\n{status}"
     )
@@ -225,7 +226,7 @@ impl Walk<'_> {
                 Next::Unsigned(clusters) => return Err(unsigned(&clusters)),
                 Next::GivenUp => {
                     return Err(CliError::Failed(
-                        "the rotation was given up meanwhile (`isthmus ca rotate --abort`)".to_owned(),
+                        "the rotation was given up meanwhile (`isthmus ca rotate --undo`)".to_owned(),
                     ));
                 }
             }
@@ -282,14 +283,14 @@ impl Walk<'_> {
 }
 
 /// What an operator does while the root that signs is offline.
-const OFFLINE: &str = "isthmus: their requests wait for the root, whose key is offline: isthmus ca pending --export requests.json, \
-     there isthmus ca sign, and here isthmus ca import";
+const OFFLINE: &str = "isthmus: their requests wait for the root, whose key is offline: isthmus csr list --out requests.json, \
+     there isthmus csr sign, and here isthmus csr import";
 
 fn unsigned(clusters: &[ClusterName]) -> CliError {
     let names: Vec<&str> = clusters.iter().map(|cluster| cluster.as_str()).collect();
     CliError::Failed(format!(
         "the rotation waits until the root, whose key is offline, has signed for {}; nothing is lost, both roots are trusted meanwhile.\n\
-         Export the requests (`isthmus ca pending --export FILE`), sign them where the key is, import the answer, and run this again.",
+         Export the requests (`isthmus csr list --out FILE`), sign them where the key is, import the answer, and run this again.",
         names.join(", ")
     ))
 }

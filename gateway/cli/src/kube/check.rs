@@ -198,7 +198,7 @@ impl Installation {
             let what = format!(
                 "the registry is lost with one cluster, because fewer than {VOTERS_WANTED} have a copy that counts"
             );
-            let keygen = "isthmus backup keygen --out backup.key";
+            let keygen = "isthmus backup create-key --out backup.key";
             let schedule = format!("{} --set config.backup.recipient=\"$({keygen})\"", self.install());
             findings.extend((!self.has_backups().await).then(|| warning(what, schedule)));
         }

@@ -13,19 +13,23 @@ pub(crate) const EXAMPLES: &str = "\
 Prints the objects of the manifest as JSON. A gateway of the cluster says what its sidecars need.
 
 Examples:
-  isthmus --context us-east inject app.yaml | kubectl --context us-east apply -f -
-  helm template shop | isthmus --context us-east inject - > shop.json";
+  isthmus --context us-east inject -f app.yaml | kubectl --context us-east apply -f -
+  helm template shop | isthmus --context us-east inject -f - > shop.json";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The manifest; - for standard input
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
+    #[arg(short, long, value_name = "FILE", required_unless_present = "bare")]
+    file: Option<PathBuf>,
+    /// Earlier releases took the manifest without -f.
+    #[arg(hide = true, conflicts_with = "file")]
+    bare: Option<PathBuf>,
 }
 
 pub(crate) async fn run(gateway: &AdminClient, args: &Args) -> Result<(), CliError> {
-    let named = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", args.file.display()));
-    let text = read(&args.file).map_err(|error| named(&error))?;
+    let file = args.file.as_ref().or(args.bare.as_ref()).expect("the parser requires one of them");
+    let named = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", file.display()));
+    let text = read(file).map_err(|error| named(&error))?;
     // As kubectl reads them: `defaultMode: 0400`.
     let options = serde_saphyr::options! { legacy_octal_numbers: true };
     let objects = serde_saphyr::from_multiple_with_options::<Value>(&text, options).map_err(|error| named(&error))?;

@@ -22,7 +22,7 @@ use super::settings::Settings;
 use super::{chart, check, check_owner, client, current_context, failed, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::root_source::RootArgs;
-use crate::{Asker, CliError, Output, ca, clusters, print, tell};
+use crate::{Asker, CliError, ca, cluster, print, tell};
 
 pub(crate) const EXAMPLES: &str = "\
 Run it again to change settings, or with a newer `isthmus` to upgrade. What was set before stays until it is set again; null removes a setting.
@@ -39,7 +39,7 @@ Examples:
   # Without load balancers, as in kind
   isthmus install --context kind-a --federation acme.mesh --cluster a --found --set eastWest.type=NodePort
   # For a repository that Argo CD or Flux applies
-  isthmus install --print --values values.yaml > isthmus.yaml";
+  isthmus install --dry-run --values values.yaml > isthmus.yaml";
 
 /// The chart's value that has namespaces count which were labelled for Istio.
 const ISTIO_LABEL: &str = "inject.istioLabel";
@@ -69,14 +69,14 @@ pub(crate) struct Args {
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// A file with values of the Helm chart; the last one counts
-    #[arg(short = 'f', long, value_name = "FILE")]
+    #[arg(long, short_alias = 'f', value_name = "FILE")]
     values: Vec<PathBuf>,
     /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
     #[arg(long, value_name = "PATH=VALUE")]
     set: Vec<String>,
     /// Print the objects and change nothing
     #[arg(long, conflicts_with_all = ["root", "root_cert"])]
-    print: bool,
+    dry_run: bool,
     /// How long the gateways may take to become ready
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse)]
     timeout: Duration,
@@ -86,16 +86,16 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let deadline = Instant::now() + args.timeout;
     let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
     let given = settings(&args)?;
-    if args.print && via.is_none() && given.config("locality").is_some() {
+    if args.dry_run && via.is_none() && given.config("locality").is_some() {
         return print(&rendered(&given.checked()?, true)?);
     }
     let client = client(context).await.map_err(CliError::Failed)?;
-    if !args.print {
+    if !args.dry_run {
         check_owner(&client, |release| format!("helm upgrade {release} deploy/chart")).await?;
     }
     let mut applier = Applier::new(client.clone());
     // What is printed depends on the arguments alone.
-    let mut settings = if args.print { given } else { applier.settings().await?.with(given) };
+    let mut settings = if args.dry_run { given } else { applier.settings().await?.with(given) };
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
     // Istio may come later: that it is not there is looked up each time.
@@ -117,7 +117,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     }
     let cluster = settings.config("cluster").unwrap_or_default().to_owned();
     let values = settings.checked()?;
-    if args.print {
+    if args.dry_run {
         return print(&rendered(&values, true)?);
     }
     let is_running = is_running(&client).await?;
@@ -148,7 +148,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     if args.root.is_given() {
         let context = context.map(str::to_owned).or_else(current_context).unwrap_or_default();
         let client = AdminClient::new(AdminAddress::Context(context, None));
-        ca::use_root(&Asker { client, output: Output::Table }, args.root, &federation).await?;
+        ca::use_root(&Asker::of(client), args.root, &federation).await?;
     }
     show_members(context, &cluster, deadline).await
 }
@@ -314,7 +314,7 @@ async fn show_members(context: Option<&str>, own: &str, deadline: Instant) -> Re
         let members = ask::<Clusters>(&gateway, "/v1/clusters").await;
         match members {
             Ok(members) if members.clusters.iter().any(|cluster| cluster.name.as_str() == own) => {
-                return print(&clusters::table(&members));
+                return print(&cluster::list::table(&members));
             }
             Err(CliError::Unreachable { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
                 tell(

@@ -211,8 +211,8 @@ mod tests {
 
     fn settings(assignments: &[&str]) -> Settings {
         let mut settings = Settings::load(&[]).expect("the defaults");
-        let usual = ["config.federation=acme.mesh", "config.cluster=us-east", "config.locality=us-east-1"];
-        for assignment in usual.iter().chain(assignments) {
+        let defaults = ["config.federation=acme.mesh", "config.cluster=us-east", "config.locality=us-east-1"];
+        for assignment in defaults.iter().chain(assignments) {
             settings.assign(assignment).expect("an assignment");
         }
         settings

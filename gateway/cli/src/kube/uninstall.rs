@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::apply::{Applier, INSTALL};
 use super::{check_owner, client, failed, progress, running};
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{Asker, CliError, Output, cluster, tell};
+use crate::{Asker, CliError, cluster, tell};
 
 pub(crate) const EXAMPLES: &str = "\
 The cluster leaves the federation first. The volumes of a federation's last cluster stay, with the registry, unless --purge is given.
@@ -132,7 +132,7 @@ async fn check_sidecars(client: &Client, force: bool) -> Result<(), CliError> {
 /// Ends the cluster's membership, unless it is the last one, or none of its gateways runs. Says whether it did.
 async fn leave(context: Option<&str>) -> Result<bool, CliError> {
     let context = context.map(str::to_owned).or_else(super::current_context).unwrap_or_default();
-    let asker = Asker { client: AdminClient::new(AdminAddress::Context(context, None)), output: Output::Table };
+    let asker = Asker::of(AdminClient::new(AdminAddress::Context(context, None)));
     let status = match asker.client.get("/v1/status").await {
         Err(CliError::Unreachable { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             tell(

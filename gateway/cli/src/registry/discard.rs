@@ -13,7 +13,7 @@ pub(super) const EXAMPLES: &str = "\
 For a gateway of a federation that was restored from a backup, or recovered, on another one. It keeps its
 identity, and gets the new registry when it starts. It must not run. Its old registry is put aside, and it
 never takes part in that one again: where nothing was restored, join with an empty data directory instead.
-If the data directory was rolled back, for example with a snapshot of the virtual machine, `isthmus problems`
+If the data directory was rolled back, for example with a snapshot of the virtual machine, `isthmus problem list`
 says so. This command then removes the gateway's membership, and it has to join again with a new token.
 
 Examples:

@@ -21,7 +21,7 @@ Examples:
   isthmus setup gateway --federation acme.mesh --cluster us-east
   # One that joins, with a token from `isthmus token create --cluster us-west > join.token` at a member
   isthmus setup gateway --join @join.token
-  isthmus setup gateway --federation acme.mesh --cluster us-east --print";
+  isthmus setup gateway --federation acme.mesh --cluster us-east --dry-run";
 
 pub(super) const UNIT: &str = "isthmus-gateway.service";
 pub(super) const CONFIG: &str = "gateway.yaml";
@@ -90,7 +90,7 @@ impl Gateway {
 pub(super) fn run(args: Args) -> Result<(), CliError> {
     let (directory, address) = (Path::new(DIRECTORY), args.common.address()?);
     let config = directory.join(CONFIG);
-    if config.exists() && !is_marked(&config) && !args.common.print {
+    if config.exists() && !is_marked(&config) && !args.common.dry_run {
         let text = format!("{} is not from `isthmus setup`: this machine has a gateway already", config.display());
         return Err(CliError::Failed(text));
     }
@@ -112,7 +112,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     GATEWAY.prepare(&mut plan)?;
     plan.create_directory(directory.join("manifests"));
     // After a setup that did not end well, the operator may have corrected it.
-    if !config.exists() || args.common.print {
+    if !config.exists() || args.common.dry_run {
         plan.write(&config, gateway.config());
     }
     if let Some(token) = &token {
@@ -121,7 +121,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     let drop_in = Path::new(UNITS).join(format!("{UNIT}.d/{DROP_IN}"));
     plan.write(&drop_in, gateway.drop_in());
     plan.run(["systemctl", "daemon-reload"]);
-    if carry_out(&plan, args.common.print)? {
+    if carry_out(&plan, args.common.dry_run)? {
         start(UNIT, SocketAddr::new(address, READINESS))?;
     } else {
         show_start(UNIT)?;
@@ -135,10 +135,10 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     }
     // Only now there is somebody to ask.
     let left = if args.common.no_dns { None } else { resolver.wire(&mut names, &[dns]) };
-    if carry_out(&names, args.common.print)? {
+    if carry_out(&names, args.common.dry_run)? {
         tell(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
         left.into_iter().for_each(|left| tell(format_args!("DNS is left as it is: {left}")));
-        tell("next: `isthmus service add NAME --port PORT` offers a service of this machine");
+        tell("next: `isthmus service create NAME --port PORT` offers a service of this machine");
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use isthmus_proxy::config::{METRICS_PORT, OUTBOUND_PORT};
 
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
-use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, show_start, start};
+use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
 use crate::gateway::TokenArgument;
 use crate::{Asker, CliError, client, tell};
 
@@ -37,7 +37,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) struct Args {
     /// The workload: namespace/service-account
     #[arg(value_name = "NAMESPACE/NAME")]
-    workload: WorkloadName,
+    workload: String,
     /// The application's ports
     #[arg(long, value_name = "PORT", value_delimiter = ',', required = true)]
     port: Vec<u16>,
@@ -61,13 +61,13 @@ fn config(workload: &WorkloadName, address: IpAddr, vip_range: IpNet) -> String 
         "{}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
          token_file: {name}.token\nworkload_address: \"{address}\"\nstate_dir: /var/lib/isthmus-sidecar/{name}\n\
          outbound: \"{loopback}:{OUTBOUND_PORT}\"\ninbound_mode: permissive\nservice_cidrs: [\"{vip_range}\"]\n",
-        title(workload)
+        MARK.to_owned() + &title(workload)
     )
 }
 
 /// How the configuration of a workload's sidecar begins.
 fn title(workload: &WorkloadName) -> String {
-    format!("{MARK}# The sidecar of {workload}.\n")
+    format!("# The sidecar of {workload}.\n")
 }
 
 /// The rules exist as long as the sidecar runs, also if it crashes.
@@ -75,12 +75,13 @@ fn drop_in(program: &Path, ports: &[u16], vip_range: IpNet) -> String {
     let (program, ports) = (program.display(), ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
     format!(
         "{MARK}[Service]\nExecStartPost=+{program} redirect --to {vip_range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER}\n\
-         ExecStopPost=+{program} redirect --remove\n"
+         ExecStopPost=+{program} redirect --undo\n"
     )
 }
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
-    let (name, address) = (args.workload.service_account.as_str(), args.common.address()?);
+    let workload: WorkloadName = asker.namespace.qualify(&args.workload)?;
+    let (name, address) = (workload.service_account.as_str(), args.common.address()?);
     let directory = Path::new(DIRECTORY).join(SIDECARS);
     if let Some(other) = other_sidecar(&directory, name) {
         let text = format!(
@@ -89,17 +90,17 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         return Err(CliError::Failed(text));
     }
     let (file, token_file) = (directory.join(format!("{name}.yaml")), directory.join(format!("{name}.token")));
-    if fs::read_to_string(&file).is_ok_and(|text| !text.starts_with(&title(&args.workload))) {
+    if fs::read_to_string(&file).is_ok_and(|text| !is_marked(&file) || !text.contains(&title(&workload))) {
         let text = format!("{} is for another workload, or not from `isthmus setup`: remove it first", file.display());
         return Err(CliError::Failed(text));
     }
-    let mut plan = plan(&args, name, address)?;
+    let mut plan = plan(&args, &workload, address)?;
     let token = match &args.token {
         Some(token) => token.read("--token")?,
-        None if args.common.print => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
+        None if args.common.dry_run => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
         // A sidecar that has its certificate by another token would not know it any more.
         None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
-        None => own_token(asker, &args.workload).await?,
+        None => own_token(asker, &workload).await?,
     };
     plan.write_secret(&token_file, format!("{token}\n"), SIDECAR_USER);
     plan.run(["systemctl", "daemon-reload"]);
@@ -110,25 +111,25 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         false if gateways.is_empty() => Some("no gateway answers DNS queries of this machine"),
         false => Resolver::find().wire(&mut plan, &gateways),
     };
-    if carry_out(&plan, args.common.print)? {
+    if carry_out(&plan, args.common.dry_run)? {
         start(&unit, SocketAddr::new(address, METRICS_PORT))?;
-        tell(format_args!("the sidecar of {} runs at {address}", args.workload));
+        tell(format_args!("the sidecar of {workload} runs at {address}"));
         left.into_iter().for_each(|left| tell(format_args!("DNS is left as it is: {left}")));
-        let (port, workload) = (args.port[0], &args.workload);
-        tell(format_args!("next, at a gateway: isthmus service add {workload} --port {port} --at {address} --sidecar"));
+        let port = args.port[0];
+        tell(format_args!(
+            "next, at a gateway: isthmus service create {workload} --port {port} --at {address} --sidecar"
+        ));
         return Ok(());
     }
     show_start(&unit)
 }
 
 /// What does not need the token.
-fn plan(args: &Args, name: &str, address: IpAddr) -> Result<Plan, CliError> {
+fn plan(args: &Args, workload: &WorkloadName, address: IpAddr) -> Result<Plan, CliError> {
+    let name = workload.service_account.as_str();
     let (mut plan, vip_range) = (Plan::default(), args.common.vip_range);
     let program = SIDECAR.prepare(&mut plan)?;
-    plan.write(
-        Path::new(DIRECTORY).join(SIDECARS).join(format!("{name}.yaml")),
-        config(&args.workload, address, vip_range),
-    );
+    plan.write(Path::new(DIRECTORY).join(SIDECARS).join(format!("{name}.yaml")), config(workload, address, vip_range));
     let drop_in = drop_in(&program, &args.port, vip_range);
     plan.write(Path::new(UNITS).join(format!("{}.d/{DROP_IN}", unit(name))), drop_in);
     Ok(plan)
@@ -187,7 +188,7 @@ mod tests {
         let text = drop_in(Path::new("/usr/bin/isthmus-proxy"), &[9080, 9090], vip_range);
         let rules = "redirect --to 10.11.0.0/16 --port 9080,9090 --uid isthmus,isthmus-sidecar\n";
         assert!(
-            text.contains(rules) && text.contains("ExecStopPost=+/usr/bin/isthmus-proxy redirect --remove\n"),
+            text.contains(rules) && text.contains("ExecStopPost=+/usr/bin/isthmus-proxy redirect --undo\n"),
             "{text}"
         );
         assert_eq!(unit("reviews"), "isthmus-sidecar@reviews.service");

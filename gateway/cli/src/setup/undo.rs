@@ -1,4 +1,4 @@
-//! `isthmus setup undo`.
+//! `isthmus setup --undo`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,28 +8,22 @@ use isthmus_config::machine::SIDECARS;
 use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
 use crate::{CliError, tell};
 
-pub(super) const EXAMPLES: &str = "\
-Stops the gateway and the sidecars, and removes their configurations, units and rules. Files that `isthmus setup` did not write stay, and so do
-the manifests.
-
-Examples:
-  isthmus setup undo --print
-  isthmus setup undo
-  # With the gateway's keys and registry: do this only after `isthmus cluster leave`, or when the federation is given up
-  isthmus setup undo --data";
-
 const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// With a directory for each sidecar.
 const SIDECAR_DATA: &str = "/var/lib/isthmus-sidecar";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Remove the gateway's data and the sidecars' identities, too
+#[group(id = "UndoArgs")]
+pub(super) struct Args {
+    /// Stop the gateway and the sidecars, and remove the files that `isthmus setup` wrote. Manifests stay
     #[arg(long)]
+    pub(super) undo: bool,
+    /// With --undo: remove the gateway's data and the sidecars' identities, too
+    #[arg(long, requires = "undo")]
     data: bool,
-    /// Show what would be done, and change nothing
-    #[arg(long)]
-    print: bool,
+    /// With --undo: show what would be done, and change nothing
+    #[arg(long, requires = "undo")]
+    dry_run: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), CliError> {
@@ -38,7 +32,7 @@ pub(super) fn run(args: &Args) -> Result<(), CliError> {
         tell("nothing was set up here");
         return Ok(());
     }
-    if carry_out(&plan, args.print)? && !args.data {
+    if carry_out(&plan, args.dry_run)? && !args.data {
         tell(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
     }
     Ok(())

@@ -50,12 +50,12 @@ pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError
                     let reason = format!(
                         "{first} has precedence, and this one is not used for the same ports of {service}: use routes of one kind for a port"
                     );
-                    (ports_left(catalog, name.kind, (service, *port), &taken), reason)
+                    (ports_left(catalog, name.kind, service, *port, &taken), reason)
                 }
                 Parent::Gateway { gateway, section } => {
                     let reason =
                         "an older route of another kind has some of its hosts: use routes of one kind for a host";
-                    let left = listeners_left(&mut hosts, name.kind, (gateway.as_str(), *section), &route.hostnames);
+                    let left = listeners_left(&mut hosts, name.kind, gateway.as_str(), *section, &route.hostnames);
                     (left, reason.to_owned())
                 }
             };
@@ -75,7 +75,8 @@ pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError
 fn ports_left(
     catalog: &LocalCatalog,
     own: RouteKind,
-    (service, port): (&ServiceName, Option<u16>),
+    service: &ServiceName,
+    port: Option<u16>,
     taken: &[(&RouteName, Option<u16>)],
 ) -> Vec<Parent> {
     let parent = |port| Parent::Service { service: service.clone(), port };
@@ -103,7 +104,8 @@ fn ports_left(
 fn listeners_left<'a>(
     known: &mut Hosts<'a>,
     kind: RouteKind,
-    (gateway, section): (&'a str, Option<Scheme>),
+    gateway: &'a str,
+    section: Option<Scheme>,
     hosts: &'a [HostPattern],
 ) -> Vec<Parent> {
     let own: Vec<Option<&HostPattern>> = if hosts.is_empty() { vec![None] } else { hosts.iter().map(Some).collect() };

@@ -48,13 +48,14 @@ impl JoinedServices {
     pub(crate) fn join<'a>(
         &mut self,
         services: &mut OrdMap<ServiceName, LocalService>,
-        pods: (&Pods, &TrustedNamespaces),
+        pods: &Pods,
+        trusted: &TrustedNamespaces,
         find: impl Fn(&ObjectKey) -> Option<(&'a ObjectKey, &'a Object)>,
     ) {
         for name in std::mem::take(&mut self.changed) {
             let mut errors = Vec::new();
             let objects: ServiceObjects<'_> = self.keys(&name).filter_map(|key| find(&key)).collect();
-            match objects.join(&name, pods, &mut errors) {
+            match objects.join(&name, pods, trusted, &mut errors) {
                 Some(service) if services.get(&name) == Some(&service) => {}
                 Some(service) => drop(services.insert(name.clone(), service)),
                 None => drop(services.remove(&name)),

@@ -54,7 +54,7 @@ impl BackendTls<'_> {
         }
         // Policies for all ports of a service sort before policies for one port.
         for ((service, port), (key, tls)) in found {
-            let known = catalog.traffic.get(&service).cloned().unwrap_or_else(TrafficPolicy::usual);
+            let known = catalog.traffic.get(&service).cloned().unwrap_or_else(TrafficPolicy::shared_default);
             let updated = with_tls(&known, port, &tls);
             if updated.check().is_err() {
                 let reason = format!("{service} has too many ports with a policy of their own: this one has no effect");

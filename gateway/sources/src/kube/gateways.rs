@@ -166,7 +166,7 @@ pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
             let listeners = read(&name, &manifest["spec"]).gateway.listeners.into_iter();
             let problem = |listener: IngressListener| {
                 let reason = format!("listener {}: {}", listener.name, listener.scheme.err().or(listener.unresolved)?);
-                Some(FieldError { reason, about: Some(listener.name) })
+                Some(FieldError { about: Some(listener.name), ..FieldError::new(reason) })
             };
             Some(listeners.filter_map(problem).collect())
         }

@@ -290,7 +290,7 @@ impl Index {
             return self.catalog.clone();
         }
         let mut next = LocalCatalog { imports: Some(self.imports.clone()), ..LocalCatalog::clone(&self.catalog) };
-        self.services.join(&mut next.services, (&self.pods, &self.trusted), |key| {
+        self.services.join(&mut next.services, &self.pods, &self.trusted, |key| {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });

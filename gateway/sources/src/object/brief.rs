@@ -51,7 +51,7 @@ pub(crate) fn expand(manifest: &Value) -> Option<Result<Vec<Value>, FieldError>>
         let reason = error.to_string();
         // serde's message puts the field name between backticks.
         let about = reason.split('`').nth(1).map(str::to_owned);
-        FieldError { reason: format!("service: {reason}"), about }
+        FieldError { about, ..FieldError::new(format!("service: {reason}")) }
     };
     is_brief.then(|| Brief::deserialize(manifest).map_err(wrong)?.objects())
 }

@@ -69,9 +69,9 @@ mod tests {
     #[test]
     fn a_check_is_a_path_a_connection_or_a_mapping() {
         let ports = [ServicePort { name: None, port: 9080, protocol: AppProtocol::Http }];
-        let usual = HealthCheck { path: None, port: None, every: EVERY, healthy: HEALTHY, unhealthy: UNHEALTHY };
-        let with_path = |path: &str| HealthCheck { path: Some(path.to_owned()), ..usual.clone() };
-        assert_eq!(read("tcp", &ports), Ok(usual.clone()));
+        let defaults = HealthCheck { path: None, port: None, every: EVERY, healthy: HEALTHY, unhealthy: UNHEALTHY };
+        let with_path = |path: &str| HealthCheck { path: Some(path.to_owned()), ..defaults.clone() };
+        assert_eq!(read("tcp", &ports), Ok(defaults.clone()));
         assert_eq!(read(" /healthz?full=1 ", &ports), Ok(with_path("/healthz?full=1")));
         let whole = HealthCheck {
             port: Some(9080),

@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use serde_path_to_error::Segment;
 
 use super::FieldError;
 
@@ -38,7 +39,7 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
     manifest: &Value,
     warnings: &mut Vec<FieldError>,
 ) -> Result<T, FieldError> {
-    let object: T = serde_path_to_error::deserialize(manifest).map_err(|error| FieldError::new(error.to_string()))?;
+    let object: T = serde_path_to_error::deserialize(manifest).map_err(mistyped)?;
     let understood = serde_json::to_value(&object).map_err(|error| FieldError::new(error.to_string()))?;
     let mut unknown = Vec::new();
     unknown_fields(manifest, &understood, "", &mut unknown);
@@ -46,6 +47,14 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
         FieldError::about(field, format!("field {path} is not known and has no effect; check its spelling and place"))
     }));
     Ok(object)
+}
+
+fn mistyped(error: serde_path_to_error::Error<serde_json::Error>) -> FieldError {
+    let name = |segment: &Segment| match segment {
+        Segment::Seq { index } => index.to_string(),
+        other => other.to_string(),
+    };
+    FieldError { path: error.path().iter().map(name).collect(), ..FieldError::new(error.to_string()) }
 }
 
 /// Removes the fields without a value, as the API server does.

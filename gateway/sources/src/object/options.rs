@@ -46,7 +46,7 @@ impl ReadOptions {
     ///
     /// # Errors
     /// If the namespace is not trusted.
-    pub(super) fn check_shared_gateway(&self, namespace: &Label, (kind, name): (&str, &str)) -> Result<(), FieldError> {
+    pub(super) fn check_shared_gateway(&self, namespace: &Label, kind: &str, name: &str) -> Result<(), FieldError> {
         if self.trusted.contains(namespace) {
             return Ok(());
         }

@@ -46,7 +46,7 @@ impl RouteTargets {
                 None => {
                     // The gateway of gateway.yaml belongs to no namespace.
                     if !options.has_gateways && options.ingress.as_ref() == Some(&name.name) {
-                        options.check_shared_gateway(namespace, ("Gateway", &name.name))?;
+                        options.check_shared_gateway(namespace, "Gateway", &name.name)?;
                     }
                     gateways.push(name);
                 }

@@ -64,7 +64,7 @@ impl Target {
             let selector = selector_of(&target, namespace, options);
             let TargetRef { kind, name, .. } = target;
             if selector == Some(Selector::Ingress) {
-                options.check_shared_gateway(namespace, (&kind, &name))?;
+                options.check_shared_gateway(namespace, &kind, &name)?;
             }
             if selector.is_none() {
                 let reason =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use isthmus_model::name::Label;
 use isthmus_model::plugin::{
-    CONFIGURATION_LEN_MAX, Module, Phase, Plugin, TEXT_LEN_MAX, TRAFFIC_MAX, Traffic, VARIABLES_MAX,
+    self, CONFIGURATION_LEN_MAX, Module, Phase, Plugin, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
 };
 use isthmus_model::registry::token::Digest;
 use serde::{Deserialize, Serialize};
@@ -231,14 +231,14 @@ fn environment(config: Option<VmConfig>) -> Result<Vec<(String, String)>, FieldE
     variables.into_iter().map(variable).collect()
 }
 
-fn traffic(selectors: &[TrafficSelector]) -> Result<Vec<Traffic>, FieldError> {
+fn traffic(selectors: &[TrafficSelector]) -> Result<Vec<plugin::PortSelector>, FieldError> {
     if selectors.len() > TRAFFIC_MAX || selectors.iter().any(|selector| selector.ports.len() > TRAFFIC_MAX) {
         return Err(FieldError::about(
             "match",
             format!("match: {TRAFFIC_MAX} selectors and ports at most are possible"),
         ));
     }
-    let selector = |TrafficSelector { mode, ports }: &TrafficSelector| Traffic {
+    let selector = |TrafficSelector { mode, ports }: &TrafficSelector| plugin::PortSelector {
         sent: *mode != Mode::Server,
         received: *mode != Mode::Client,
         ports: ports.iter().map(|port| port.number).collect(),

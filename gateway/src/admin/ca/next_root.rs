@@ -83,7 +83,7 @@ fn check_keeps(reading: &Reading) -> Result<(), Failure> {
     }
     Err(conflict(
         "this gateway is not a keeper of the root's key, and a new key is made only by a keeper: ask a gateway that \
-         `isthmus ca status` lists as a keeper",
+         `isthmus ca show` lists as a keeper",
     ))
 }
 

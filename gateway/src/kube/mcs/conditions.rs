@@ -22,7 +22,8 @@ pub(super) fn status(
     exported: Exported,
     offers: Option<&Offers>,
     cluster: &ClusterName,
-    (generation, known): (i64, &[Value]),
+    generation: i64,
+    known: &[Value],
     now: &str,
 ) -> Vec<Value> {
     let valid = match exported {
@@ -110,12 +111,12 @@ mod tests {
                 .map(|c| format!("{} {} {}", text(&c["type"]), text(&c["status"]), text(&c["lastTransitionTime"])))
                 .collect()
         };
-        let first = status(Exported::Service, None, &east, (1, &[]), "t1");
+        let first = status(Exported::Service, None, &east, 1, &[], "t1");
         assert_eq!(said(&first), ["Valid True t1", "Ready False t1", "Conflict False t1"]);
-        let second = status(Exported::Service, offers, &east, (1, &first), "t2");
+        let second = status(Exported::Service, offers, &east, 1, &first, "t2");
         assert_eq!(said(&second), ["Valid True t1", "Ready True t2", "Conflict False t1"]);
-        assert_eq!(status(Exported::Service, offers, &east, (1, &second), "t3"), second);
-        let gone = status(Exported::Nothing, offers, &east, (1, &second), "t3");
+        assert_eq!(status(Exported::Service, offers, &east, 1, &second, "t3"), second);
+        let gone = status(Exported::Nothing, offers, &east, 1, &second, "t3");
         assert_eq!(said(&gone), ["Valid False t3", "Ready False t3", "Conflict False t1"]);
     }
 }

@@ -28,7 +28,7 @@ impl InPod {
         let mut exports = StatusWatch::start(&self.client, group, &versions, "ServiceExport").await;
         let mut absent = Absent::new();
         while exports.is_due(&mut inputs).await {
-            let result = self.report(&inputs, (&exports.objects, &exports.writer.resource), &mut absent).await;
+            let result = self.report(&inputs, &exports.objects, &exports.writer.resource, &mut absent).await;
             // An alias may be created for an export that has no Service.
             let again = absent.values().map(|(at, _)| *at + ABSENT_FOR).min();
             exports.done(result, again);
@@ -39,7 +39,8 @@ impl InPod {
     async fn report(
         &self,
         inputs: &LeaderInputs,
-        (exports, resource): (&BTreeMap<ServiceName, Known>, &ApiResource),
+        exports: &BTreeMap<ServiceName, Known>,
+        resource: &ApiResource,
         absent: &mut Absent,
     ) -> Result<(), Error> {
         let (registry, catalog) = (inputs.registry.borrow().clone(), inputs.source.borrow().catalog.clone());
@@ -66,7 +67,7 @@ impl InPod {
             };
             let offers = registry.exports().get(name);
             let conditions = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-            let next = status(exported, offers, &inputs.cluster, (known.generation, conditions), &now);
+            let next = status(exported, offers, &inputs.cluster, known.generation, conditions, &now);
             if next == conditions {
                 continue;
             }

@@ -208,7 +208,8 @@ pub(super) fn slice_ports(ports: &[ServicePort], number: impl Fn(u16) -> u16) ->
 
 /// What other software of the Multi-Cluster Services API reads of one cluster's export.
 pub(super) fn mcs_slice(
-    (name, cluster): (&ServiceName, &ClusterName),
+    name: &ServiceName,
+    cluster: &ClusterName,
     slice_name: &str,
     family: Family,
     endpoints: Vec<Value>,

@@ -133,7 +133,7 @@ pub(super) fn objects(known: Known<'_>, assigned: &mut Assigned) -> BTreeMap<Pla
     objects
 }
 
-fn add(objects: &mut BTreeMap<Place, Wanted>, kind: Kind, (namespace, name): (&str, String), object: Value) {
+fn add(objects: &mut BTreeMap<Place, Wanted>, kind: Kind, namespace: &str, name: String, object: Value) {
     let place = Place { kind, namespace: namespace.to_owned(), name };
     objects.insert(place, Wanted { object, status: None });
 }
@@ -163,13 +163,13 @@ fn add_service(
         return add_import(objects, name, service_import(name, imported, &[], &[]), status);
     }
     let service = service(name, &derived, &numbered, imported);
-    add(objects, Kind::Service, (NAMESPACE, derived.clone()), service);
+    add(objects, Kind::Service, NAMESPACE, derived.clone(), service);
     // Its address has to be known for the others.
     let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else { return };
     for family in Family::of_all(gateways) {
         let slice_name = format!("{derived}-{}", family.short());
         let slice = gateway_slice(&derived, &slice_name, family, gateways, import);
-        add(objects, Kind::EndpointSlice, (NAMESPACE, slice_name), slice);
+        add(objects, Kind::EndpointSlice, NAMESPACE, slice_name, slice);
     }
     let families: Vec<Family> = import.addresses.iter().map(Family::of).collect();
     let object = service_import(name, imported, &import.addresses, &families);
@@ -179,8 +179,8 @@ fn add_service(
             let slice_name = format!("isthmus-{}", short_hash(&format!("{name} {cluster} {address}")));
             let endpoints = vec![json!({ "addresses": [address], "conditions": { "ready": true } })];
             let ports = slice_ports(&imported.ports, |port| port);
-            let slice = mcs_slice((name, cluster), &slice_name, Family::of(address), endpoints, ports);
-            add(objects, Kind::EndpointSlice, (name.namespace.as_str(), slice_name), slice);
+            let slice = mcs_slice(name, cluster, &slice_name, Family::of(address), endpoints, ports);
+            add(objects, Kind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }
@@ -215,8 +215,8 @@ fn add_headless(
                     "conditions": { "ready": true },
                 })
             });
-            let slice = mcs_slice((name, cluster), &slice_name, *family, endpoints.collect(), ports);
-            add(objects, Kind::EndpointSlice, (name.namespace.as_str(), slice_name), slice);
+            let slice = mcs_slice(name, cluster, &slice_name, *family, endpoints.collect(), ports);
+            add(objects, Kind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }

@@ -6,7 +6,7 @@ use isthmus_api as api;
 use isthmus_model::health::Reach;
 use isthmus_model::locality::Proximity;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::departure::{Departure, Manner};
+use isthmus_model::registry::departure::{Departure, DepartureKind};
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::shared::OrdMap;
 
@@ -93,8 +93,8 @@ pub(crate) fn reach(gateways: impl Iterator<Item = Reach>) -> Reach {
 
 fn departed(name: &ClusterName, departure: &Departure) -> api::Departed {
     let fenced_because = match &departure.manner {
-        Manner::Left => None,
-        Manner::Fenced { why } => Some(why.clone()),
+        DepartureKind::Left => None,
+        DepartureKind::Fenced { why } => Some(why.clone()),
     };
     api::Departed { cluster: name.clone(), fenced_because, by: departure.by.clone(), at: departure.at }
 }

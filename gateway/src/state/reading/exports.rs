@@ -29,7 +29,7 @@ impl Reading {
         let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {
             let exporters: Vec<String> = exporters.iter().map(ToString::to_string).collect();
             let reason = format!(
-                "it is not exported, because only {} may: an administrator can change that with `isthmus exporters set`",
+                "it is not exported, because only {} may: an administrator can change that with `isthmus export-rule create`",
                 exporters.join(", ")
             );
             api::Problem::about(format!("service {name}"), "error", &reason)
@@ -54,7 +54,7 @@ impl Reading {
         };
         let reason = format!(
             "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
-             If they may not: isthmus exporters set SERVICE {own}",
+             If they may not: isthmus export-rule create SERVICE {own}",
             named.join(", ")
         );
         (!named.is_empty()).then(|| api::Problem::about("exports".to_owned(), "notice", &reason))

@@ -18,7 +18,9 @@ use super::{Reading, clusters};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotFound {
     /// No such service.
-    #[error("{0} is unknown here: no cluster exports it, and this cluster does not have it; see `isthmus services`")]
+    #[error(
+        "{0} is unknown here: no cluster exports it, and this cluster does not have it; see `isthmus service list`"
+    )]
     Service(ServiceName),
     /// The service has other ports.
     #[error("{service} has no port {port}; it has {ports}")]

@@ -12,7 +12,7 @@ use super::channel::Shared;
 use super::head::write_fields;
 use crate::http::Body;
 use crate::http::body::BodyError;
-use crate::http::rest::{Progress, Supply};
+use crate::http::unsent::{Progress, Supply};
 
 /// Fields that trailers come too late for: they say how to read a message, whom it is for, or who sends it (RFC 9110 §6.5.1).
 const NO_TRAILERS: [&str; 12] = [

@@ -13,7 +13,7 @@ use super::channel::Shared;
 use super::head::{HeadError, HeadReader, ResponseHead, write_fields, write_request_line};
 use crate::http::body::{BodyError, Incoming};
 use crate::http::interim::Hold;
-use crate::http::rest::{Progress, Rest, send_on};
+use crate::http::unsent::{Progress, Rest, send_on};
 use crate::http::upgrade::Switch;
 use crate::http::{Body, Interims};
 use crate::net::socket::Stream;
@@ -88,7 +88,7 @@ impl Connection {
         }
         let mut sending = Some(Sending::new(body, coding));
         let ResponseHead { response, framing, persists } =
-            self.response(&method, &mut sending, (&mut hold, interims)).await?;
+            self.response(&method, &mut sending, &mut hold, interims).await?;
         // What is held back is not sent any more, and the application would take another request for it.
         self.persists &= persists && !hold.is_on();
         let answering = sending.filter(|_| !hold.is_on()).map(|sending| {
@@ -112,7 +112,8 @@ impl Connection {
         &mut self,
         method: &Method,
         sending: &mut Option<Sending>,
-        (hold, interims): (&mut Hold, Option<Interims>),
+        hold: &mut Hold,
+        interims: Option<Interims>,
     ) -> Result<ResponseHead, NoResponse> {
         let mut reader = HeadReader::default();
         poll_fn(|cx| {

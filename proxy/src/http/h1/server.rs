@@ -20,7 +20,7 @@ use crate::http::server::{Answering, Waiting};
 use crate::http::upgrade::Switch;
 use crate::http::{Interims, Received, date, reply};
 use crate::net::socket::{Prefixed, Stream};
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 
 /// How long a client may go on sending a body that nobody wants before its connection is closed: nginx's `lingering_time`.
 const LINGER_WITHIN: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ pub async fn serve(
     };
     let _closing = Closing(channel.clone());
     let waiting = Waiting::new();
-    let (mut late, mut draining) = (Seldom::new(waiting.takes_too_long()), Seldom::new(drain.cancelled()));
+    let (mut late, mut draining) = (OnWake::new(waiting.takes_too_long()), OnWake::new(drain.cancelled()));
     let mut reader = HeadReader::default();
     loop {
         waiting.begin();

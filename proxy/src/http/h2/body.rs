@@ -15,7 +15,7 @@ use super::data::Data;
 use super::ping::Heard;
 use crate::http::Body;
 use crate::http::body::BodyError;
-use crate::http::rest::{Progress, Supply};
+use crate::http::unsent::{Progress, Supply};
 
 /// What is sent without waiting for room, if nothing follows it.
 const SMALL_MAX: usize = 4 * 1024;

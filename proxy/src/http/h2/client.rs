@@ -17,16 +17,16 @@ use super::ping;
 use super::tunnel::Tunnel;
 use crate::http::body::{BodyError, Incoming};
 use crate::http::interim::Hold;
-use crate::http::rest::{Progress, Rest, send_on};
 use crate::http::server::{
     HEADER_LIST_BYTES_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SHARED_RESETS_PROVOKED_MAX,
     SHARED_SEND_BUFFER, SHARED_WINDOW,
 };
+use crate::http::unsent::{Progress, Rest, send_on};
 use crate::http::upgrade::Switch;
 use crate::http::{Body, Interims};
 use crate::net::socket::Stream;
 use crate::net::windows;
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 
 /// Why no response came.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl Connection {
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
         let Self { mut connection, ping_every, mut window } = self;
         let pings = ping_every.and_then(|_| connection.ping_pong());
-        let mut pinging = Seldom::new(ping::keep_talking(pings, ping_every.unwrap_or_default()));
-        let mut resizing = Seldom::new(windows::other_than(window, false));
+        let mut pinging = OnWake::new(ping::keep_talking(pings, ping_every.unwrap_or_default()));
+        let mut resizing = OnWake::new(windows::other_than(window, false));
         loop {
             let next = tokio::select! {
                 biased;
@@ -73,7 +73,7 @@ impl Connection {
             };
             let is_changed = connection.set_initial_window_size(next).is_ok();
             window = if is_changed { next } else { window };
-            resizing = Seldom::new(windows::other_than(window, !is_changed));
+            resizing = OnWake::new(windows::other_than(window, !is_changed));
         }
     }
 }

@@ -9,7 +9,7 @@ use http::HeaderMap;
 
 use super::ping::Heard;
 use crate::net::windows::{self, WINDOW_MIN};
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 
 /// Frames that cost `h2` more than their bytes while they wait.
 const MESSAGE_MAX: usize = 1024;
@@ -78,7 +78,7 @@ impl Data {
     fn keep_window_open(&mut self, cx: &mut Context<'_>) {
         while self
             .small_windows
-            .get_or_insert_with(|| Box::pin(Seldom::new(windows::are_small())))
+            .get_or_insert_with(|| Box::pin(OnWake::new(windows::are_small())))
             .as_mut()
             .poll(cx)
             .is_ready()

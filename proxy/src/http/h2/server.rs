@@ -29,7 +29,7 @@ use crate::http::upgrade::Switch;
 use crate::http::{Interims, Received, date};
 use crate::net::socket::Stream;
 use crate::net::windows;
-use crate::seldom::Seldom;
+use crate::on_wake::OnWake;
 
 /// The open streams of one client's connection.
 struct Streams {
@@ -106,7 +106,7 @@ fn builder(carries: Carries, window: u32) -> Builder {
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests are answered.
 pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Output = ()>, handle: Handler) {
     let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), heard: Heard::default() });
-    let mut idle = Seldom::new(streams.clone().idle(carries));
+    let mut idle = OnWake::new(streams.clone().idle(carries));
     let mut window = windows::current();
     let opened = tokio::select! {
         opened = builder(carries, window).handshake::<_, Bytes>(io) => opened,
@@ -116,9 +116,9 @@ pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Outpu
         Ok(connection) => connection,
         Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
     };
-    let mut silent = Seldom::new(ping::until_silent(connection.ping_pong(), streams.heard.clone()));
-    let (mut drain, mut is_draining, mut was_idle) = (Seldom::new(drain), false, false);
-    let mut resizing = Seldom::new(windows::other_than(window, false));
+    let mut silent = OnWake::new(ping::until_silent(connection.ping_pong(), streams.heard.clone()));
+    let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
+    let mut resizing = OnWake::new(windows::other_than(window, false));
     loop {
         let accepted = tokio::select! {
             biased;
@@ -137,14 +137,14 @@ pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Outpu
                 connection.graceful_shutdown();
                 // A stream opened meanwhile gets its time.
                 streams.waiting.begin();
-                idle = Seldom::new(streams.clone().idle(carries));
+                idle = OnWake::new(streams.clone().idle(carries));
                 continue;
             }
             () = &mut silent => return tracing::debug!("an HTTP/2 client answers no pings"),
             next = &mut resizing => {
                 let is_changed = connection.set_initial_window_size(next).is_ok();
                 window = if is_changed { next } else { window };
-                resizing = Seldom::new(windows::other_than(window, !is_changed));
+                resizing = OnWake::new(windows::other_than(window, !is_changed));
                 continue;
             }
         };

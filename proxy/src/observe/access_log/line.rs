@@ -166,9 +166,9 @@ impl Line<'_> {
             self.add("\"");
         }
         LAST.with_borrow_mut(|last| {
-            self.address((upstream, &mut last.upstream), [",\"upstream_host\":\"", ",\"upstream_host\":null"]);
+            self.address(upstream, &mut last.upstream, [",\"upstream_host\":\"", ",\"upstream_host\":null"]);
             let remote = [",\"downstream_remote_address\":\"", ",\"downstream_remote_address\":null"];
-            self.address((client, &mut last.client), remote);
+            self.address(client, &mut last.client, remote);
         });
         let pair = self.ended.pair;
         let (known, of_known) = pair.line.get_or_init(|| (*port, of_pair(&pair.key, *port)));
@@ -271,7 +271,7 @@ impl Line<'_> {
             self.escaped(value.unwrap_or(b"-"));
             self.add("\"");
         }
-        LAST.with_borrow_mut(|last| self.address((upstream, &mut last.upstream), [" \"", " \"-\""]));
+        LAST.with_borrow_mut(|last| self.address(upstream, &mut last.upstream, [" \"", " \"-\""]));
         self.add(" ");
         self.add(&upstream_cluster(&self.ended.pair.key, *port));
         self.add(" - - ");
@@ -321,7 +321,8 @@ impl Line<'_> {
     /// An address after what opens it, or what stands for none. `last` is the one before, with its text.
     fn address<A: Copy + PartialEq + ToString>(
         &mut self,
-        (address, last): (&Option<A>, &mut Option<(A, String)>),
+        address: &Option<A>,
+        last: &mut Option<(A, String)>,
         [with, without]: [&str; 2],
     ) {
         let Some(address) = *address else { return self.add(without) };

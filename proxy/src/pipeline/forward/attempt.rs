@@ -17,7 +17,7 @@ use crate::http::fields::{DeliveryStatus, strip, take_delivery_status, take_peer
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
 use crate::observe::pairs::{Pair, Protocol};
-use crate::pipeline::probe;
+use crate::pipeline::dry_run;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::AppError;
@@ -93,7 +93,7 @@ impl Attempt<'_> {
             && endpoint.sidecar_port.is_none()
         {
             let (address, request) = (*address, || self.outgoing.request());
-            if probe::is_probe(self.outgoing.head) {
+            if dry_run::is_dry_run(self.outgoing.head) {
                 let connected = self.plane.applications().try_connect(address).await;
                 return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
             }
@@ -130,7 +130,7 @@ impl Attempt<'_> {
         };
         let lease = lease.map_err(|error| (error.into(), false))?;
         let failed = |error: SendError, pick: &Pick| {
-            let has_another = sessions.may_try_another(&lease, &error, (pick.key(), service));
+            let has_another = sessions.may_try_another(&lease, &error, pick.key(), service);
             (error.into(), has_another)
         };
         if outgoing.needs_settings() {

@@ -9,7 +9,7 @@ use http::{Request, Response};
 use isthmus_model::rules::http::{Backend, Retry};
 use tokio::time::Instant as Deadline;
 
-use super::{Outgoing, deliver, speaks_http2};
+use super::{Outgoing, ServiceTarget, deliver, speaks_http2};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received};
@@ -72,6 +72,14 @@ impl OwnRequest {
             failure: Mutex::default(),
         };
         // As in Envoy, such requests are not in the caller's metrics.
-        deliver(plane, client, (destination, &traffic, &authority), &outgoing, (None, other)).await
+        deliver(
+            plane,
+            client,
+            ServiceTarget { destination, traffic: &traffic, authority: &authority },
+            &outgoing,
+            None,
+            other,
+        )
+        .await
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::outliers::Failure;
-use crate::upstream::balance::{Balancer, Pick, Traffic};
+use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{Pool, Readiness};
 
 /// Failures within one level after which a request goes further away: upstreams that fail together are usually
@@ -117,7 +117,7 @@ pub(crate) enum Delivery {
 /// The attempts of one request or connection.
 pub(crate) struct Attempts<'a> {
     balancer: &'a Balancer,
-    traffic: &'a Arc<Traffic>,
+    traffic: &'a Arc<PortBalancer>,
     service: &'a Arc<Service>,
     port: u16,
     /// No pause ends later.
@@ -152,8 +152,9 @@ impl<'a> Attempts<'a> {
     /// No attempts yet. Earns a part of a retry.
     pub(crate) fn new(
         balancer: &'a Balancer,
-        traffic: &'a Arc<Traffic>,
-        (service, port): (&'a Arc<Service>, u16),
+        traffic: &'a Arc<PortBalancer>,
+        service: &'a Arc<Service>,
+        port: u16,
         client: Option<IpAddr>,
         deadline: Option<Instant>,
     ) -> Self {
@@ -215,14 +216,14 @@ impl<'a> Attempts<'a> {
         let elsewhere = if self.over == 0 { self.pick() } else { None };
         let pick = match elsewhere {
             Some(pick) => Some(pick),
-            None => Box::pin(self.go_over(is_paid)).await,
+            None => Box::pin(self.retry_failed(is_paid)).await,
         };
         self.begun += 1;
         pick
     }
 
     /// One that failed promptly.
-    async fn go_over(&mut self, is_paid: bool) -> Option<Pick> {
+    async fn retry_failed(&mut self, is_paid: bool) -> Option<Pick> {
         if self.forgotten < 2 && !self.tried.has_prompt() {
             return None;
         }
@@ -358,8 +359,10 @@ impl<'a> Attempts<'a> {
         let found = sessions.readiness(&pick.destination, pick.key(), &self.service.name);
         let Readiness::Others(mut open, opening) = found else { return pick };
         open.retain(|other| !self.tried.contains(other));
-        let to = (self.service, self.port);
-        let Some(instead) = self.traffic.pick_open(to, &pick, &open, self.balancer.random(), now) else { return pick };
+        let Some(instead) = self.traffic.pick_open(self.service, self.port, &pick, &open, self.balancer.random(), now)
+        else {
+            return pick;
+        };
         if let Some(opening) = opening {
             tokio::spawn(async move {
                 if let Some(failure) = opening.error().await.and_then(|error| error.fault()) {
@@ -402,7 +405,7 @@ mod tests {
         fails: impl Fn(u8) -> (Delivery, Duration),
     ) -> (Vec<u8>, Duration) {
         let traffic = balancer.traffic(service, PORT);
-        let mut attempts = Attempts::new(balancer, &traffic, (service, PORT), None, deadline);
+        let mut attempts = Attempts::new(balancer, &traffic, service, PORT, None, deadline);
         let (began, mut tried) = (Instant::now(), Vec::new());
         while let Some(pick) = attempts.next().await {
             let UpstreamKey::Local(address) = pick.key() else { panic!("an instance") };
@@ -425,7 +428,7 @@ mod tests {
         let traffic = balancer.traffic(&service, PORT);
         let first = async |client: Option<u8>| {
             let client = client.map(|client| [10, 9, 0, client].into());
-            let mut attempts = Attempts::new(&balancer, &traffic, (&service, PORT), client, None);
+            let mut attempts = Attempts::new(&balancer, &traffic, &service, PORT, client, None);
             attempts.next().await.map(|pick| pick.key().clone())
         };
         for client in (0..20).map(Some).chain([None; 20]) {
@@ -509,7 +512,7 @@ mod tests {
     async fn what_was_sent_gets_one_more_try() {
         let (only, balancer) = (service(1), balancer());
         let traffic = balancer.traffic(&only, PORT);
-        let mut attempts = Attempts::new(&balancer, &traffic, (&only, PORT), None, None);
+        let mut attempts = Attempts::new(&balancer, &traffic, &only, PORT, None, None);
         let mut retries = 0;
         while let Some(pick) = attempts.next().await {
             attempts.note(&pick, Delivery::Delivered, Some(Failure::Reset));
@@ -535,7 +538,7 @@ mod tests {
         let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
         assert!((spare..=spare + earned).contains(&over), "{over} of {spare} and {earned} earned");
         let traffic = balancer.traffic(&both, PORT);
-        let mut attempts = Attempts::new(&balancer, &traffic, (&both, PORT), None, None);
+        let mut attempts = Attempts::new(&balancer, &traffic, &both, PORT, None, None);
         assert!(attempts.take_retry(), "what was sent");
     }
 

@@ -35,7 +35,7 @@ const MOVING_FOR: Duration = Duration::from_millis(250);
 
 /// The traffic of one service.
 #[derive(Debug)]
-pub struct Traffic {
+pub struct PortBalancer {
     service: ServiceName,
     /// Where its clients are.
     place: Place,
@@ -81,7 +81,7 @@ pub struct Pick {
     /// Where to.
     pub destination: Arc<Upstream>,
     pub(super) proximity: Proximity,
-    traffic: Arc<Traffic>,
+    traffic: Arc<PortBalancer>,
     policy: Arc<TrafficPolicy>,
     load: Load,
     /// The gateway that leads there, if it leads to others too.
@@ -161,8 +161,8 @@ impl Pick {
     }
 }
 
-impl Traffic {
-    pub(super) fn new(service: &Service, port: u16, (place, seed): (Place, u64), metrics: Arc<Metrics>) -> Self {
+impl PortBalancer {
+    pub(super) fn new(service: &Service, port: u16, place: Place, seed: u64, metrics: Arc<Metrics>) -> Self {
         metrics.begin_service(service.name.to_string());
         Self {
             service: service.name.clone(),
@@ -234,7 +234,7 @@ impl Traffic {
         let from = |level: &Priority| {
             let candidates = planned.candidates(level)?;
             let chosen = candidates.choose(random >> 32, &service.policy(port).arrival, now, fits)?;
-            Some(self.picked((service, port), level.proximity, &candidates.members[chosen], now))
+            Some(self.picked(service, port, level.proximity, &candidates.members[chosen], now))
         };
         let fresh = planned.plan.order(low).filter(|level| !tried.has_enough_of(level.proximity));
         let rest = planned.plan.order(low).filter(|level| tried.has_enough_of(level.proximity));
@@ -258,7 +258,7 @@ impl Traffic {
         let own = members.max_by(|a, b| a.affinity(client).total_cmp(&b.affinity(client)))?;
         let grouped = own.upstream.for_client(score(client, ())).map(|upstream| self.candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
-        let picked = || self.picked((service, port), level.proximity, own, now);
+        let picked = || self.picked(service, port, level.proximity, own, now);
         (own.target.usable(now) && own.admits(now)).then(picked)
     }
 
@@ -266,7 +266,8 @@ impl Traffic {
     #[must_use]
     pub(super) fn pick_open(
         self: &Arc<Self>,
-        (service, port): (&Arc<Service>, u16),
+        service: &Arc<Service>,
+        port: u16,
         pick: &Pick,
         open: &[UpstreamKey],
         random: u64,
@@ -281,7 +282,7 @@ impl Traffic {
         let (first, second) = (at(random & 0xFFFF_FFFF)?, at(random >> 32)?);
         let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
         let chosen = if is_better { second } else { first };
-        chosen.admits(now).then(|| self.picked((service, port), pick.proximity, chosen, now))
+        chosen.admits(now).then(|| self.picked(service, port, pick.proximity, chosen, now))
     }
 
     /// Whether one of the planned destinations is as wanted, and not ejected.
@@ -335,13 +336,14 @@ impl Traffic {
         plan(service, port, self.place.by(service.preference), &fits).levels.into_iter().find_map(|level| {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
-            Some(self.picked((service, port), level.proximity, &self.candidate(&destination, port, now), now))
+            Some(self.picked(service, port, level.proximity, &self.candidate(&destination, port, now), now))
         })
     }
 
     fn picked(
         self: &Arc<Self>,
-        (service, port): (&Service, u16),
+        service: &Service,
+        port: u16,
         proximity: Proximity,
         candidate: &Candidate,
         now: Instant,

@@ -70,7 +70,7 @@ pub(crate) fn balancer() -> Balancer {
 
 struct Fixture {
     balancer: Balancer,
-    traffic: Arc<Traffic>,
+    traffic: Arc<PortBalancer>,
     service: Arc<Service>,
 }
 

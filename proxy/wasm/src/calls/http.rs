@@ -42,7 +42,7 @@ fn pairs(host: &mut Host, kind: i32) -> Result<Vec<u8>, Status> {
     }
 }
 
-fn change(mut call: Call<'_>, kind: i32, (name, value): (Piece, Piece), change: Kind) -> Done {
+fn change(mut call: Call<'_>, kind: i32, name: Piece, value: Piece, change: Kind) -> Done {
     let value = call.read(value)?;
     let count = map(call.host(), kind)?.len();
     call.charge(count)?;
@@ -53,19 +53,19 @@ fn change(mut call: Call<'_>, kind: i32, (name, value): (Piece, Piece), change: 
 }
 
 /// Copies at most `max` bytes of a buffer, from `start`, to the plug-in.
-fn give_part(call: &mut Call<'_>, whole: &[u8], (start, max): (i32, i32), at: Piece) -> Done {
+fn give_part(call: &mut Call<'_>, whole: &[u8], start: i32, max: i32, at: Piece) -> Done {
     let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
     let part = whole.get(start..).ok_or(Status::BadArgument)?;
     call.give(&part[..max.min(part.len())], at)
 }
 
-fn get_buffer(call: &mut Call<'_>, kind: i32, range: (i32, i32), at: Piece) -> Done {
+fn get_buffer(call: &mut Call<'_>, kind: i32, start: i32, max: i32, at: Piece) -> Done {
     let host = call.host();
     let whole = match kind {
         0 | 1 => {
             // The buffer is taken and put back to avoid a copy.
             let whole = std::mem::take(host.content(kind == 1)?);
-            let given = give_part(call, &whole, range, at);
+            let given = give_part(call, &whole, start, max, at);
             *call.host().content(kind == 1)? = whole;
             return given;
         }
@@ -73,10 +73,10 @@ fn get_buffer(call: &mut Call<'_>, kind: i32, range: (i32, i32), at: Piece) -> D
         7 => Some(host.start.configuration.clone()),
         _ => None,
     };
-    give_part(call, &whole.ok_or(Status::NotFound)?, range, at)
+    give_part(call, &whole.ok_or(Status::NotFound)?, start, max, at)
 }
 
-fn set_buffer(mut call: Call<'_>, kind: i32, (start, length): (i32, i32), bytes: Piece) -> Done {
+fn set_buffer(mut call: Call<'_>, kind: i32, start: i32, length: i32, bytes: Piece) -> Done {
     let is_response = match kind {
         0 => false,
         1 => true,
@@ -178,12 +178,12 @@ fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
             ENV,
             function,
             move |caller: C<'_>, map: i32, name: i32, name_len: i32, value: i32, value_len: i32| {
-                to_status(change(Call::new(caller)?, map, ((name, name_len), (value, value_len)), kind))
+                to_status(change(Call::new(caller)?, map, (name, name_len), (value, value_len), kind))
             },
         )?;
     }
     linker.func_wrap(ENV, "proxy_remove_header_map_value", |caller: C<'_>, map: i32, name: i32, length: i32| {
-        to_status(change(Call::new(caller)?, map, ((name, length), (0, 0)), Kind::Remove))
+        to_status(change(Call::new(caller)?, map, (name, length), (0, 0), Kind::Remove))
     })?;
     Ok(())
 }
@@ -193,14 +193,14 @@ fn link_messages(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         ENV,
         "proxy_get_buffer_bytes",
         |caller: C<'_>, kind: i32, start: i32, max: i32, at: i32, length_at: i32| {
-            to_status(get_buffer(&mut Call::new(caller)?, kind, (start, max), (at, length_at)))
+            to_status(get_buffer(&mut Call::new(caller)?, kind, start, max, (at, length_at)))
         },
     )?;
     linker.func_wrap(
         ENV,
         "proxy_set_buffer_bytes",
         |caller: C<'_>, kind: i32, start: i32, length: i32, bytes: i32, bytes_len: i32| {
-            to_status(set_buffer(Call::new(caller)?, kind, (start, length), (bytes, bytes_len)))
+            to_status(set_buffer(Call::new(caller)?, kind, start, length, (bytes, bytes_len)))
         },
     )?;
     linker.func_wrap(ENV, "proxy_continue_stream", |caller: C<'_>, kind: i32| {

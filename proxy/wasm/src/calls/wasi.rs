@@ -25,7 +25,7 @@ fn number(memory: &[u8]) -> i32 {
     memory.try_into().map(i32::from_le_bytes).unwrap_or_default()
 }
 
-fn write(mut call: Call<'_>, file: i32, (pieces, count): (i32, i32), written_at: i32) -> Result<(), Failure> {
+fn write(mut call: Call<'_>, file: i32, pieces: i32, count: i32, written_at: i32) -> Result<(), Failure> {
     let (mut text, mut length) = (Vec::new(), 0_usize);
     let pieces = call.read((pieces, count.clamp(0, PIECES_MAX) * 8))?;
     for piece in pieces.chunks_exact(8) {
@@ -77,7 +77,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         if !matches!(file, 1 | 2) {
             return Ok(NO_FILE);
         }
-        wasi(write(Call::new(caller)?, file, (pieces, count), at))
+        wasi(write(Call::new(caller)?, file, pieces, count, at))
     })?;
     linker.func_wrap(WASI, "environ_sizes_get", |caller: C<'_>, count_at: i32, length_at: i32| {
         let mut call = Call::new(caller)?;

@@ -66,7 +66,7 @@ where
 }
 
 /// Opens a connection to a port of the application. Ours is asked for it as a forward proxy is.
-pub(crate) async fn open((name, at): (&str, SocketAddr), port: u16) -> io::Result<TcpStream> {
+pub(crate) async fn open(name: &str, at: SocketAddr, port: u16) -> io::Result<TcpStream> {
     let stream = if name == OURS {
         http::connect_via_proxy(at, &format!("{}:{port}", host(SERVICE))).await?
     } else {
@@ -91,7 +91,7 @@ async fn exchange(stream: &mut TcpStream, message: &mut [u8]) -> io::Result<()> 
 /// # Errors
 /// When none does.
 pub(crate) async fn probe(peer: &Peer) -> io::Result<()> {
-    let mut stream = open((&peer.name, peer.at), ECHO).await?;
+    let mut stream = open(&peer.name, peer.at, ECHO).await?;
     exchange(&mut stream, &mut [0x61; MESSAGE_LEN]).await
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn messages(peer: &Peer, duration: Duration) -> io::Result<Done
     for _ in 0..CLIENTS {
         let (name, at) = (peer.name.clone(), peer.at);
         clients.spawn(async move {
-            let mut stream = open((&name, at), ECHO).await?;
+            let mut stream = open(&name, at, ECHO).await?;
             let (mut message, mut took) = ([0x61; MESSAGE_LEN], Vec::new());
             while begun.elapsed() < duration {
                 let sent = Instant::now();
@@ -139,7 +139,7 @@ pub(crate) async fn bulk(peer: &Peer, duration: Duration) -> io::Result<Done> {
     for _ in 0..STREAMS {
         let (name, at) = (peer.name.clone(), peer.at);
         clients.spawn(async move {
-            let mut stream = open((&name, at), FLOOD).await?;
+            let mut stream = open(&name, at, FLOOD).await?;
             let (mut chunk, mut bytes) = (vec![0; CHUNK], 0);
             while let Ok(read) = timeout_at(begun + duration, stream.read(&mut chunk)).await {
                 match read? {

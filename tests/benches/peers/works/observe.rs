@@ -39,7 +39,7 @@ async fn count(programs: &Programs, logged: &str, side: &str) -> io::Result<f64>
     let address = stage.ip(hosts::SERVER);
     let service = Service { name: SERVICE, ports: &[("http", HTTP)], address, sidecar_port: Some(INBOUND) };
     let extra = format!("access_log: {{requests: {logged}}}\n");
-    let cluster = Cluster::start_with(&stage, hosts::GATEWAY, &[service.file()], (&extra, None)).await?;
+    let cluster = Cluster::start_with(&stage, hosts::GATEWAY, &[service.file()], &extra, None).await?;
     let valgrind = programs.valgrind.needed()?;
     let counted = |name: &str| (name == side).then_some(valgrind);
     let server = cluster.sidecar_under(&stage, SERVICE, hosts::SERVER, counted(SERVICE)).await?;
@@ -48,5 +48,5 @@ async fn count(programs: &Programs, logged: &str, side: &str) -> io::Result<f64>
     open_to_http(&peers, SERVICE).await?;
     let process = &peers[0].processes[usize::from(side == SERVICE)];
     let host = format!("{}:{HTTP}", host(SERVICE));
-    instructions((process, side, cluster.directory()), peers[0].at, &host).await
+    instructions(process, side, cluster.directory(), peers[0].at, &host).await
 }

@@ -32,13 +32,13 @@ async fn count(programs: &Programs, rules: impl Fn(&str) -> String) -> io::Resul
     let _backend = backends::nginx(&stage, programs).await?;
     let manifests = catalog(&stage, SERVICES, rules);
     let under = Some(programs.valgrind.needed()?);
-    let cluster = Cluster::start_with(&stage, hosts::GATEWAY, &manifests, ("", under)).await?;
+    let cluster = Cluster::start_with(&stage, hosts::GATEWAY, &manifests, "", under).await?;
     cluster.agreed(SERVICES).await?;
     let directory = cluster.directory().to_owned();
     let peers = [Peer::new("gateway", stage.at(hosts::GATEWAY, OUTBOUND), vec![cluster.gateway])];
     open_to_http(&peers, SERVICE).await?;
     let host = format!("{}:{HTTP}", host(SERVICE));
-    instructions((&peers[0].processes[0], "gateway", &directory), peers[0].at, &host).await
+    instructions(&peers[0].processes[0], "gateway", &directory, peers[0].at, &host).await
 }
 
 /// A route for a service, of which the last rule holds for the requests here.

@@ -24,7 +24,8 @@ const AFFINITY_SIDECARS_MAX: usize = 16;
 pub(super) fn candidates(
     service: &Service,
     port: u16,
-    (share, backend): (usize, &RemoteBackend),
+    share: usize,
+    backend: &RemoteBackend,
     usable: &dyn Fn(&UpstreamKey) -> bool,
 ) -> Vec<Candidate> {
     let cluster = &backend.cluster;

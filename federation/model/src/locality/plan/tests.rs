@@ -435,10 +435,10 @@ fn a_partial_view_asks_for_what_it_does_not_know() {
     let (no_vip, unknown_vip) = (IpAddr::from([127, 11, 0, 2]), IpAddr::from([127, 11, 0, 3]));
     let view = view(Coverage::Partial { absent: HashSet::from([absent]), absent_addresses: HashSet::from([no_vip]) });
     assert_eq!(view.find_host("absent.shop.svc.clusterset.local", PORT, None), Lookup::NotFound);
-    let asks = Lookup::Unasked(LookupKey::Service(unknown));
+    let asks = Lookup::NotRequested(LookupKey::Service(unknown));
     assert_eq!(view.find_host("unknown.shop.svc.clusterset.local", PORT, None), asks);
     assert_eq!(view.find_address((no_vip, PORT).into()), Lookup::NotFound);
-    assert_eq!(view.find_address((unknown_vip, PORT).into()), Lookup::Unasked(LookupKey::Address(unknown_vip)));
+    assert_eq!(view.find_address((unknown_vip, PORT).into()), Lookup::NotRequested(LookupKey::Address(unknown_vip)));
     // The service is in the view, so there is nothing to request: it has no federation name.
     assert_eq!(view.find_host("internal.shop.svc.clusterset.local", PORT, None), Lookup::NotFound);
 }

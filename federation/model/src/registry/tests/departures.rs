@@ -1,6 +1,6 @@
 //! Draining, leaving, fencing and rejoining.
 
-use super::super::departure::{DENIED_MARGIN, Manner, WHY_LEN_MAX};
+use super::super::departure::{DENIED_MARGIN, DepartureKind, WHY_LEN_MAX};
 use super::*;
 
 fn fence(name: &str) -> Command {
@@ -34,7 +34,7 @@ fn a_fenced_cluster_loses_everything_and_its_keys_are_denied() {
     assert_eq!(fed.registry.token(&token_id(9)).expect("on record").revoked_at, None, "its workloads are its own");
     fed.refuses("us-east", redeem(3, introduction("us-west", 3)), Refusal::TokenRevoked);
     let manner = &fed.registry.departed()[&cluster("us-west")].manner;
-    assert_eq!(*manner, Manner::Fenced { why: "its key was stolen".to_owned() });
+    assert_eq!(*manner, DepartureKind::Fenced { why: "its key was stolen".to_owned() });
 }
 
 #[test]

@@ -347,7 +347,7 @@ fn a_policy_is_about_whom_it_selects() {
     }
     let about = |text, host| {
         let name = workload(text);
-        let rules = view.rules_about(PolicyTarget::Workload(Some(&name), [127, 0, 11, host].into()));
+        let rules = view.access_rules_for(PolicyTarget::Workload(Some(&name), [127, 0, 11, host].into()));
         rules.map(|(name, _)| name.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(about("shop/reviews", 21), ["p0", "p1", "p2", "p3"]);
@@ -356,7 +356,7 @@ fn a_policy_is_about_whom_it_selects() {
     assert_eq!(about("bank/vault", 22), ["p0"]);
     let at_ingress = |gateway: &str| {
         let gateways = [gateway.to_owned().try_into().expect("a name")];
-        let rules = view.rules_about(PolicyTarget::Ingress(&gateways));
+        let rules = view.access_rules_for(PolicyTarget::Ingress(&gateways));
         rules.map(|(name, _)| name.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(

@@ -166,7 +166,7 @@ fn policies_come_with_the_services_that_they_are_about_or_nobody_is_let_in() {
     assert_eq!((view.authorizations.len(), instances(&view)), (1, 2));
     let view = received(0);
     assert_eq!((view.authorizations.len(), instances(&view)), (0, 1), "only the one elsewhere");
-    assert!(is_overtaxed(&full, &asked(0)) && !is_overtaxed(&full, &asked(FORM)));
+    assert!(is_sidecar_too_old(&full, &asked(0)) && !is_sidecar_too_old(&full, &asked(FORM)));
     // Without policies, an old sidecar gets all instances. When a policy appears, its own instance is withdrawn.
     let open = View { authorizations: OrdMap::new(), ..full.clone() };
     let (from, _) = difference(&start(), &open, &asked(0));

@@ -1,4 +1,4 @@
-//! What a gateway reports as `isthmus problems`.
+//! What a gateway reports as `isthmus problem list`.
 
 use isthmus_api::{Problem, Problems};
 

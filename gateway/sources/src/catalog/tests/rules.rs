@@ -4,7 +4,7 @@ use isthmus_model::rules::http::Rule;
 
 use super::*;
 
-fn limit(name: &str, (kind, target): (&str, &str), requests: u32) -> String {
+fn limit(name: &str, kind: &str, target: &str, requests: u32) -> String {
     format!(
         "---
 apiVersion: gateway.envoyproxy.io/v1alpha1
@@ -31,8 +31,8 @@ spec:
 "
         )
     };
-    let policies = limit("a", ("Gateway", "public"), 1) + &limit("b", ("HTTPRoute", "own"), 2);
-    let manifests = format!("{SERVICE}{}{}{policies}{}", route("own"), route("plain"), limit("c", ("Gateway", "x"), 3));
+    let policies = limit("a", "Gateway", "public", 1) + &limit("b", "HTTPRoute", "own", 2);
+    let manifests = format!("{SERVICE}{}{}{policies}{}", route("own"), route("plain"), limit("c", "Gateway", "x", 3));
     let (catalog, errors) = build_text(&manifests);
     let requests = |rules: &[Rule]| rules[0].limits.iter().map(|limit| limit.requests).collect::<Vec<_>>();
     let limits =
@@ -96,7 +96,7 @@ spec:
 
 #[test]
 fn a_route_has_the_limits_of_the_oldest_policy() {
-    let policy = |name: &str, target: &str, requests: u32| limit(name, ("HTTPRoute", target), requests);
+    let policy = |name: &str, target: &str, requests: u32| limit(name, "HTTPRoute", target, requests);
     let route = "---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute

@@ -81,8 +81,8 @@ fn a_port_has_a_policy_of_its_own_and_nothing_of_the_others() {
     let policy = json!({"connectionPool": limit(7), "portLevelSettings": ports});
     let (record, warnings) = read(json!({"host": "a", "trafficPolicy": policy.clone()})).expect("valid");
     let port = &record.traffic.ports[&443];
-    let usual = TrafficPolicy::default().limits.requests;
-    assert_eq!((record.traffic.limits.requests, port.limits.requests, port.outliers.server_errors), (7, usual, 1));
+    let defaults = TrafficPolicy::default().limits.requests;
+    assert_eq!((record.traffic.limits.requests, port.limits.requests, port.outliers.server_errors), (7, defaults, 1));
     assert_eq!(warnings, 0);
 
     // A subset has settings for all ports, and port-level settings for another port.

@@ -29,7 +29,7 @@ fn kind_of(object: &Value) -> Option<Kind> {
 }
 
 /// The change that a watch reports for an object that was created on that day.
-fn created(object: &Value, (namespace, day): (&str, u8), options: &ReadOptions) -> Change {
+fn created(object: &Value, namespace: &str, day: u8, options: &ReadOptions) -> Change {
     let mut object = object.clone();
     object["metadata"]["namespace"] = namespace.into();
     object["metadata"]["creationTimestamp"] = format!("2026-01-0{day}T00:00:00Z").into();
@@ -45,11 +45,11 @@ fn created(object: &Value, (namespace, day): (&str, u8), options: &ReadOptions) 
 
 /// The view of a cluster with the objects of `shop` and newer objects of another namespace. The ingress is defined by
 /// Gateways or by gateway.yaml.
-fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc<LocalCatalog>) {
+fn view(namespace: &str, others: &[Value], has_gateways: bool) -> (View, Arc<LocalCatalog>) {
     let ingress = (!has_gateways).then(|| "public".to_owned());
     let options = ReadOptions { has_gateways, ingress, ..ReadOptions::default() };
-    let shop = objects(SHOP).into_iter().map(|object| created(&object, ("shop", 1), &options));
-    let catalog = index(shop.chain(others.iter().map(|object| created(object, (namespace, 2), &options)))).catalog();
+    let shop = objects(SHOP).into_iter().map(|object| created(&object, "shop", 1, &options));
+    let catalog = index(shop.chain(others.iter().map(|object| created(object, namespace, 2, &options)))).catalog();
     let site = Site {
         federation: "acme.mesh".parse().expect("valid"),
         cluster: "us".parse().expect("valid"),
@@ -71,12 +71,12 @@ fn view((namespace, others): (&str, &[Value]), has_gateways: bool) -> (View, Arc
 
 /// All state that affects the traffic of `shop`.
 fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
-    let (view, catalog) = view(others, has_gateways);
+    let (view, catalog) = view(others.0, others.1, has_gateways);
     let policies = |target: PolicyTarget<'_>| {
-        let rules: Vec<_> = view.rules_about(target).collect();
+        let rules: Vec<_> = view.access_rules_for(target).collect();
         let (tokens, telemetry): (Vec<_>, Vec<_>) =
-            (view.tokens_about(target).collect(), view.telemetry_about(target).collect());
-        format!("{rules:?} {tokens:?} {telemetry:?} {:?}", view.plugins_about(target))
+            (view.jwt_rules_for(target).collect(), view.telemetry_for(target).collect());
+        format!("{rules:?} {tokens:?} {telemetry:?} {:?}", view.plugins_for(target))
     };
     let workload = "shop/default".parse().expect("valid");
     let at_workload = policies(PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into()));
@@ -136,7 +136,7 @@ fn the_problems_of_one_namespace_hide_none_of_another() {
         let metadata = json!({"name": format!("n{number}")});
         let object =
             json!({"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry", "metadata": metadata, "spec": {}});
-        created(&object, (namespace, 1), &ReadOptions::default())
+        created(&object, namespace, 1, &ReadOptions::default())
     };
     let problems =
         index((0..PROBLEMS_MAX).map(|number| invalid("other", number)).chain([invalid("shop", 0)])).problems();

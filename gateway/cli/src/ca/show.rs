@@ -1,4 +1,4 @@
-//! `isthmus ca status`: the roots of trust, and how far a change of root is.
+//! `isthmus ca show`: the roots of trust, and how far a change of root is.
 
 use std::fmt::Write as _;
 
@@ -12,8 +12,8 @@ use crate::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus ca status
-  isthmus ca status -o json | jq -r '.rotation.clusters[] | select(.done | not) | .name'";
+  isthmus ca show
+  isthmus ca show -o json | jq -r '.rotation.clusters[] | select(.done | not) | .name'";
 
 /// Digits of a key's digest that people see: enough to tell any two roots apart.
 const KEY_DIGITS: usize = 16;
@@ -108,7 +108,7 @@ fn exposed(ca: &Ca) -> String {
     };
     format!(
         "{} can open the root's key, and with it act as any cluster. Name the clusters that may, at least two: \
-         isthmus ca keepers {}",
+         isthmus ca set-keepers {}",
         names(&ca.exposed_to, ", "),
         names(&ca.administrators, " ")
     )

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 /// Polls a future only when it was woken, and not whenever its task is. Use it for a signal that may never come, beside a connection that
 /// is polled for each of its messages: a look at it takes no lock, as one at a timer or a notification does.
-pub(crate) struct Seldom<F> {
+pub(crate) struct OnWake<F> {
     future: Pin<Box<F>>,
     /// The same as the signal's, to compare with.
     task: Waker,
@@ -28,7 +28,7 @@ impl Wake for Signal {
     }
 }
 
-impl<F: Future> Seldom<F> {
+impl<F: Future> OnWake<F> {
     pub(crate) fn new(future: F) -> Self {
         let task = Waker::noop().clone();
         let signal = Signal { is_woken: AtomicBool::new(true), task: Mutex::new(task.clone()) };
@@ -36,7 +36,7 @@ impl<F: Future> Seldom<F> {
     }
 }
 
-impl<F: Future> Future for Seldom<F> {
+impl<F: Future> Future for OnWake<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
@@ -66,7 +66,7 @@ mod tests {
     async fn it_is_polled_at_first_and_when_woken_whatever_task_waits() {
         let (polls, token) = (Cell::new(0), CancellationToken::new());
         let mut cancelled = Box::pin(token.cancelled());
-        let mut signal = Seldom::new(poll_fn(|cx| {
+        let mut signal = OnWake::new(poll_fn(|cx| {
             polls.set(polls.get() + 1);
             cancelled.as_mut().poll(cx)
         }));

@@ -27,7 +27,7 @@ const STREAMS_ASSUMED: usize = 100;
 
 /// Open and idle connections by address. Addresses without connections are removed, which bounds the table.
 #[derive(Default)]
-pub(super) struct Kept(Mutex<BTreeMap<SocketAddr, Host>>);
+pub(super) struct ConnectionPool(Mutex<BTreeMap<SocketAddr, Host>>);
 
 struct Host {
     open: usize,
@@ -69,7 +69,7 @@ impl Shared {
     }
 }
 
-impl Kept {
+impl ConnectionPool {
     fn hosts(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Host>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -160,7 +160,7 @@ impl Kept {
 }
 
 /// Closes idle connections to `address` in time; ends when there are none.
-async fn sweep(kept: Weak<Kept>, address: SocketAddr) {
+async fn sweep(kept: Weak<ConnectionPool>, address: SocketAddr) {
     let mut next = Some(Instant::now() + IDLE_MAX);
     while let Some(at) = next {
         sleep_until(at).await;
@@ -170,7 +170,7 @@ async fn sweep(kept: Weak<Kept>, address: SocketAddr) {
 
 /// Counts an open connection until it is dropped.
 pub(super) struct Slot {
-    kept: Arc<Kept>,
+    kept: Arc<ConnectionPool>,
     address: SocketAddr,
 }
 
@@ -189,7 +189,7 @@ impl Drop for Slot {
 /// Use of a connection after an exchange.
 pub(super) enum Next {
     /// For any client.
-    Shared(Arc<Kept>),
+    Shared(Arc<ConnectionPool>),
     /// For one client.
     Private(Occupied),
     /// None: it closes.
@@ -232,7 +232,7 @@ mod tests {
         ([127, 0, 0, 1], 9080).into()
     }
 
-    fn connection(kept: &Arc<Kept>) -> (Http1, DuplexStream) {
+    fn connection(kept: &Arc<ConnectionPool>) -> (Http1, DuplexStream) {
         let (near, far) = duplex(1 << 10);
         let slot = kept.open(address()).expect("room");
         (Http1 { connection: Connection::new(Box::new(near)), pool: 0, _slot: slot }, far)
@@ -240,7 +240,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn however_often_connections_are_used_one_task_closes_those_that_are_no_longer() {
-        let kept = Arc::new(Kept::default());
+        let kept = Arc::new(ConnectionPool::default());
         let tasks = || Handle::current().metrics().num_alive_tasks();
         let (first, mut far) = connection(&kept);
         assert!(kept.put(address(), first).is_none());
@@ -265,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_that_its_peer_closed_is_not_taken_and_one_beneath_it_is() {
-        let kept = Arc::new(Kept::default());
+        let kept = Arc::new(ConnectionPool::default());
         let ((open, _far), (closed, far)) = (connection(&kept), connection(&kept));
         assert!(kept.put(address(), open).is_none() && kept.put(address(), closed).is_none());
         drop(far);

@@ -1,4 +1,4 @@
-//! `isthmus problems`.
+//! `isthmus problem list`.
 
 use isthmus_api::{Problem, Problems};
 
@@ -6,8 +6,15 @@ use super::table::printable;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus problems
-  isthmus problems -o json | jq -r '.problems[].file' | sort -u";
+  isthmus problem list
+  isthmus problem list -o json | jq -r '.problems[].file' | sort -u";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// List the problems, one a line
+    #[command(after_help = EXAMPLES)]
+    List,
+}
 
 /// Problems as compilers print them, one a line, so that editors can jump to them.
 pub(super) fn table(problems: &Problems) -> String {

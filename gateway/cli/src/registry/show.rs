@@ -1,4 +1,4 @@
-//! `isthmus registry status`.
+//! `isthmus registry show`.
 
 use std::fmt::Write as _;
 
@@ -10,8 +10,8 @@ pub(super) const EXAMPLES: &str = "\
 How far replicas are behind is known to the leader alone: ask its gateway for that.
 
 Examples:
-  isthmus registry status
-  isthmus registry status -o json | jq .quorum_margin";
+  isthmus registry show
+  isthmus registry show -o json | jq .quorum_margin";
 
 pub(super) fn table(view: &RegistryView) -> String {
     let leader = view.leader.as_ref().map_or_else(|| "nobody known".to_owned(), name);

@@ -16,7 +16,7 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::{Action, Matched};
 use isthmus_model::selection::Selection;
 use isthmus_model::view::{Extent, Service};
-use isthmus_wire::observe::{Cause, KnownDestination, KnownService, Probe, Probed};
+use isthmus_wire::observe::{Cause, DryRun, DryRunResult, KnownDestination, KnownService};
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -28,7 +28,7 @@ use super::resolve::{ServiceDestination, service};
 use super::respond::{DENIED, Error};
 use super::route::{self, CalledPort, MatchedHead, RouteMatch};
 use super::{Scope, filter};
-use crate::agent::ProbeRequest;
+use crate::agent::DryRunRequest;
 use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
 use crate::http::replay::Replay;
@@ -38,7 +38,7 @@ use crate::upstream::application::CONNECT_WITHIN;
 /// Services that an operator is shown at most.
 const KNOWN_MAX: usize = 1_000;
 /// The host of a probe between data planes.
-const PROBE_HOST: &str = "probe.isthmus";
+const DRY_RUN_HOST: &str = "probe.isthmus";
 /// How long a probe may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long the machine's resolver may take. Some ask a silent server for longer than anybody waits for a diagnosis.
@@ -48,20 +48,20 @@ const DEPENDS: StatusCode = StatusCode::ACCEPTED;
 
 /// On a request that is a probe.
 #[derive(Clone, Copy)]
-struct IsProbe;
+struct IsDryRun;
 
 impl DataPlane {
     /// Runs the requested probes one after the other, until the sender of requests is dropped. `needs_names`: whether the workload calls services
     /// by addresses that its resolver finds, and not through a proxy.
-    pub async fn answer_probes(&self, mut requests: watch::Receiver<ProbeRequest>, needs_names: bool) {
+    pub async fn answer_dry_runs(&self, mut requests: watch::Receiver<DryRunRequest>, needs_names: bool) {
         while requests.changed().await.is_ok() {
             let request = requests.borrow_and_update().clone();
-            if let Some((probe, answers)) = request {
-                let resolves = needs_names && !probe.is_local && !probe.wants_view;
-                let resolving = async { if resolves { unresolved(&probe.service).await } else { String::new() } };
-                let (probed, unresolved) = tokio::join!(Box::pin(self.probe(&probe)), resolving);
+            if let Some((dry_run, answers)) = request {
+                let resolves = needs_names && !dry_run.is_local && !dry_run.wants_view;
+                let resolving = async { if resolves { unresolved(&dry_run.service).await } else { String::new() } };
+                let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run)), resolving);
                 // The stream that asked may have ended.
-                let _ = answers.try_send(Probed { unresolved, ..probed });
+                let _ = answers.try_send(DryRunResult { unresolved, ..dry_run_result });
             }
         }
     }
@@ -97,50 +97,56 @@ impl DataPlane {
         view.services.values().take(KNOWN_MAX).map(known).collect()
     }
 
-    async fn probe(&self, probe: &Probe) -> Probed {
-        if probe.wants_view {
-            return Probed { number: probe.number, known: self.known_services(), ..Probed::default() };
+    async fn dry_run(&self, dry_run: &DryRun) -> DryRunResult {
+        if dry_run.wants_view {
+            return DryRunResult { number: dry_run.number, known: self.known_services(), ..DryRunResult::default() };
         }
         let (began, mut other) = (Instant::now(), OtherEnd::default());
-        let mut probed = Probed { number: probe.number, ..Probed::default() };
-        match self.send_probe(probe, &mut probed, &mut other).await {
-            Ok(status) => probed.status = u32::from(status.as_u16()),
+        let mut dry_run_result = DryRunResult { number: dry_run.number, ..DryRunResult::default() };
+        match self.send_probe(dry_run, &mut dry_run_result, &mut other).await {
+            Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
             Err(error) => {
-                probed.set_cause(match error.flag {
+                dry_run_result.set_cause(match error.flag {
                     // As released versions refuse a host that their session is not for.
-                    _ if error.reason.contains(PROBE_HOST) => Cause::Unsupported,
+                    _ if error.reason.contains(DRY_RUN_HOST) => Cause::Unsupported,
                     DENIED => Cause::Policy,
                     "NR" | "NC" => Cause::Route,
                     "UH" => Cause::Instance,
                     _ => other.failed_at,
                 });
-                (probed.status, probed.reason) = (u32::from(error.status.as_u16()), error.reason.into_owned());
+                (dry_run_result.status, dry_run_result.reason) =
+                    (u32::from(error.status.as_u16()), error.reason.into_owned());
             }
         }
-        probed.cluster = other.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
-        probed.upstream = other.upstream.map(|upstream| upstream.to_string()).unwrap_or_default();
-        probed.took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        probed
+        dry_run_result.cluster = other.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
+        dry_run_result.upstream = other.upstream.map(|upstream| upstream.to_string()).unwrap_or_default();
+        dry_run_result.took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        dry_run_result
     }
 
-    /// Returns the status that a request gets. Notes in `probed` where its route leads.
-    async fn send_probe(&self, probe: &Probe, probed: &mut Probed, other: &mut OtherEnd) -> Result<StatusCode, Error> {
-        let name: ServiceName = probe.service.parse().map_err(Error::bad_request)?;
-        let port = u16::try_from(probe.port).map_err(Error::bad_request)?;
-        let mut head = head(&name, port, probe)?;
+    /// Returns the status that a request gets. Notes in `dry_run_result` where its route leads.
+    async fn send_probe(
+        &self,
+        dry_run: &DryRun,
+        dry_run_result: &mut DryRunResult,
+        other: &mut OtherEnd,
+    ) -> Result<StatusCode, Error> {
+        let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
+        let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
+        let mut head = head(&name, port, dry_run)?;
         let found = service(self, self.find_service(&name, port).await, &|| name.host(), port)?;
         // A name of the own cluster means its instances.
-        let is_local = probe.is_local || !found.service.federated;
+        let is_local = dry_run.is_local || !found.service.federated;
         let found = if is_local { found.within(Extent::Cluster) } else { found };
         let Some((destination, depends)) = self.follow_route(&found, &mut head).await? else {
             return Ok(StatusCode::OK);
         };
-        probed.backend = format!("{}:{}", destination.service.name, destination.port.port);
+        dry_run_result.backend = format!("{}:{}", destination.service.name, destination.port.port);
         let deadline = Instant::now() + ANSWER_WITHIN;
         let body = Replay::Whole(Bytes::new(), None);
         let request = OwnRequest { head, body, is_http2: false, client: None, deadline };
         let status = request.send_to(self, &destination, other).await?.status();
-        Ok(if depends && !probe.is_sent { DEPENDS } else { status })
+        Ok(if depends && !dry_run.is_sent { DEPENDS } else { status })
     }
 
     /// Where a request goes, changed as its route says, and whether another service decides about it. `None` if a rule responds itself.
@@ -186,33 +192,33 @@ async fn unresolved(service: &str) -> String {
     }
 }
 
-fn head(service: &ServiceName, port: u16, probe: &Probe) -> Result<Request<Received>, Error> {
+fn head(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<Received>, Error> {
     let mut head = Request::new(Received::ended());
-    *head.method_mut() = Method::from_bytes(probe.method.as_bytes()).map_err(Error::bad_request)?;
-    *head.uri_mut() = Uri::from(PathAndQuery::try_from(probe.path.as_str()).map_err(Error::bad_request)?);
+    *head.method_mut() = Method::from_bytes(dry_run.method.as_bytes()).map_err(Error::bad_request)?;
+    *head.uri_mut() = Uri::from(PathAndQuery::try_from(dry_run.path.as_str()).map_err(Error::bad_request)?);
     let host = HeaderValue::try_from(format!("{}:{port}", service.host())).map_err(Error::bad_request)?;
     head.headers_mut().insert(HOST, host);
-    if !probe.is_sent {
-        head.extensions_mut().insert(IsProbe);
+    if !dry_run.is_sent {
+        head.extensions_mut().insert(IsDryRun);
     }
     Ok(head)
 }
 
 /// Whether a request that goes out is a probe.
-pub(super) fn is_probe<B>(request: &Request<B>) -> bool {
-    request.extensions().get::<IsProbe>().is_some()
+pub(super) fn is_dry_run<B>(request: &Request<B>) -> bool {
+    request.extensions().get::<IsDryRun>().is_some()
 }
 
 /// The authority of a probe between data planes, in place of the service's.
 pub(super) fn authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
-    format!("{PROBE_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
+    format!("{DRY_RUN_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
 }
 
 /// Whether a request that arrives is a probe. If so, it gets the authority of the service.
 pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
     let (Scope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else { return Ok(false) };
     // Every request comes by here, and taking an authority apart costs more than this.
-    if !authority.as_str().starts_with(PROBE_HOST) {
+    if !authority.as_str().starts_with(DRY_RUN_HOST) {
         return Ok(false);
     }
     let port = authority.port_u16().unwrap_or_default();

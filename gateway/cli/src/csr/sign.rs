@@ -1,4 +1,4 @@
-//! `isthmus ca sign`: works from files alone, on a machine without a network.
+//! `isthmus csr sign`: works from files alone, on a machine without a network.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Read as _};
@@ -6,23 +6,24 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use isthmus_api::ca_files::{Asking, RequestsFile, Signed, SignedFile};
+use isthmus_api::time;
 use isthmus_config::duration;
 use isthmus_identity::{INTERMEDIATE_LIFETIME, RootAuthority};
 use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::time::UnixMillis;
 
 use super::{failed, gateways, read, write};
-use crate::{CliError, Output, print, tell, time};
+use crate::{CliError, Output, print, tell};
 
 pub(super) const EXAMPLES: &str = "\
-Shows whose keys it is about to certify, and asks. Compare them with `isthmus ca pending` at a
+Shows whose keys it is about to certify, and asks. Compare them with `isthmus csr list` at a
 gateway that you trust: whoever could change the file on its way can put other keys in it.
 Requests for another federation or another root, and requests that are not made with their
 own keys, are refused; then nothing is signed.
 
 Examples:
-  isthmus ca sign --root-dir root --requests requests.json --out signed.json
-  isthmus ca sign --root-dir root --requests requests.json --out signed.json --yes";
+  isthmus csr sign --root-dir root --requests requests.json --out signed.json
+  isthmus csr sign --root-dir root --requests requests.json --out signed.json --yes";
 
 /// What a person may type: `yes` and the end of the line.
 const ANSWER_BYTES_MAX: u64 = 8;
@@ -32,7 +33,7 @@ pub(crate) struct Args {
     /// The directory with root.key and root.crt
     #[arg(long, value_name = "DIR")]
     root_dir: PathBuf,
-    /// What to sign: from `isthmus ca pending --export`, or from `isthmus init`
+    /// What to sign: from `isthmus csr list --out`, or from `isthmus init`
     #[arg(long, value_name = "FILE")]
     requests: PathBuf,
     /// Where to write what was signed
@@ -123,7 +124,7 @@ fn report(args: &Args, signed: &SignedFile, output: Output) -> Result<(), CliErr
             print(&format!("{answer:#}\n"))
         }
         Output::Table => print(&format!(
-            "signed for {}: {out}\nTake it to a gateway of the federation: isthmus ca import {out}\n\
+            "signed for {}: {out}\nTake it to a gateway of the federation: isthmus csr import {out}\n\
              or, for the first gateway: isthmus init --config FILE --signed {out}\n",
             gateways(signed.entries.len())
         )),

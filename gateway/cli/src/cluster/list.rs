@@ -1,17 +1,16 @@
-//! `isthmus clusters`.
+//! `isthmus cluster list`.
 
-use isthmus_api::{Cluster, Clusters, Gateway, Seat};
+use isthmus_api::{Cluster, Clusters, Gateway, Seat, time};
 use isthmus_model::health::Reach;
 
-use super::table::Table;
-use super::time;
+use crate::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus clusters
-  isthmus clusters -o json | jq -r '.clusters[] | select(.reach == \"down\") | .name'";
+  isthmus cluster list
+  isthmus cluster list -o json | jq -r '.clusters[] | select(.reach == \"down\") | .name'";
 
-pub(super) fn table(clusters: &Clusters) -> String {
+pub(crate) fn table(clusters: &Clusters) -> String {
     let mut table =
         Table::new(&["CLUSTER", "LOCALITY", "GATEWAY", "NODE", "EAST-WEST", "REACH", "REGISTRY", "HEARD", "EXPORTS"]);
     for cluster in &clusters.clusters {

@@ -1,14 +1,15 @@
-//! `isthmus ca root`.
+//! `isthmus ca create`.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use isthmus_api::time;
 use isthmus_identity::RootAuthority;
 use isthmus_model::name::FederationDomain;
 use isthmus_model::time::UnixMillis;
 
-use super::failed;
-use crate::{CliError, Output, print, time};
+use crate::csr::failed;
+use crate::{CliError, Output, print};
 
 pub(super) const EXAMPLES: &str = "\
 Makes DIR/root.key (mode 0600) and DIR/root.crt. The key never leaves DIR: keep the directory,
@@ -16,8 +17,8 @@ and a copy of it, away from every network. root.crt is no secret; `isthmus init 
 and `isthmus ca rotate --root offline` need it. An existing root is not replaced.
 
 Examples:
-  isthmus ca root --federation acme.mesh --out root
-  isthmus ca root --federation acme.mesh --out root -o json | jq -r .root";
+  isthmus ca create --federation acme.mesh --out root
+  isthmus ca create --federation acme.mesh --out root -o json | jq -r .root";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

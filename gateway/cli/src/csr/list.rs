@@ -1,13 +1,13 @@
-//! `isthmus ca pending`.
+//! `isthmus csr list`.
 
 use std::path::PathBuf;
 
 use isthmus_api::ca_files::{Asking, RequestsFile};
-use isthmus_api::{CaRequest, CaRequests};
+use isthmus_api::{CaRequest, CaRequests, time};
 
 use super::{gateways, write};
 use crate::table::Table;
-use crate::{Asker, CliError, client, tell, time};
+use crate::{Asker, CliError, client, tell};
 
 pub(super) const EXAMPLES: &str = "\
 Shows gateways that join and gateways that renew; those keep their present certificates until
@@ -15,20 +15,20 @@ these end. With a root that is sealed in the registry, voters sign within second
 is empty.
 
 Examples:
-  isthmus ca pending
-  isthmus ca pending --export requests.json
-  isthmus ca pending -o json | jq '.requests[] | {cluster, waiting_ms, certificates_end}'";
+  isthmus csr list
+  isthmus csr list --out requests.json
+  isthmus csr list -o json | jq '.requests[] | {cluster, waiting_ms, certificates_end}'";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Write what waits into a file, for `isthmus ca sign` on the machine that keeps the root's key
+    /// Write what waits into a file, for `isthmus csr sign` on the machine that keeps the root's key
     #[arg(long, value_name = "FILE")]
-    export: Option<PathBuf>,
+    out: Option<PathBuf>,
 }
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let answer = asker.client.get("/v1/ca/requests").await?;
-    if let Some(path) = &args.export {
+    if let Some(path) = &args.out {
         let waiting: CaRequests = serde_json::from_value(answer.clone()).map_err(|error| client::unreadable(&error))?;
         if !waiting.offline {
             let why = "the root's key is sealed to the voters, which sign by themselves: there is nothing to export";
@@ -40,7 +40,9 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         let who = gateways(waiting.requests.len());
         write(path, &file(waiting))?;
         let shown = path.display();
-        tell(format_args!("requests of {who} in {shown}; where the root's key is: isthmus ca sign --requests {shown}"));
+        tell(format_args!(
+            "requests of {who} in {shown}; where the root's key is: isthmus csr sign --requests {shown}"
+        ));
     }
     asker.print(answer, table)
 }

@@ -32,7 +32,7 @@ struct Entry<T> {
 }
 
 /// Values by their addresses.
-pub(crate) struct Kept<T> {
+pub(crate) struct FetchCache<T> {
     entries: BTreeMap<String, Entry<T>>,
     queue: FairQueue,
     fetches: JoinSet<(String, Result<T, FetchError>)>,
@@ -48,7 +48,7 @@ pub(crate) enum Event {
     Fetched(String, Option<FetchError>),
 }
 
-impl<T: Send + 'static> Kept<T> {
+impl<T: Send + 'static> FetchCache<T> {
     pub(crate) fn new(renewed_every: Option<Duration>) -> Self {
         Self { entries: BTreeMap::new(), queue: FairQueue::new(FETCHES), fetches: JoinSet::new(), renewed_every }
     }
@@ -162,7 +162,7 @@ mod tests {
             let slow = (0..count).map(|number| (&other, format!("slow/{number:02}")));
             slow.chain([&other, &shop].map(|namespace| (namespace, "swift".to_owned()))).collect()
         };
-        let mut kept = Kept::new(None);
+        let mut kept = FetchCache::new(None);
         kept.follow(&named(20));
         let begun = Instant::now();
         let fetch = |address: String| async move {

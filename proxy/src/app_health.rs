@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
-use isthmus_wire::probe::HealthCheckRequest;
-use isthmus_wire::probe::health_check_response::ServingStatus;
-use isthmus_wire::probe::health_client::HealthClient;
+use isthmus_wire::grpc_health::HealthCheckRequest;
+use isthmus_wire::grpc_health::health_check_response::ServingStatus;
+use isthmus_wire::grpc_health::health_client::HealthClient;
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tonic::Status;
@@ -26,7 +26,7 @@ pub const PATH: &str = "/app-health/";
 
 /// A probe as the pod has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Probe {
+pub struct AppHealthCheck {
     /// The application's port.
     pub port: u16,
     /// What to get there over HTTP.
@@ -42,14 +42,14 @@ pub struct Probe {
 
 /// All of a pod, by container and kind.
 #[derive(Clone, Debug, Default)]
-pub struct Probes {
+pub struct AppHealthChecks {
     /// Where the application listens.
     pub application: Option<IpAddr>,
     /// By `<container>/<kind>`.
-    pub by_name: BTreeMap<String, Probe>,
+    pub by_name: BTreeMap<String, AppHealthCheck>,
 }
 
-impl Probes {
+impl AppHealthChecks {
     /// The status of the probe at `path` of the status port. `None` if there is none.
     pub(crate) async fn run(&self, path: &str) -> Option<Result<StatusCode, String>> {
         let probe = self.by_name.get(path.strip_prefix(PATH)?)?;
@@ -57,7 +57,7 @@ impl Probes {
     }
 }
 
-impl Probe {
+impl AppHealthCheck {
     /// Makes the probe. Returns the application's status, or 200 for a connection.
     ///
     /// # Errors
@@ -107,8 +107,8 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use hyper_util::service::TowerToHyperService;
-    use isthmus_wire::probe::HealthCheckResponse;
-    use isthmus_wire::probe::health_server::{Health, HealthServer};
+    use isthmus_wire::grpc_health::HealthCheckResponse;
+    use isthmus_wire::grpc_health::health_server::{Health, HealthServer};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tonic::{Request, Response};
@@ -126,14 +126,14 @@ mod tests {
             stream.write_all(b"HTTP/1.1 503 no\r\ncontent-length: 0\r\n\r\n").await.expect("written");
             String::from_utf8_lossy(&head[..count]).into_owned()
         });
-        let probe = Probe {
+        let probe = AppHealthCheck {
             port: address.port(),
             path: Some("/ready?x=1".to_owned()),
             grpc: None,
             headers: vec![("X-A".into(), "b".into())],
         };
         let by_name = BTreeMap::from([("web/readiness".to_owned(), probe)]);
-        let probes = Probes { application: Some(address.ip()), by_name };
+        let probes = AppHealthChecks { application: Some(address.ip()), by_name };
         assert_eq!(probes.run("/app-health/web/readiness").await, Some(Ok(StatusCode::SERVICE_UNAVAILABLE)));
         let asked = application.await.expect("it ends");
         assert!(asked.starts_with("GET /ready?x=1 HTTP/1.1\r\n") && asked.contains("x-a: b\r\n"), "{asked}");
@@ -166,7 +166,7 @@ mod tests {
             }
         });
         let ask = async |port, service: &str| {
-            let probe = Probe { port, path: None, grpc: Some(service.to_owned()), headers: Vec::new() };
+            let probe = AppHealthCheck { port, path: None, grpc: Some(service.to_owned()), headers: Vec::new() };
             probe.run(([127, 0, 0, 1], port).into()).await
         };
         assert_eq!(ask(port, "shop").await, Ok(StatusCode::OK));

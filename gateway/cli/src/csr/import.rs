@@ -1,13 +1,13 @@
-//! `isthmus ca import`.
+//! `isthmus csr import`.
 
 use std::path::PathBuf;
 
 use isthmus_api::ca_files::{Signed, SignedFile};
-use isthmus_api::{CaIssued, CaRequests};
+use isthmus_api::{CaIssued, CaRequests, time};
 
 use super::{failed, read};
 use crate::table::Table;
-use crate::{Asker, CliError, Output, client, print, tell, time};
+use crate::{Asker, CliError, Output, client, print, tell};
 
 pub(super) const EXAMPLES: &str = "\
 Each certificate is verified against the federation's root and the request that waits for it,
@@ -15,12 +15,12 @@ and then agreed on. Importing a file again changes nothing. Importing needs the 
 (--admin unix:PATH), in a cluster that administers the federation.
 
 Examples:
-  isthmus ca import signed.json
-  isthmus --admin unix:/var/lib/isthmus/admin.sock ca import signed.json";
+  isthmus csr import signed.json
+  isthmus --admin unix:/var/lib/isthmus/admin.sock csr import signed.json";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// What `isthmus ca sign` wrote
+    /// What `isthmus csr sign` wrote
     file: PathBuf,
 }
 

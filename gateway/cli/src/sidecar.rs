@@ -1,39 +1,48 @@
-//! `isthmus proxies`.
+//! `isthmus sidecar list`.
 
 use std::time::SystemTime;
 
-use isthmus_api::{Proxies, Proxy, RunningPlugin, SidecarView, ViewRequest, Views};
+use isthmus_api::{Proxies, Proxy, RunningPlugin, SidecarView, ViewRequest, Views, time};
 use isthmus_model::spiffe::WorkloadName;
 use isthmus_model::time::UnixMillis;
 
 use super::table::Table;
 use super::top::without;
-use super::{Asker, CliError, time};
+use super::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus proxies
-  isthmus proxies shop/reviews
-  isthmus proxies shop/reviews --view
-  isthmus proxies -o json | jq '.proxies[] | select(.silent_for_ms)'";
+  isthmus sidecar list
+  isthmus sidecar list shop/reviews
+  isthmus sidecar show shop/reviews
+  isthmus sidecar list -o json | jq '.proxies[] | select(.silent_for_ms)'";
 
-#[derive(Debug, clap::Args)]
-pub(super) struct Args {
-    /// Only sidecars of this workload: namespace/service-account
-    #[arg(value_name = "WORKLOAD")]
-    workload: Option<WorkloadName>,
-    /// Show what each of these sidecars knows: services, and where their requests go
-    #[arg(long, requires = "workload")]
-    view: bool,
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// List the sidecars of the cluster
+    #[command(after_help = EXAMPLES)]
+    List {
+        /// Only sidecars of this workload: namespace/service-account
+        workload: Option<String>,
+    },
+    /// Show the view of each sidecar of a workload: its services, and where their requests go
+    #[command(after_help = EXAMPLES)]
+    Show {
+        /// The workload: namespace/service-account
+        workload: String,
+    },
 }
 
-pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
-    match &args.workload {
-        Some(workload) if args.view => {
-            let request = ViewRequest { workload: workload.clone() };
+pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::List { workload } => {
+            let workload: Option<WorkloadName> = asker.namespace.qualify_any(workload.as_deref())?;
+            asker.list("/v1/proxies", "proxies", &["workload"], |answer| table(workload.as_ref(), answer)).await
+        }
+        Command::Show { workload } => {
+            let request = ViewRequest { workload: asker.namespace.qualify(&workload)? };
             asker.print(asker.client.post("/v1/view", &request).await?, views)
         }
-        _ => asker.show("/v1/proxies", |answer| table(args, answer)).await,
     }
 }
 
@@ -67,9 +76,9 @@ fn plugin(plugin: &RunningPlugin) -> String {
     format!("{}@{version}{problem}", plugin.name)
 }
 
-fn table(args: &Args, proxies: &Proxies) -> String {
+fn table(workload: Option<&WorkloadName>, proxies: &Proxies) -> String {
     let now = UnixMillis::from(SystemTime::now());
-    let wanted = args.workload.as_ref().map(ToString::to_string);
+    let wanted = workload.map(ToString::to_string);
     let is_wanted = |proxy: &&Proxy| wanted.as_ref().is_none_or(|name| *name == proxy.workload);
     let proxies_wanted: Vec<&Proxy> = proxies.proxies.iter().filter(is_wanted).collect();
     let heading = ["WORKLOAD", "ADDRESS", "VERSION", "GATEWAY", "VIEW", "CERTIFICATE", "PLUG-INS"];

@@ -1,15 +1,15 @@
-//! `isthmus services`.
+//! `isthmus service list`.
 
 use isthmus_api::{Backend, Service, Services};
 use isthmus_model::catalog::AppProtocol;
 use isthmus_model::health::Reach;
 
-use super::table::Table;
+use crate::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus services
-  isthmus services -o json | jq -r '.services[] | select(.federated) | .host'";
+  isthmus service list
+  isthmus service list -o json | jq -r '.services[] | select(.federated) | .host'";
 
 pub(super) fn table(services: &Services) -> String {
     let mut table = Table::new(&["SERVICE", "SCOPE", "VIP", "PORTS", "CLUSTERS (READY/ALL)"]);

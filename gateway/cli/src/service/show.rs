@@ -1,24 +1,24 @@
-//! `isthmus endpoints SVC`.
-
-use std::str::FromStr;
+//! `isthmus service show`.
 
 use isthmus_api::{Destination, Endpoints, Level};
 use isthmus_model::locality::Proximity;
 use isthmus_model::name::ServiceName;
 
-use super::table::Table;
+use crate::CliError;
+use crate::namespace::Namespace;
+use crate::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  isthmus endpoints shop/reviews
-  isthmus endpoints reviews.shop.svc.clusterset.local --port 9080
-  isthmus endpoints shop/reviews -o json | jq '.levels[] | {proximity, share_permille}'";
+  isthmus service show shop/reviews
+  isthmus service show reviews.shop.svc.clusterset.local --port 9080
+  isthmus service show shop/reviews -o json | jq '.levels[] | {proximity, share_permille}'";
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// The service: namespace/name, or its global host name
-    #[arg(value_name = "SVC")]
-    service: ServiceArgument,
+    #[arg(value_name = "SERVICE")]
+    service: String,
     /// The service's port; its first one by default
     #[arg(long)]
     port: Option<u16>,
@@ -26,24 +26,11 @@ pub(super) struct Args {
 
 impl Args {
     /// The route that answers.
-    pub(super) fn path(&self) -> String {
-        let ServiceName { namespace, name } = &self.service.0;
+    pub(super) fn path(&self, namespace: &Namespace) -> Result<String, CliError> {
+        let ServiceName { namespace, name } =
+            ServiceName::from_host(&self.service).map_or_else(|| namespace.qualify(&self.service), Ok)?;
         let query = self.port.map(|port| format!("?port={port}")).unwrap_or_default();
-        format!("/v1/endpoints/{namespace}/{name}{query}")
-    }
-}
-
-#[derive(Clone, Debug)]
-struct ServiceArgument(ServiceName);
-
-impl FromStr for ServiceArgument {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let name = if text.contains('/') { text.parse().ok() } else { ServiceName::from_host(text) };
-        let message =
-            || format!("{text:?} is not a service: write namespace/name or name.namespace.svc.clusterset.local");
-        name.map(Self).ok_or_else(message)
+        Ok(format!("/v1/endpoints/{namespace}/{name}{query}"))
     }
 }
 
@@ -99,14 +86,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_can_be_named_in_two_ways() {
-        for text in ["shop/reviews", "reviews.shop.svc.clusterset.local", "Reviews.shop.svc.clusterset.local."] {
-            let service: ServiceArgument = text.parse().expect("valid");
-            let args = Args { service, port: Some(9080) };
-            assert_eq!(args.path(), "/v1/endpoints/shop/reviews?port=9080");
+    fn a_service_can_be_named_in_three_ways() {
+        let path = |service: &str, namespace: &str| {
+            Args { service: service.to_owned(), port: Some(9080) }.path(&Namespace(namespace.parse().ok())).ok()
+        };
+        for (text, namespace) in [
+            ("shop/reviews", ""),
+            ("shop/reviews", "other"),
+            ("reviews", "shop"),
+            ("reviews.shop.svc.clusterset.local", ""),
+            ("Reviews.shop.svc.clusterset.local.", "other"),
+        ] {
+            assert_eq!(path(text, namespace).as_deref(), Some("/v1/endpoints/shop/reviews?port=9080"));
         }
         for bad in ["reviews", "reviews.shop", "shop/reviews/x", "Shop/reviews", "../x", ""] {
-            assert!(bad.parse::<ServiceArgument>().is_err(), "{bad}");
+            assert_eq!(path(bad, ""), None, "{bad}");
         }
     }
 }

@@ -1,0 +1,211 @@
+//! The commands, and the function that runs each.
+//!
+//! The grammar is `isthmus NOUN VERB [NAME]`, with a singular noun. `list` and `show` read, `create` and `delete` are
+//! opposites, and any other change is taken back by the same command with `--undo`. The tools that kubectl, istioctl
+//! and linkerd have too are single words: `install`, `check`, `top`, `tap`.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use crate::asker::Asker;
+use crate::{
+    CliError, access_log, audit, backup, ca, cluster, completion, config, csr, dashboard, diagnose, explain,
+    export_rule, graph, init, kube, problem, registry, service, setup, sidecar, status, tap, token, top,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Install, change or upgrade the gateways of a Kubernetes cluster
+    #[command(visible_alias = "upgrade", after_help = kube::install::EXAMPLES)]
+    Install(kube::install::Args),
+    /// Find what is wrong with an installation in Kubernetes, or with manifests
+    #[command(after_help = kube::check::EXAMPLES)]
+    Check(kube::check::Args),
+    /// Add sidecars to the workloads of a manifest, where the webhook cannot do it
+    #[command(after_help = kube::inject::EXAMPLES)]
+    Inject(kube::inject::Args),
+    /// Take a Kubernetes cluster out of the federation, and remove its gateways
+    #[command(after_help = kube::uninstall::EXAMPLES)]
+    Uninstall(kube::uninstall::Args),
+    /// Prepare the first gateway of a federation, and choose where the root's key is
+    #[command(after_help = init::EXAMPLES)]
+    Init(init::Args),
+    /// Set up a gateway or a sidecar on this machine, without Kubernetes
+    #[command(after_help = setup::EXAMPLES)]
+    Setup(setup::Args),
+    /// Run a workload's sidecar
+    #[command(after_help = PROXY_EXAMPLES)]
+    Proxy(isthmus_proxy::app::Args),
+    /// Show how the gateway and its federation stand
+    #[command(after_help = status::EXAMPLES)]
+    Status,
+    /// Show who calls whom now: rates, errors and durations
+    #[command(after_help = top::EXAMPLES)]
+    Top(top::Args),
+    /// Show which services depend on which
+    #[command(after_help = graph::EXAMPLES)]
+    Graph(graph::Args),
+    /// Show the requests that a service gets, as they come
+    #[command(after_help = tap::EXAMPLES)]
+    Tap(tap::Args),
+    /// Tell why a workload reaches a service, or does not, and what to do
+    #[command(after_help = explain::EXAMPLES)]
+    Explain(explain::Args),
+    /// Tell where the dashboard is; with --context, show it on this machine
+    #[command(after_help = dashboard::EXAMPLES)]
+    Dashboard(dashboard::Args),
+    /// Write what a bug report needs into a file
+    #[command(after_help = diagnose::EXAMPLES)]
+    Diagnose(diagnose::Args),
+    /// List clusters; drain, fence or promote one, or let it leave
+    #[command(subcommand, after_help = cluster::EXAMPLES)]
+    Cluster(cluster::Command),
+    /// List services, show where their requests go, or offer one without Kubernetes
+    #[command(subcommand, after_help = service::EXAMPLES)]
+    Service(service::Command),
+    /// List the cluster's sidecars, or show their views
+    #[command(subcommand, after_help = sidecar::EXAMPLES)]
+    Sidecar(sidecar::Command),
+    /// List the problems of the cluster's manifests and gateways
+    #[command(subcommand, after_help = problem::EXAMPLES)]
+    Problem(problem::Command),
+    /// Log more of a service's requests for a while
+    #[command(subcommand, after_help = access_log::EXAMPLES)]
+    AccessLog(access_log::Command),
+    /// Create, list and delete the tokens that let clusters join and sidecars attach
+    #[command(subcommand, after_help = token::EXAMPLES)]
+    Token(token::Command),
+    /// Say which clusters may export a namespace or a service
+    #[command(subcommand, after_help = export_rule::EXAMPLES)]
+    ExportRule(export_rule::Command),
+    /// List the changes of membership and trust
+    #[command(after_help = audit::EXAMPLES)]
+    Audit {
+        // Optional, because earlier releases had no verb here.
+        #[command(subcommand)]
+        verb: Option<audit::Command>,
+    },
+    /// Save the registry and the root's key, or restore a federation from them
+    #[command(subcommand, after_help = backup::EXAMPLES)]
+    Backup(backup::Command),
+    /// Show the registry's replicas, or start it again when most of them are lost
+    #[command(subcommand, after_help = registry::EXAMPLES)]
+    Registry(registry::Command),
+    /// Show, create and replace the federation's root of trust
+    #[command(subcommand, after_help = ca::EXAMPLES)]
+    Ca(ca::Command),
+    /// List, sign and import certificate requests, for a root that is offline
+    #[command(subcommand, after_help = csr::EXAMPLES)]
+    Csr(csr::Command),
+    /// Check or show a gateway's configuration file
+    #[command(subcommand, after_help = config::EXAMPLES)]
+    Config(config::Command),
+    /// Print completions for a shell
+    #[command(after_help = completion::EXAMPLES)]
+    Completion {
+        /// The shell
+        shell: completion::Shell,
+    },
+    /// Write the manual's pages for man
+    #[command(after_help = completion::MAN_EXAMPLES)]
+    Man(completion::ManArgs),
+    /// Connect standard input and output with the admin socket, for --context
+    #[command(hide = true)]
+    AdminRelay {
+        /// The gateway's configuration file
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
+}
+
+const PROXY_EXAMPLES: &str = "\
+Examples:
+  isthmus --admin unix:PATH token create --workload shop/reviews --ttl 720h > token
+  printf 'token_file: token\\nworkload_address: 10.0.7.21\\n' > sidecar.yaml
+  isthmus proxy --config sidecar.yaml --check
+  isthmus proxy --config sidecar.yaml
+  curl -x http://10.0.7.21:15001 http://reviews.shop.svc.clusterset.local:9080/";
+
+impl Command {
+    /// Whether the command works on this machine's files, so that `--context` does not apply.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::Init(_)
+                | Self::Setup(_)
+                | Self::Proxy(_)
+                | Self::Backup(backup::Command::Restore(_))
+                | Self::Registry(registry::Command::Recover(_) | registry::Command::Discard(_))
+                | Self::Config(_)
+                | Self::Completion { .. }
+                | Self::Man(_)
+                | Self::AdminRelay { .. }
+        )
+    }
+
+    /// Whether the command names or lists services or workloads, so that `-n` applies.
+    pub(crate) fn takes_namespace(&self) -> bool {
+        match self {
+            Self::Setup(args) => args.takes_namespace(),
+            Self::Token(command) => command.takes_namespace(),
+            Self::ExportRule(command) => command.takes_namespace(),
+            _ => matches!(
+                self,
+                Self::Top(_)
+                    | Self::Graph(_)
+                    | Self::Tap(_)
+                    | Self::Explain(_)
+                    | Self::Service(_)
+                    | Self::Sidecar(_)
+                    | Self::AccessLog(_)
+            ),
+        }
+    }
+
+    /// Runs the command. `context` is the value of `--context`, and `describe` returns all commands of the binary.
+    pub(crate) fn run(
+        self,
+        asker: &Asker,
+        context: Option<&str>,
+        describe: fn() -> clap::Command,
+    ) -> Result<(), CliError> {
+        let output = asker.output;
+        match self {
+            Self::Install(args) => block_on(kube::install::run(context, args)),
+            Self::Check(args) => block_on(kube::check::run(context, output, args)),
+            Self::Inject(args) => block_on(kube::inject::run(&asker.client, &args)),
+            Self::Uninstall(args) => block_on(kube::uninstall::run(context, args)),
+            Self::Init(args) => init::run(&args, output),
+            Self::Setup(args) => block_on(setup::run(asker, args)),
+            Self::Proxy(args) => Ok(isthmus_proxy::app::run(args)?),
+            Self::Status => block_on(asker.show("/v1/status", status::table)),
+            Self::Top(args) => block_on(top::run(asker, &args)),
+            Self::Graph(args) => block_on(graph::run(asker, &args)),
+            Self::Tap(args) => block_on(tap::run(asker, args)),
+            Self::Explain(args) => block_on(explain::run(asker, args)),
+            Self::Dashboard(args) => block_on(dashboard::run(asker, context.is_some(), &args)),
+            Self::Diagnose(args) => block_on(diagnose::run(asker, &args)),
+            Self::Cluster(command) => block_on(cluster::run(asker, command)),
+            Self::Service(command) => block_on(service::run(asker, command)),
+            Self::Sidecar(command) => block_on(sidecar::run(asker, command)),
+            Self::Problem(problem::Command::List) => block_on(asker.show("/v1/problems", problem::table)),
+            Self::AccessLog(access_log::Command::Enable(args)) => block_on(access_log::enable(asker, args)),
+            Self::Token(command) => block_on(token::run(asker, command)),
+            Self::ExportRule(command) => block_on(export_rule::run(asker, command)),
+            Self::Audit { .. } => block_on(asker.show("/v1/audit", audit::table)),
+            Self::Backup(command) => block_on(backup::run(asker, command)),
+            Self::Registry(command) => block_on(registry::run(asker, command)),
+            Self::Ca(command) => block_on(ca::run(asker, command)),
+            Self::Csr(command) => block_on(csr::run(asker, command)),
+            Self::Config(command) => config::run(&command, output),
+            Self::Completion { shell } => completion::run(shell, describe()),
+            Self::Man(args) => completion::write_man(&args, describe()),
+            Self::AdminRelay { config } => block_on(kube::relay_admin(&config)),
+        }
+    }
+}
+
+fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
+}

@@ -1,0 +1,232 @@
+//! `isthmus service create` and `delete`: a service in a few lines, written where the gateway on this machine reads its
+//! manifests.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use isthmus_api::{Problems, Service, Services, Status};
+use isthmus_model::name::{Label, ServiceName};
+use isthmus_sources::{ReadOptions, Severity};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::namespace::Namespace;
+use crate::{Asker, CliError, Output, print, tell};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  # An application on this machine
+  isthmus service create reviews --port 9080 --health /healthz
+  # Two instances with sidecars, and a port for gRPC
+  isthmus service create shop/reviews --port http=9080 --port grpc=9090 --at 10.0.7.21 --at 10.0.7.22 --sidecar
+  # A database, for this cluster only
+  isthmus service create shop/db --port tcp=5432 --at 10.0.7.30 --health tcp --private";
+
+pub(super) const DELETE_EXAMPLES: &str = "\
+Examples:
+  isthmus service delete shop/reviews";
+
+/// How long the gateway may take to read a file.
+const READ_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long the gateway may take to listen on a new address.
+const BOUND_WITHIN: Duration = Duration::from_millis(200);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Its name: namespace/name, or a name in the namespace of -n, or else in `default`
+    #[arg(value_name = "SERVICE")]
+    service: String,
+    /// Its port. Several need names, which can say the protocol: http=9080, grpc=9090, tcp=5432
+    #[arg(long, value_name = "[NAME=]PORT", required = true)]
+    port: Vec<Port>,
+    /// An instance's address. By default, the gateway's own
+    #[arg(long, value_name = "IP")]
+    at: Vec<IpAddr>,
+    /// Check the instances: a path to GET, or tcp for a connection
+    #[arg(long, value_name = "PATH|tcp")]
+    health: Option<String>,
+    /// The instances have sidecars
+    #[arg(long)]
+    sidecar: bool,
+    /// Offer it to this cluster only
+    #[arg(long)]
+    private: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Port(Option<Label>, u16);
+
+impl FromStr for Port {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, number) = text.split_once('=').map_or((None, text), |(name, number)| (Some(name), number));
+        let name = name.map(|name| name.parse().map_err(|error| format!("{error}"))).transpose()?;
+        let number = number.parse().ok().filter(|number| *number > 0);
+        Ok(Self(name, number.ok_or_else(|| format!("{text:?} is no port: write 9080 or http=9080"))?))
+    }
+}
+
+impl Args {
+    /// The manifest, in the short form.
+    fn manifest(&self, service: &ServiceName, own: IpAddr) -> Result<String, CliError> {
+        let ports = match self.port.as_slice() {
+            [Port(None, number)] => format!("port: {number}\n"),
+            ports => {
+                let named = ports.iter().map(|Port(name, number)| Some(format!("{}: {number}", name.as_ref()?)));
+                let named: Option<Vec<String>> = named.collect();
+                let named = named
+                    .ok_or_else(|| CliError::Usage("--port: several ports need names, as in http=9080".to_owned()))?;
+                format!("ports: {{{}}}\n", named.join(", "))
+            }
+        };
+        let instances = if self.at.is_empty() { vec![own] } else { self.at.clone() };
+        let health = self.health.as_ref().map(|health| format!("health: {}\n", json!(health))).unwrap_or_default();
+        let sidecar = if self.sidecar { "sidecar: true\n" } else { "" };
+        let private = if self.private { "export: false\n" } else { "" };
+        Ok(format!("service: {service}\n{ports}instances: {}\n{health}{sidecar}{private}", json!(instances)))
+    }
+}
+
+/// Parses a service's name, whose namespace is `default` unless the name or `-n` has another.
+fn named(namespace: &Namespace, name: &str) -> Result<ServiceName, CliError> {
+    let default = || Label::from_str("default").ok();
+    Namespace(namespace.0.clone().or_else(default)).qualify(name)
+}
+
+/// The file of a service, by the gateway's configuration.
+fn file_of(config: &Value, service: &ServiceName) -> Result<PathBuf, CliError> {
+    let Some(manifests) = config["manifests"].as_str().map(PathBuf::from).filter(|manifests| manifests.is_dir()) else {
+        let text =
+            "the gateway reads no manifests of this machine: run this beside it; on Kubernetes, create a ServiceExport";
+        return Err(CliError::Failed(text.to_owned()));
+    };
+    Ok(manifests.join(format!("{}.{}.service.yaml", service.namespace, service.name)))
+}
+
+pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
+    let service = named(&asker.namespace, &args.service)?;
+    let config = asker.client.get("/v1/config").await?;
+    let file = file_of(&config, &service)?;
+    let control = config["listen"]["control"].as_str().and_then(|address| address.parse::<SocketAddr>().ok());
+    let own =
+        control.ok_or_else(|| CliError::Failed("the gateway does not say its address: give --at".to_owned()))?.ip();
+    let text = args.manifest(&service, own)?;
+    let failed = |error| CliError::Failed(format!("cannot write {}: {error}", file.display()));
+    // The gateway never sees half of it.
+    let draft = file.with_extension("draft");
+    // The gateway runs as another user.
+    let readable = fs::Permissions::from_mode(0o644);
+    fs::write(&draft, text).and_then(|()| fs::set_permissions(&draft, readable)).map_err(failed)?;
+    if let Err(error) = check(&draft, own) {
+        fs::remove_file(&draft).map_err(failed)?;
+        return Err(error);
+    }
+    fs::rename(&draft, &file).map_err(failed)?;
+    let known = wait_until_read(asker, &service, &file.file_name().unwrap_or_default().to_string_lossy()).await?;
+    if let Some(taken) = taken_address(asker, &known).await? {
+        tell(format_args!(
+            "from this machine, calls to the service reach another program, which has port {} of all addresses: let it listen on {own} only",
+            taken.port()
+        ));
+    }
+    let host = known.host;
+    tell_of(asker, &service, &file, &format!("{service} is offered as {host}:{}", args.port[0].1))
+}
+
+pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
+    let service = named(&asker.namespace, name)?;
+    let file = file_of(&asker.client.get("/v1/config").await?, &service)?;
+    fs::remove_file(&file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
+    tell_of(asker, &service, &file, &format!("{service} is withdrawn"))
+}
+
+/// Reads a manifest as the gateway at `own` would, which keeps the last good state of an invalid one.
+fn check(file: &Path, own: IpAddr) -> Result<(), CliError> {
+    let rules = ReadOptions { allow_loopback: own.is_loopback(), ..ReadOptions::default() };
+    let checked = isthmus_sources::check(file, &rules).map_err(|error| CliError::Failed(error.to_string()))?;
+    let wrong = checked.problems.into_iter().find(|problem| problem.severity == Severity::Error);
+    wrong.map_or(Ok(()), |problem| Err(CliError::Usage(problem.reason)))
+}
+
+/// The address of a service that the gateway cannot listen on, because another program has its port.
+async fn taken_address(asker: &Asker, service: &Service) -> Result<Option<SocketAddr>, CliError> {
+    sleep(BOUND_WITHIN).await;
+    let status: Status = read(asker, "/v1/status").await?;
+    let unbound = status.vips.first_unbound.map(|unbound| unbound.address);
+    Ok(unbound.filter(|address| Some(address.ip()) == service.vip))
+}
+
+/// Returns the service once the gateway has it.
+async fn wait_until_read(asker: &Asker, service: &ServiceName, file: &str) -> Result<Service, CliError> {
+    let end = Instant::now() + READ_WITHIN;
+    loop {
+        let problems: Problems = read(asker, "/v1/problems").await?;
+        let mut ours = problems
+            .problems
+            .iter()
+            .filter(|problem| problem.severity == "error")
+            .filter(|problem| problem.file.as_deref().is_some_and(|known| known.ends_with(file)));
+        if let Some(problem) = ours.next() {
+            return Err(CliError::Failed(format!("{file}: {}", problem.reason)));
+        }
+        let services: Services = read(asker, "/v1/services").await?;
+        if let Some(known) = services.services.into_iter().find(|known| known.name == *service) {
+            return Ok(known);
+        }
+        if Instant::now() > end {
+            return Err(CliError::Failed(format!("the gateway has not taken {file} yet: see `isthmus problem list`")));
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+async fn read<T: serde::de::DeserializeOwned>(asker: &Asker, path: &str) -> Result<T, CliError> {
+    serde_json::from_value(asker.client.get(path).await?).map_err(|error| crate::client::unreadable(&error))
+}
+
+fn tell_of(asker: &Asker, service: &ServiceName, file: &Path, text: &str) -> Result<(), CliError> {
+    match asker.output {
+        Output::Json => print(&format!("{:#}\n", json!({"service": service, "file": file}))),
+        Output::Table => print(&format!("{text}\n")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Add {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn written(args: &str) -> Result<String, String> {
+        let args =
+            Add::try_parse_from(["add"].into_iter().chain(args.split(' '))).map_err(|error| error.to_string())?;
+        let service = named(&Namespace::default(), &args.args.service).map_err(|error| error.to_string())?;
+        args.args.manifest(&service, [10, 0, 0, 5].into()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_service_is_a_few_lines() {
+        let expected = "service: default/reviews\nport: 9080\ninstances: [\"10.0.0.5\"]\nhealth: \"/healthz\"\n";
+        assert_eq!(written("reviews --port 9080 --health /healthz").as_deref(), Ok(expected));
+        let expected = "service: shop/db\nports: {tcp: 5432, http: 80}\ninstances: [\"10.0.7.1\",\"fd00::1\"]\nsidecar: true\nexport: false\n";
+        let args = "shop/db --port tcp=5432 --port http=80 --at 10.0.7.1 --at fd00::1 --sidecar --private";
+        assert_eq!(written(args).as_deref(), Ok(expected));
+        for (args, why) in
+            [("reviews --port 0", "no port"), ("reviews --port 1 --port 2", "need names"), ("a/b/c --port 1", "a/b/c")]
+        {
+            assert!(written(args).expect_err(args).contains(why), "{args}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Spellings of earlier releases, which scripts and runbooks still use.
+//!
+//! They are rewritten before the parser sees them. The commands therefore have one spelling each, and `-h`, the shell
+//! completions and the manual show only that one. `--help` also lists the former ones, with their replacements.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use clap::{Arg, ArgAction, Command};
+
+/// Former spellings and their replacements: the words of a command, and at most one flag. The rows apply in order.
+const FORMER: [(&str, &str); 34] = [
+    ("clusters", "cluster list"),
+    ("cluster unfence", "cluster fence --undo"),
+    ("cluster fence --why", "cluster fence --reason"),
+    ("cluster administrator", "cluster promote"),
+    ("cluster promote --remove", "cluster promote --undo"),
+    ("services", "service list"),
+    ("endpoints", "service show"),
+    ("service add", "service create"),
+    ("service remove", "service delete"),
+    ("proxies", "sidecar list"),
+    ("sidecar list --view", "sidecar show"),
+    ("problems", "problem list"),
+    ("log", "access-log enable"),
+    ("token revoke", "token delete"),
+    ("exporters", "export-rule"),
+    ("export-rule set", "export-rule create"),
+    ("export-rule unset", "export-rule delete"),
+    ("restore", "backup restore"),
+    ("backup keygen", "backup create-key"),
+    ("registry status", "registry show"),
+    ("ca status", "ca show"),
+    ("ca root", "ca create"),
+    ("ca rotate --abort", "ca rotate --undo"),
+    ("ca keepers", "ca set-keepers"),
+    ("ca set-keepers --voters", "ca set-keepers --undo"),
+    ("ca pending", "csr list"),
+    ("csr list --export", "csr list --out"),
+    ("ca sign", "csr sign"),
+    ("ca import", "csr import"),
+    ("setup undo", "setup --undo"),
+    ("completions", "completion"),
+    ("install --print", "install --dry-run"),
+    ("upgrade --print", "upgrade --dry-run"),
+    ("setup --print", "setup --dry-run"),
+];
+
+/// The options that may stand before or between the words of a command. Each has a value.
+const GLOBAL: [&str; 6] = ["--admin", "--context", "--output", "-o", "--namespace", "-n"];
+
+/// The words of a command, and one of its flags.
+struct Spelling {
+    words: Vec<&'static str>,
+    flag: Option<&'static str>,
+}
+
+impl Spelling {
+    fn of(text: &'static str) -> Self {
+        let (flags, words): (Vec<_>, Vec<_>) = text.split(' ').partition(|word| word.starts_with("--"));
+        Self { words, flag: flags.first().copied() }
+    }
+}
+
+/// Returns the arguments of a process with the present spelling of their command.
+pub(crate) fn modernize(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    for (former, present) in FORMER {
+        replace(&mut arguments, &Spelling::of(former), &Spelling::of(present));
+    }
+    arguments
+}
+
+/// The positions of the command's words, which are followed by its first arguments.
+fn word_positions(arguments: &[OsString]) -> Vec<usize> {
+    let mut positions = Vec::new();
+    let mut rest = arguments.iter().map(|argument| argument.to_string_lossy()).enumerate().skip(1);
+    while let Some((position, argument)) = rest.next() {
+        if GLOBAL.contains(&&*argument) {
+            rest.next();
+        } else if !argument.starts_with('-') && argument != "help" {
+            positions.push(position);
+        }
+    }
+    positions
+}
+
+fn replace(arguments: &mut Vec<OsString>, former: &Spelling, present: &Spelling) {
+    let positions = word_positions(arguments);
+    let Some(positions) = positions.get(..former.words.len()) else { return };
+    if !positions.iter().zip(&former.words).all(|(position, word)| arguments[*position] == *word) {
+        return;
+    }
+    let mut added = present.words.clone();
+    match former.flag {
+        Some(flag) => {
+            let rest = |argument: &OsString| {
+                let rest = argument.as_encoded_bytes().strip_prefix(flag.as_bytes())?;
+                (rest.is_empty() || rest.starts_with(b"=")).then(|| OsString::from_vec(rest.to_vec()))
+            };
+            let Some((at, value)) = arguments.iter().enumerate().find_map(|(at, one)| Some((at, rest(one)?))) else {
+                return;
+            };
+            if at < positions[positions.len() - 1] {
+                return;
+            }
+            arguments.splice(at..=at, present.flag.map(|flag| OsString::from_iter([flag.into(), value])));
+        }
+        None => added.extend(present.flag),
+    }
+    for position in positions.iter().rev() {
+        arguments.remove(*position);
+    }
+    arguments.splice(positions[0]..positions[0], added.into_iter().map(OsString::from));
+}
+
+/// Adds the former spellings to the help of `command`.
+pub(crate) fn list_in_help(command: Command) -> Command {
+    FORMER.into_iter().fold(command, |command, (former, present)| {
+        let (Spelling { words, flag }, help) = (Spelling::of(former), format!("Former spelling of `{present}`"));
+        match (flag, words.split_last()) {
+            (Some(flag), _) => {
+                let name = flag.trim_start_matches('-');
+                let entry = Arg::new(name).long(name).action(ArgAction::SetTrue).global(true).help(help);
+                within(command, &words, &|command| command.arg(entry.clone().help_heading("Former spellings")))
+            }
+            (None, Some((name, parents))) => {
+                within(command, parents, &|command| command.subcommand(Command::new(*name).about(&help)))
+            }
+            (None, None) => command,
+        }
+    })
+}
+
+/// Changes the subcommand at `path`. An alias is the same command as its target, which has a row of its own.
+fn within(command: Command, path: &[&str], change: &dyn Fn(Command) -> Command) -> Command {
+    let Some((first, rest)) = path.split_first() else { return change(command) };
+    command.mut_subcommands(|one| if one.get_name() == *first { within(one, rest, change) } else { one })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn modern(line: &str) -> String {
+        let arguments = modernize(format!("isthmus {line}").split(' ').map(OsString::from).collect());
+        arguments[1..].join(" ".as_ref()).into_string().expect("text")
+    }
+
+    #[test]
+    fn former_spellings_are_rewritten_among_options() {
+        for (former, present) in [
+            ("--context services -o json services", "--context services -o json service list"),
+            ("-ojson ca --admin unix:a pending --export=a=b", "-ojson csr list --admin unix:a --out=a=b"),
+            ("proxies --view shop/reviews", "sidecar show shop/reviews"),
+            ("cluster administrator --remove us-west", "cluster promote --undo us-west"),
+            ("exporters unset shop", "export-rule delete shop"),
+            ("setup undo --data --print", "setup --undo --data --dry-run"),
+            ("setup sidecar shop/a --print", "setup sidecar shop/a --dry-run"),
+            ("help endpoints", "help service show"),
+        ] {
+            assert_eq!(modern(former), present);
+        }
+    }
+
+    #[test]
+    fn names_and_values_that_look_like_commands_stay() {
+        for line in ["cluster drain clusters", "service create log", "proxy --print-config", "gateway --log services"] {
+            assert_eq!(modern(line), line);
+        }
+    }
+}
