@@ -30,7 +30,7 @@ demo *ARGS:
     cargo build --release -p isthmus -p isthmus-proxy
     target/release/isthmus demo {{ARGS}}
 
-# The simulation from one seed, told as it goes
+# The simulation from one seed, with its events
 sim SEED:
     SIM_SEED={{SEED}} SIM_ALOUD=1 cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
 

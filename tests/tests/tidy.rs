@@ -103,7 +103,8 @@ const FLOORS: [(&str, &[&str]); 3] = [
     (
         "gateway",
         &[
-            "east_west fetch http_server ingress own_identity probe process quotas sidecars vips warnings",
+            "fetch http_server process quotas sidecars warnings",
+"east_west ingress own_identity probe vips",
             "live plugins rotation token_keys",
             "control peers",
             "kube",
@@ -114,7 +115,7 @@ const FLOORS: [(&str, &[&str]); 3] = [
         ],
     ),
 ];
-/// What the sidecar must stay free of: the registry, Kubernetes, and the DNS server.
+/// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
 
 fn root() -> PathBuf {
@@ -233,7 +234,58 @@ fn no_path_of_a_build_machine_is_left() {
     assert_none(&offenders.collect::<Vec<_>>(), "write the path relative to the repository, or leave it out");
 }
 
-/// What `cargo metadata` says about our packages. Without dependencies, so that it needs no network.
+/// The pages of the manual, and those at the root.
+fn pages() -> impl Iterator<Item = PathBuf> {
+    files().into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+}
+
+/// The anchor of a heading, as GitHub makes it.
+fn anchor(heading: &str) -> String {
+    let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+}
+
+#[test]
+fn links_lead_somewhere() {
+    let mut offenders = Vec::new();
+    for page in pages() {
+        let text = read(&page);
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, wanted) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let has_anchor = || read(&target).lines().any(|line| line.starts_with('#') && anchor(line) == wanted);
+            if !target.exists() || !wanted.is_empty() && !has_anchor() {
+                offenders.push(format!("{}: {link}", short(&page)));
+            }
+        }
+    }
+    assert_none(&offenders, "link to the page and heading that have this content");
+}
+
+#[test]
+fn pages_name_source_files_that_exist() {
+    let known: Vec<String> = sources().map(|path| format!("/{}", short(&path))).collect();
+    let offenders = pages().flat_map(|page| {
+        let text = read(&page);
+        let named = text.split('`').filter(|word| word.ends_with(".rs") && !word.contains(' ') && *word != "name.rs");
+        let gone = named.filter(|name| !known.iter().any(|path| path.ends_with(&format!("/{name}"))));
+        gone.map(|name| format!("{}: {name}", short(&page))).collect::<Vec<_>>()
+    });
+    assert_none(&offenders.collect::<Vec<_>>(), "name the file that has this code");
+}
+
+#[test]
+fn documented_messages_exist() {
+    let code: String = sources().filter(|path| !is_test(path)).map(|path| without_tests(&path)).collect();
+    let page = read(&root().join("docs/messages.md"));
+    let messages: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
+    assert!(messages.len() > 50, "the tables were found");
+    let gone = messages.into_iter().filter(|message| !code.contains(message)).map(str::to_owned);
+    assert_none(&gone.collect::<Vec<_>>(), "write the message's present text into docs/messages.md");
+}
+
+/// Our packages, from `cargo metadata`. Without dependencies, so that it needs no network.
 fn packages() -> Vec<Value> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
