@@ -1,6 +1,6 @@
-//! Too much of what each by itself is allowed, on every listener of the data plane that takes HTTP/2: the connection ends or stalls,
-//! little of it reaches the application, memory stays flat, and who was there before is served on. So is what only announces too much.
-//! One test, and a process of its own, because the memory is the process's.
+//! Floods of individually valid frames, on every listener of the data plane that accepts HTTP/2: the connection ends or
+//! stalls, little reaches the application, memory stays flat, and existing clients are still served. The same holds for
+//! messages that only announce an excessive size. One test in its own process, because memory is measured per process.
 
 #![allow(missing_docs, dead_code, unused_imports)] // the modules are those of `data_plane`, and not all of them is used
 
@@ -53,7 +53,7 @@ const MEANWHILE: usize = 10;
 async fn floods_cost_little_and_disturb_nobody() {
     let surfaces = Surfaces::start().await;
     let floods = http2::floods("/", &authority());
-    // What is detected is served as at the ways beside it, but for HTTP/2 within HTTP/2.
+    // Listeners that detect the protocol serve it like their counterparts, except for HTTP/2 within HTTP/2.
     for way in Way::all().filter(|way| !way.detects()) {
         for flood in &floods {
             flooded(&surfaces, way, flood).await;
@@ -151,12 +151,12 @@ async fn announced(surfaces: &Surfaces, way: Way) {
         let before = resident(std::process::id());
         let (status, most) = peak(std::process::id(), call(surfaces, way, message)).await;
         let heard = surfaces.recorder.take();
-        let told = format!("{} at {way:?}: {status}, {heard:?}", message.what);
+        let note = format!("{} at {way:?}: {status}, {heard:?}", message.what);
         let as_it_is = |call: &Request| call.body == message.bytes && call.says(grpc::CONTENT_TYPE);
-        assert!(status == 200 && heard.len() == 1 && heard.iter().all(as_it_is), "{told}");
+        assert!(status == 200 && heard.len() == 1 && heard.iter().all(as_it_is), "{note}");
         let grown = most.saturating_sub(before);
-        assert!(grown < ANNOUNCED_MAX, "{told}: grew by {grown}");
-        assert!(bystander.is_served().await, "{told}: the bystander");
+        assert!(grown < ANNOUNCED_MAX, "{note}: grew by {grown}");
+        assert!(bystander.is_served().await, "{note}: the bystander");
     }
 }
 

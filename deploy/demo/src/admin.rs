@@ -12,7 +12,7 @@ use super::layout::{Cluster, NAMESPACE, Workload, service_name};
 
 /// A join token is used at once.
 const JOIN_TTL: Duration = Duration::from_secs(600);
-/// A workload's token has to last as long as somebody plays with the demo, and then some.
+/// A workload's token must outlast any session with the demo.
 const WORKLOAD_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// One gateway's admin API.
@@ -20,7 +20,7 @@ const WORKLOAD_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(super) struct Admin(AdminClient);
 
 impl Admin {
-    /// That of `cluster`.
+    /// Returns the admin API of `cluster`.
     pub(super) fn of(cluster: &Cluster) -> Self {
         Self(AdminClient::new(AdminAddress::Socket(cluster.config.admin_socket())))
     }
@@ -29,7 +29,7 @@ impl Admin {
         Ok(serde_json::from_value(self.0.get(path).await?)?)
     }
 
-    /// How the gateway and its federation stand.
+    /// Returns the status of the gateway and its federation.
     pub(super) async fn status(&self) -> anyhow::Result<Status> {
         self.read("/v1/status").await
     }
@@ -67,14 +67,14 @@ impl Admin {
     }
 }
 
-/// Who a workload runs as.
+/// Returns the identity that a workload runs as.
 pub(super) fn workload_name(workload: &Workload) -> WorkloadName {
     let ServiceName { name, .. } = service_name(workload.service.name);
     let namespace = NAMESPACE.parse().expect("the bookshop's namespace has a valid name");
     WorkloadName { namespace, service_account: name }
 }
 
-/// The names of the clusters that offer a service, as the gateway that was asked sees it, and that answer.
+/// Returns the reachable clusters that offer a service, as the queried gateway sees them.
 pub(super) fn offering(services: &Services, service: &str) -> Vec<ClusterName> {
     let name = service_name(service);
     let found = services.services.iter().find(|known| known.name == name).filter(|known| known.federated);

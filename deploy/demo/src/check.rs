@@ -19,7 +19,7 @@ use super::{http, start};
 /// How long a change of the federation may take to show: an election and a few health intervals.
 const SETTLED_WITHIN: Duration = Duration::from_secs(20);
 
-/// What a step can use.
+/// The context of a step.
 #[derive(Clone, Copy)]
 struct Check<'a> {
     layout: &'a Layout,
@@ -83,7 +83,7 @@ impl Check<'_> {
         Ok(format!("every gateway lists {clusters} clusters and {voters} voters, {leader} leads"))
     }
 
-    /// HTTP by all three ways; the tree of calls is whole and every callee knows its caller.
+    /// Calls over HTTP by all three paths; the call tree must be complete and every callee must know its caller.
     async fn call(&self) -> anyhow::Result<String> {
         let page = call::through(self.west().config.listen.egress, service("productpage")).await.context("egress")?;
         call::ensure_whole(&page)?;

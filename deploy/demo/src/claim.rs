@@ -12,8 +12,8 @@ use super::layout::{Cluster, Layout};
 /// The host and port of each cluster's block that a demo holds as long as it runs. Nobody talks to it.
 const MARK: (u8, u16) = (254, 15_000);
 
-/// The addresses and the state directory, this process's own as long as this lives: the kernel takes both
-/// locks back whatever becomes of the process.
+/// Exclusive use of the addresses and the state directory until this is dropped. The kernel releases both locks however
+/// the process ends.
 #[derive(Debug)]
 pub(super) struct Claim {
     _marks: Vec<UdpSocket>,
@@ -21,10 +21,10 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Claims everything in `layout`. The state directory exists.
+    /// Claims everything in `layout`. The state directory must exist.
     ///
     /// # Errors
-    /// Who else has it, as far as that can be told.
+    /// When something is in use; the error names the holder if it is known.
     pub(super) fn take(layout: &Layout) -> anyhow::Result<Self> {
         let path = layout.dir.join("demo.lock");
         let directory = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;

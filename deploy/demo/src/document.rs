@@ -1,4 +1,4 @@
-//! `demo.json`: what runs where, for programs. Field names are stable.
+//! `demo.json`: the demo's processes and addresses, for programs. Field names are stable.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -47,10 +47,10 @@ struct WorkloadPart {
     inbound: SocketAddr,
 }
 
-/// Removes what an earlier demo wrote.
+/// Removes the file of an earlier demo.
 ///
 /// # Errors
-/// What the file system said.
+/// The file system's error.
 pub(super) fn remove(layout: &Layout) -> anyhow::Result<()> {
     let path = layout.document();
     match std::fs::remove_file(&path) {
@@ -61,10 +61,10 @@ pub(super) fn remove(layout: &Layout) -> anyhow::Result<()> {
     }
 }
 
-/// Writes `demo.json` in one step: who finds it finds a demo that is ready.
+/// Writes `demo.json` atomically: if the file exists, the demo is ready.
 ///
 /// # Errors
-/// What the file system said.
+/// The file system's error.
 pub(super) fn write(layout: &Layout, fleet: &Fleet, ready: Duration) -> anyhow::Result<()> {
     let document = Document {
         federation: FEDERATION,

@@ -11,17 +11,17 @@ use isthmus_proxy::config::INBOUND_PORT;
 
 use super::layout::{Cluster, Layout, Workload};
 
-/// Secrets lie beside what is not secret: the whole directory is its owner's.
+/// Only the owner may enter the directory, because it holds secrets beside other files.
 pub(super) const DIRECTORY_MODE: u32 = 0o700;
 /// For files with a secret in them.
 const SECRET_MODE: u32 = 0o600;
 /// For all others.
 const FILE_MODE: u32 = 0o644;
 
-/// Writes the files of every cluster. Manifests that are there already stay as they are: they are the user's.
+/// Writes the files of every cluster. Existing manifests are kept: they belong to the user.
 ///
 /// # Errors
-/// What could not be written; or the directory has a demo at other addresses, which its registry remembers.
+/// When a file cannot be written, or the directory holds a demo at other addresses, which its registry remembers.
 pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
     for cluster in &layout.clusters {
         check_addresses(cluster)?;
@@ -42,7 +42,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
     write_file(&layout.dir.join("prometheus.yml"), &scraping(layout), FILE_MODE)
 }
 
-/// What Prometheus needs to scrape every gateway and sidecar.
+/// Returns the Prometheus configuration that scrapes every gateway and sidecar.
 fn scraping(layout: &Layout) -> String {
     let gateways = layout.clusters.iter().map(|cluster| cluster.config.listen.metrics);
     let sidecars = layout.workloads().map(Workload::status);
@@ -53,7 +53,7 @@ fn scraping(layout: &Layout) -> String {
     )
 }
 
-/// Where the manifests of a service of the bookshop are.
+/// Returns the path of a bookshop service's manifests.
 pub(super) fn manifest_file(cluster: &Cluster, service: &str) -> PathBuf {
     cluster.manifests().join(format!("{service}.yaml"))
 }
@@ -106,7 +106,7 @@ pub(super) fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     write_file(path, text, SECRET_MODE)
 }
 
-/// Writes a file in one step: who reads it finds the old text or the new one.
+/// Writes a file atomically: a reader sees either the old text or the new one.
 pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     // Hidden, so that no source takes the draft for a manifest.
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -123,7 +123,7 @@ pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<(
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Writes a file that anyone may read who may enter the directory.
+/// Writes a file that anyone with access to the directory may read.
 pub(super) fn write_public(path: &Path, text: &str) -> anyhow::Result<()> {
     write_file(path, text, FILE_MODE)
 }

@@ -1,4 +1,4 @@
-//! What a person can try next, in commands that work as pasted.
+//! Suggestions for the user to try next, as commands that work when pasted.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -47,15 +47,15 @@ impl Answer {
     }
 }
 
-/// GETs `target` from whoever listens on `dialed`. `target` is a path for an origin, a whole URL for a proxy.
+/// GETs `target` from the server at `dialed`. `target` is a path for an origin, a whole URL for a proxy.
 ///
 /// # Errors
-/// When there is no complete answer in time.
+/// When there is no complete response in time.
 pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow::Result<Answer> {
     let exchange = async {
         let stream = TcpStream::connect(dialed).await.with_context(|| format!("cannot connect to {dialed}"))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // Ends with the exchange; what goes wrong on the connection shows in the answer.
+        // Ends with the exchange; connection errors surface in the response.
         tokio::spawn(connection);
         let request = Request::get(target).header(header::HOST, host).body(Empty::<Bytes>::new())?;
         let response = sender.send_request(request).await.context("no answer")?;

@@ -1,7 +1,7 @@
-//! Where everything of the demo is: which cluster has which workload, and every address and path. Pure.
+//! The demo's layout: the workloads of each cluster, and every address and path. Pure.
 //!
-//! Each cluster has a /24 of loopback addresses and a /16 for virtual ones, so that all ports can be the fixed
-//! ones and an address tells what it belongs to. A service has the same last octet in each cluster.
+//! Each cluster has a /24 of loopback addresses and a /16 for virtual ones, so that all ports can be the fixed ones and
+//! an address identifies its owner. A service has the same last octet in each cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use isthmus_proxy::config::{INBOUND_PORT, OUTBOUND_PORT};
 pub(super) const FEDERATION: &str = "acme.mesh";
 /// The namespace of the bookshop.
 pub(super) const NAMESPACE: &str = "shop";
-/// Where the services of the bookshop serve HTTP.
+/// The HTTP port of the bookshop's services.
 pub(super) const HTTP_PORT: u16 = 9080;
-/// Where `greeter` serves lines over plain TCP.
+/// The port on which `greeter` serves lines over plain TCP.
 pub(super) const GREETER_PORT: u16 = 7000;
-/// Where a sidecar tells whether it is ready.
+/// The port on which a sidecar reports readiness.
 const SIDECAR_STATUS_PORT: u16 = 15_020;
 /// The last octet of a cluster's gateway.
 const GATEWAY_HOST: u8 = 1;
@@ -32,7 +32,7 @@ pub(super) struct Service {
     host: u8,
     /// The port that callers use, which is also the workloads' own.
     pub(super) port: u16,
-    /// Which services it calls.
+    /// The services that it calls.
     pub(super) calls: &'static [&'static str],
     /// Its manifests, a template.
     pub(super) manifests: &'static str,
@@ -135,7 +135,7 @@ pub(super) struct Cluster {
 pub(super) struct Workload {
     /// The cluster that it is in.
     pub(super) cluster: &'static str,
-    /// What it is an instance of.
+    /// The service that it is an instance of.
     pub(super) service: &'static Service,
     /// Its version.
     pub(super) version: &'static str,
@@ -178,7 +178,7 @@ impl Layout {
         self.clusters.iter().filter(move |cluster| cluster.workloads.iter().any(|w| w.service.name == service))
     }
 
-    /// The file that tells programs about the demo.
+    /// Returns the path of the file that describes the demo to programs.
     pub(super) fn document(&self) -> PathBuf {
         self.dir.join("demo.json")
     }
@@ -235,12 +235,12 @@ impl Workload {
         (self.ip, port).into()
     }
 
-    /// Where the application serves what callers want.
+    /// Returns the address of the application's service port.
     pub(super) fn app(&self) -> SocketAddr {
         self.at(self.service.port)
     }
 
-    /// Where the application serves HTTP, which each does.
+    /// Returns the application's HTTP address; every application has one.
     pub(super) fn http(&self) -> SocketAddr {
         self.at(HTTP_PORT)
     }
@@ -250,12 +250,12 @@ impl Workload {
         self.at(OUTBOUND_PORT)
     }
 
-    /// Where the sidecar takes sessions.
+    /// Returns the address on which the sidecar accepts sessions.
     pub(super) fn inbound(&self) -> SocketAddr {
         self.at(INBOUND_PORT)
     }
 
-    /// Where the sidecar tells whether it is ready.
+    /// Returns the address on which the sidecar reports readiness.
     pub(super) fn status(&self) -> SocketAddr {
         self.at(SIDECAR_STATUS_PORT)
     }

@@ -1,9 +1,9 @@
-//! `isthmus demo`: three clusters on this machine, each with its own processes, files and addresses; and `isthmus sample-app`, their
-//! application ([`sample`]).
+//! `isthmus demo`: three clusters on this machine, each with its own processes, files and addresses; and `isthmus
+//! sample-app`, their application ([`sample`]).
 //!
-//! [`layout`] says what is where, [`files`] writes it down, [`programs`] has the command lines, [`start`] brings
-//! everything up in order, and [`processes`] takes it down again. [`check`] is the smoke test. The demo is
-//! made of what an operator has too: the same commands, configuration files, tokens and admin socket.
+//! [`layout`] assigns addresses and paths, [`files`] writes the configuration, [`programs`] has the command lines,
+//! [`start`] starts everything in order, and [`processes`] stops it. [`check`] is the smoke test. The demo uses only an
+//! operator's tools: the same commands, configuration files, tokens and admin socket.
 
 mod admin;
 mod check;
@@ -46,9 +46,9 @@ Examples:
   # A smoke test: join, resolve and call, then stop
   isthmus demo --check";
 
-/// The first third octet: below are addresses that machines use themselves.
+/// The lowest third octet: machines use lower ones themselves.
 const ADDRESS_BLOCK_MIN: i64 = 11;
-/// The last: three clusters have to fit below 255.
+/// The highest third octet: three clusters have to fit below 255.
 const ADDRESS_BLOCK_MAX: i64 = 250;
 
 /// What this crate adds to the command line.
@@ -93,10 +93,10 @@ pub struct Args {
     address_block: u8,
 }
 
-/// Runs the demo until it is told to stop, or until the check is over.
+/// Runs the demo until a signal stops it, or until the check is over.
 ///
 /// # Errors
-/// What kept it from starting, or what failed in the check. No process is left behind either way.
+/// When the start or the check fails. No process is left behind either way.
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut stop = StopSignals::listen()?;
     let programs = Programs::find()?;
@@ -139,7 +139,7 @@ async fn play(layout: &Layout, fleet: &Fleet, programs: &Programs, check: bool) 
     }
 }
 
-/// Starts everything, and tells how long that took.
+/// Starts everything and returns the time that took.
 async fn bring_up(layout: &Layout, fleet: &Fleet, programs: &Programs) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     document::remove(layout)?;

@@ -1,14 +1,14 @@
-//! What the demo says. Unlike `println!`, it does not panic when nobody listens any more: a terminal that
-//! closes must not keep the demo from stopping its processes.
+//! The demo's output. Unlike `println!`, it does not panic when the reader is gone: a closed terminal must not keep the
+//! demo from stopping its processes.
 
 use std::fmt::Display;
 use std::io::Write;
 
 use anyhow::Context;
 
-/// Tells the person what happens, on standard error.
+/// Reports progress on standard error.
 pub(super) fn notice(text: impl Display) {
-    // Who cannot hear it has no use for it.
+    // The error is ignored: there is no reader to report it to.
     let _ = writeln!(std::io::stderr(), "isthmus demo: {text}");
 }
 

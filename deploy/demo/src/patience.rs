@@ -1,4 +1,4 @@
-//! Waiting for a condition of other processes, which can only be watched by asking again.
+//! Polling for a condition of other processes.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::notice::notice;
 
-/// Between two looks. Short against anything that a person notices, long against the cost of a look.
+/// The polling interval: too short for a person to notice, long compared with the cost of a poll.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// After this long, and then again and again, a person wants to know what is being waited for.
+/// The interval at which a pending wait is reported to the user.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Looks until `look` succeeds, and returns what it found.
+/// Polls until `look` succeeds, and returns its result.
 ///
 /// # Errors
-/// When it did not within `deadline`: what was waited for, and why the last look failed.
+/// When `deadline` passes: the awaited condition and the last poll's error.
 pub(super) async fn until<T>(
     deadline: Duration,
     what: &str,

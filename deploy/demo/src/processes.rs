@@ -1,9 +1,9 @@
 //! The demo's processes: started, signalled, restarted, and none left behind.
 //!
-//! Each gets a process group of its own, so that Ctrl-C in a terminal reaches the demo alone, which then stops
-//! them in order. Whoever waits for one of them to end waits on SIGCHLD, not on time.
+//! Each gets a process group of its own, so that Ctrl-C in a terminal reaches the demo alone, which then stops them in
+//! order. Waiting for an exit uses SIGCHLD, not polling.
 //!
-//! Deliberately absent: restarting what died. People kill these processes by hand to see what happens.
+//! Dead processes are deliberately not restarted: people kill them by hand to see what happens.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,10 +22,10 @@ use tokio::time::{Instant, sleep_until};
 
 /// How long processes may take to end after SIGTERM. They drain for two seconds.
 const TERMINATE_WITHIN: Duration = Duration::from_secs(5);
-/// How much of a log is shown of a process that failed.
+/// The number of log lines shown for a failed process.
 const LOG_TAIL_LINES: usize = 8;
 
-/// What a process is for.
+/// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     /// A cluster's gateway.
@@ -36,12 +36,12 @@ pub(super) enum Role {
     Sidecar(&'static str),
 }
 
-/// Which process.
+/// The name of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Name {
     /// The cluster that it belongs to.
     pub(super) cluster: &'static str,
-    /// What it is for.
+    /// The process's role.
     pub(super) role: Role,
 }
 
@@ -56,14 +56,14 @@ impl fmt::Display for Name {
     }
 }
 
-/// How a process is started.
+/// The command that starts a process.
 #[derive(Clone, Debug)]
 pub(super) struct Program {
     /// The executable.
     pub(super) binary: PathBuf,
     /// Its arguments.
     pub(super) args: Vec<OsString>,
-    /// Where its output goes, after what is there already.
+    /// The file that its output is appended to.
     pub(super) log: PathBuf,
 }
 
@@ -85,10 +85,10 @@ pub(super) fn quote(word: &str) -> String {
     }
 }
 
-/// A process that ended by itself, or by a hand that was not the demo's.
+/// A process that exited without the demo stopping it.
 #[derive(Debug)]
 pub(super) struct Death {
-    /// Which one.
+    /// The process's name.
     pub(super) name: Name,
     status: ExitStatus,
     log: PathBuf,
@@ -123,7 +123,7 @@ struct Running {
 }
 
 impl Running {
-    /// `None` once it ended and was waited for, when the number may soon be somebody else's.
+    /// Returns `None` once the process has been reaped, because its id may be reused.
     fn pid(&self) -> Option<Pid> {
         self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
     }
@@ -167,12 +167,12 @@ impl Fleet {
         self.lock().get(&name).and_then(|running| running.child.id())
     }
 
-    /// Waits until a process ends that was not meant to.
+    /// Waits until a process exits unexpectedly.
     ///
     /// # Errors
-    /// When the system cannot tell.
+    /// When the system cannot report process exits.
     pub(super) async fn death(&self) -> anyhow::Result<Death> {
-        // Listens before it looks, so that no end falls between.
+        // Subscribe before checking, so that no exit is missed.
         let mut ends = signal(SignalKind::child()).context("cannot listen for the end of processes")?;
         loop {
             if let Some(death) = self.reap() {
@@ -207,7 +207,7 @@ impl Fleet {
         };
         for process in &stopping {
             process.signal(Signal::TERM);
-            // One that somebody froze has to wake up to end.
+            // A stopped process must be resumed before it can exit.
             process.signal(Signal::CONT);
         }
         for process in &mut stopping {
@@ -218,7 +218,7 @@ impl Fleet {
             }
         }
         for process in &mut stopping {
-            // A killed process ends, and then there is nothing to be said about it.
+            // A killed process exits; its status is of no interest.
             let _ = process.child.wait().await;
         }
     }

@@ -1,4 +1,4 @@
-//! How each of the demo's processes is started: the command lines, and the executables behind them.
+//! The command lines and executables of the demo's processes.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,15 +15,15 @@ const PROXY_BINARY: &str = "isthmus-proxy";
 #[derive(Clone, Debug)]
 pub(super) struct Programs {
     isthmus: PathBuf,
-    /// The small sidecar binary, if it stands beside this one.
+    /// The small sidecar binary, if it is in the same directory as this one.
     proxy: Option<PathBuf>,
 }
 
 impl Programs {
-    /// The running binary, and what stands beside it.
+    /// Finds the running binary, and the sidecar binary beside it.
     ///
     /// # Errors
-    /// When the system does not tell which binary runs.
+    /// When the running binary's path is unavailable.
     pub(super) fn find() -> anyhow::Result<Self> {
         let isthmus = std::env::current_exe().context("cannot tell which binary this is")?;
         let proxy = Some(isthmus.with_file_name(PROXY_BINARY)).filter(|path| path.is_file());

@@ -1,10 +1,10 @@
 //! The sample application: a small bookshop, one service of it per process.
 //!
-//! `productpage` calls `reviews` and `details`, and `reviews` calls `ratings`, as in Istio's Bookinfo. Which
-//! service calls which is told by `--calls`, so one program is all of them. Every answer names the cluster,
-//! the process and the caller's identity, so that one request to `productpage` draws the whole way it took.
+//! `productpage` calls `reviews` and `details`, and `reviews` calls `ratings`, as in Istio's Bookinfo. `--calls` sets a
+//! service's callees, so one program serves as all of them. Every response names the cluster, the process and the
+//! caller's identity, so that one request to `productpage` shows its whole path.
 //!
-//! It knows nothing of Isthmus: it speaks plain HTTP/1.1 to a forward proxy, as any application could.
+//! The application knows nothing of Isthmus: it speaks plain HTTP/1.1 to a forward proxy, as any application could.
 
 mod call;
 mod caller;
@@ -80,21 +80,21 @@ impl SampleApp {
         Ok(Self { args, http, echo })
     }
 
-    /// Where it serves HTTP.
+    /// Returns the HTTP listener's address.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// When the system cannot report it.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.http.local_addr()
     }
 
-    /// Where it serves lines over plain TCP, if it does.
+    /// Returns the address of the TCP echo listener, if there is one.
     #[must_use]
     pub fn echo_addr(&self) -> Option<SocketAddr> {
         self.echo.as_ref().and_then(|echo| echo.local_addr().ok())
     }
 
-    /// Serves until told to stop, and then until open requests are answered.
+    /// Serves until `shutdown` is cancelled, then finishes open requests.
     pub async fn serve(self, shutdown: CancellationToken) {
         let Self { args, http, echo } = self;
         let greeting = format!("hello from {}/{}\n", args.cluster, args.service);

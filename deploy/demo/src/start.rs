@@ -29,7 +29,7 @@ const TOKEN_LIFE_MIN: Duration = Duration::from_secs(24 * 3600);
 /// Starts everything, and returns when it is ready.
 ///
 /// # Errors
-/// What did not get ready.
+/// The part that did not become ready.
 pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Programs) -> anyhow::Result<()> {
     for cluster in &layout.clusters {
         for workload in &cluster.workloads {

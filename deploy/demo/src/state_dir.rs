@@ -1,4 +1,4 @@
-//! The demo's directory: the user's, which stays, or a new one, which goes.
+//! The demo's state directory: either the user's, which is kept, or a temporary one.
 
 use std::fs::DirBuilder;
 use std::io::ErrorKind;
@@ -75,7 +75,7 @@ impl StateDir {
     }
 }
 
-/// Makes a directory that was not there: in a directory for everyone, what is there could be anyone's.
+/// Creates a new directory: an existing one in a world-writable directory could belong to anyone.
 fn fresh() -> anyhow::Result<PathBuf> {
     let name = format!("isthmus-demo-{}", std::process::id());
     let base = std::env::temp_dir();

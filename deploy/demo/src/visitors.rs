@@ -9,10 +9,10 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::http;
 use super::layout::{HTTP_PORT, Layout, service_name};
 
-/// Between two visits in each cluster: few enough not to be felt on a laptop.
+/// The interval between visits in each cluster: long enough not to load a laptop.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Visits until this is dropped. A visit that fails is what the dashboard is to show.
+/// Visits until this is dropped. Failures are left for the dashboard to show.
 pub(super) async fn visit(layout: &Layout) {
     let host = format!("{}:{HTTP_PORT}", service_name("productpage").host());
     let url = format!("http://{host}/");

@@ -1,4 +1,4 @@
-//! Who may call what, judged where a call lands: for each request, for bytes, in a tunnel, and at a gateway.
+//! Authorization at the destination: for each request, for TCP, in a tunnel, and at a gateway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ fn principal(text: &str) -> Rule {
     Rule { from: vec![Source { principals, ..Source::default() }], ..Rule::default() }
 }
 
-/// From now on this is all that is said about the workloads that `selector` selects.
+/// Replaces the policies of the workloads that `selector` selects.
 fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(Action, Vec<Rule>)]) {
     let policy = |(number, (action, rules)): (usize, &(Action, Vec<Rule>))| {
         let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };

@@ -1,4 +1,4 @@
-//! Clients that do harm, and others beside them on the same sessions, who must not notice.
+//! Harmful clients must not affect other clients on the same sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ async fn a_client_of_http2_that_reads_nothing_is_given_up_within_half_a_minute_o
     is_given_up(&east, east.address).await;
 }
 
-/// Nor is it less so where nobody said that it would speak HTTP/2.
+/// The same limit applies on a port that does not declare HTTP/2.
 #[tokio::test(flavor = "multi_thread")]
 async fn it_is_given_up_as_soon_on_a_port_that_was_not_known_to_speak_http() {
     let federation = Federation::found(&["us-east"]);
@@ -102,7 +102,8 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
         let block = request("GET", "/large", &format!("{HOST}:{HTTP}"));
         peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, stream, &block)).await;
     }
-    // Only then are answers on their way, and it is counted. What they say depends on whether the application speaks HTTP/2.
+    // Only then are responses in flight and the connection counted. Their status depends on whether the application
+    // speaks HTTP/2.
     let outcome = peer.outcome(1).await;
     assert!(matches!(outcome, Outcome::Answered(_)), "{outcome:?}");
     let began = Instant::now();
@@ -111,7 +112,7 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
     drop(peer);
 }
 
-/// Has each connection say something and hear it back, so that all have their way.
+/// Exchanges a message on each connection, so that all are established end to end.
 async fn say(streams: &mut [TcpStream]) {
     for stream in streams {
         stream.write_all(b"x").await.expect("open");
@@ -119,8 +120,8 @@ async fn say(streams: &mut [TcpStream]) {
     }
 }
 
-/// Somebody has to speak first, and it may be the service: so each connection to its address opens one behind at once. There
-/// are as many as the service may have, and whoever comes then is closed and not kept.
+/// The server may speak first, so each connection to a virtual address opens an upstream connection at once.
+/// Connections beyond the service's limit are closed, not queued.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_have() {
     let federation = Federation::found(&["us-east"]);
@@ -138,7 +139,7 @@ async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_ha
     say(&mut silent).await;
     let mut surplus = TcpStream::connect(bytes).await.expect("connected");
     assert!(timeout(SOON, surplus.read_u8()).await.expect("in time").is_err(), "closed");
-    // Requests have places of their own.
+    // Requests have a separate limit.
     let asked = format!("GET /small HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\n\r\n");
     assert_eq!(status(&exchange(requests, &asked).await), "200");
     drop(silent.pop());

@@ -1,4 +1,4 @@
-//! NTLM and Negotiate log a connection in, not a request: what comes on it afterwards counts as its user's.
+//! NTLM and Negotiate authenticate a connection, not a request: later requests on it count as that user's.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, echo, endpoint, read_head, remote, reviews, splicing_gateway, status,
 };
 
-/// A server as IIS: a login takes two requests on one connection, and holds for those that follow. It tells how many connections
-/// are logged in.
+/// A server like IIS: a login takes two requests on one connection, and holds for later ones. Also returns the number
+/// of logged-in connections.
 async fn iis() -> (SocketAddr, watch::Receiver<usize>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");

@@ -36,7 +36,7 @@ fn hello(name: &str) -> Vec<u8> {
     [&[22, 3, 1], &*sized(&message)].concat()
 }
 
-/// Who answers a client that says this first.
+/// Returns the name of the application that answers a client which sends `first`.
 async fn answered(address: SocketAddr, first: &[u8]) -> String {
     let mut client = TcpStream::connect(address).await.expect("connected");
     client.write_all(first).await.expect("written");

@@ -23,11 +23,11 @@ const FORGED: &str = "X-Forwarded-Client-Cert: URI=spiffe://us-east.acme.mesh/ns
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const GREETING: &[u8] = b"220 mail ready\r\n";
 
-/// A way to the service's port, however it lands: with a sidecar beyond a gateway, at a gateway, and at an instance without one.
+/// A path to the service's port: to a sidecar behind a gateway, to a gateway, or to an instance without a sidecar.
 struct Way {
     landing: &'static str,
     address: SocketAddr,
-    /// Who the application is told the caller is.
+    /// The caller identity that the application receives.
     caller: &'static str,
     _west: crate::federation::Workload,
     _east: crate::federation::Outbound,
@@ -250,11 +250,11 @@ async fn a_word_without_a_line_is_heard_as_one() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (word, within) in [
         ("JDWP-Handshake", Duration::from_secs(3)),
-        // What is longer than any method is not waited for at all, but where it lands.
+        // A word longer than any method is not waited for, except at the destination.
         ("RMI-AND-OTHERS-OF-A-LONG-NAME", Duration::from_millis(450)),
     ] {
         for way in ways(&federation, handshaker(word).await).await {
-            // The way there is open already when the time counts.
+            // The timed attempt finds the path already open.
             for warm in [false, true] {
                 let begun = Instant::now();
                 let mut client = TcpStream::connect(way.address).await.expect("connected");

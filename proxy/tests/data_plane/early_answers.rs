@@ -11,7 +11,7 @@ use crate::federation::{ANY_PORT, Federation, HOST, HTTP, app, echo, endpoint, r
 
 const TOO_LARGE: &str = "HTTP/1.1 413 Payload Too Large\r\nConnection: close\r\nContent-Length: 10\r\n\r\ntoo large\n";
 
-/// An application that reads no body: it answers every head and closes, which resets who still sends.
+/// An application that reads no body: it answers every head and closes, which resets a client that is still sending.
 async fn hasty_app() -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -97,7 +97,7 @@ async fn a_broken_upload_without_an_answer_is_still_a_failure() {
     assert_eq!(status(&answer), "502", "{answer}");
 }
 
-/// What an application said before it broke off arrives, and then the end.
+/// The partial response of an application that broke off arrives before the connection ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partial_answer_arrives_before_the_reset() {
     const PARTIAL: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n";
@@ -124,7 +124,7 @@ async fn a_partial_answer_arrives_before_the_reset() {
             let head = format!("GET http://{HOST}:{HTTP}/ HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\n\r\n");
             stream.write_all(head.as_bytes()).await.expect("written");
             let mut answer = Vec::new();
-            // It may end by a reset.
+            // The connection may end with a reset.
             let _ = stream.read_to_end(&mut answer).await;
             let answer = String::from_utf8_lossy(&answer);
             assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("hello"), "{answer:?}");

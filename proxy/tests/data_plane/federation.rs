@@ -98,7 +98,7 @@ impl Federation {
         identity.set_credentials(chain, key).expect("credentials");
     }
 
-    /// Who trusts this federation trusts this.
+    /// Returns the federation's trust bundle.
     pub(crate) fn bundle(&self) -> TrustBundle {
         TrustBundle::new(self.domain.clone(), vec![self.root.certificate().to_vec()]).expect("a bundle")
     }
@@ -235,7 +235,7 @@ impl Federation {
             while let Ok((stream, peer)) = listener.accept().await {
                 let (acceptor, plane, shutdown) = (acceptor.clone(), serving.clone(), shutdown.clone());
                 tokio::spawn(async move {
-                    // Whoever fails is nobody else's trouble.
+                    // A failed handshake affects no other connection.
                     if let Ok(tls) = acceptor.accept(stream).await {
                         serve_terminated(tls, plane, peer, shutdown).await;
                     }
@@ -265,7 +265,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// From now on, nobody has said what its ports speak.
+    /// Removes the declared protocols of its ports.
     pub(crate) fn unsay(&self) {
         self.view.send_modify(|view| {
             let services = view.services.values().map(|known| unsaid(Service::clone(known)));
@@ -303,7 +303,7 @@ pub(crate) fn reviews(endpoints: Vec<Endpoint>, remotes: Vec<RemoteBackend>) -> 
     }
 }
 
-/// The same, and nobody said what its ports speak.
+/// Returns `service` without declared protocols.
 pub(crate) fn unsaid(mut service: Service) -> Service {
     service.ports.iter_mut().for_each(|port| port.protocol = AppProtocol::Detect);
     service

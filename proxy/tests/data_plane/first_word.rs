@@ -1,5 +1,5 @@
-//! Sessions at their beginning: what goes out before the far side has said its first word, and what becomes of it when
-//! that word is a refusal, or when it comes from somebody of whom the caller has not heard yet.
+//! The start of a session: data sent before the server's first frame, and its fate when that frame is a refusal or
+//! comes from an identity that the caller does not know yet.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::federation::{
 
 /// The preface and settings of a data plane are shorter than this, and with a request they are longer.
 const REQUEST_LEN_MIN: usize = 100;
-/// Of which the quickest counts: a machine that halts once does not add a round trip to both.
+/// The fastest round counts: a single stall of the machine cannot add a round trip to both.
 const ROUNDS: usize = 2;
 /// Long against all work, so that round trips can be counted on a busy machine.
 const ROUND_TRIP: Duration = Duration::from_millis(400);
@@ -61,18 +61,18 @@ async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept()
     assert!(upload >= 4 * ROUND_TRIP, "{upload:?}");
 }
 
-/// What a far side that serves nobody does with a session, once TLS is done for the client.
+/// The behaviour of a server that serves nobody, after the client has finished the TLS handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Turn {
-    /// It does not know who signed the client's certificate, and says so.
+    /// Rejects the client's certificate as from an unknown issuer.
     Unknown,
-    /// It ends the session in order, when it has looked at who the client is.
+    /// Closes the session cleanly after checking the client's identity.
     Away,
-    /// It ends it without a word, with the request before it.
+    /// Closes the session silently after receiving the request.
     Silent,
-    /// It says nothing, for ever.
+    /// Never sends anything.
     Mute,
-    /// It says that to the request, and no more.
+    /// Answers the request with these bytes and nothing else.
     Saying(&'static [u8]),
 }
 
@@ -87,10 +87,10 @@ impl Turn {
     }
 }
 
-/// HTTP/2 from one that takes nothing: its settings, and that it has not looked at any stream (RFC 9113 §6.8).
+/// The HTTP/2 frames of a server that accepts nothing: SETTINGS, and a GOAWAY with no stream processed (RFC 9113 §6.8).
 const GOING: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
-/// A far side that is who it should be, and serves nobody.
+/// A server with the expected identity that serves nobody.
 pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
     let identity = federation.identity("us-west", SERVICE);
     if let Turn::Unknown = turn {
@@ -107,7 +107,7 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
                 session.shutdown().await.expect("written");
                 continue;
             }
-            // What is said before the request goes out would keep it.
+            // Anything sent earlier would keep the request from going out.
             let mut read = Vec::new();
             while read.len() < REQUEST_LEN_MIN && matches!(session.read_buf(&mut read).await, Ok(1..)) {}
             match turn {
@@ -153,8 +153,8 @@ async fn what_met_a_refusal_is_answered_elsewhere_unless_it_may_have_been_read_a
     }
 }
 
-/// Found by the soak: the other cluster's gateway hands sessions to a new instance before the registry's word of its
-/// identity is with the caller, which turned the instance away and had nowhere else to go.
+/// The other cluster's gateway may pass sessions to a new instance before the caller learns its identity from the
+/// registry. The caller then rejects the instance and has no other destination.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_that_answers_before_it_is_known_is_waited_for() {
     let federation = Federation::found(&["us-east", "us-west"]);

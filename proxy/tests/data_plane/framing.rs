@@ -1,5 +1,5 @@
-//! Messages as they arrive at the application and at the client, byte by byte: framing, trailers, fields, and what becomes of
-//! those that are none.
+//! Messages as they arrive at the application and at the client, byte by byte: framing, trailers, fields, and malformed
+//! messages.
 
 use std::net::SocketAddr;
 
@@ -17,21 +17,21 @@ use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, Outbound, echo, endpoint, exchange, get, remote, reviews, status,
 };
 
-/// An application that tells what it was sent, whole, and answers every request with `answer`.
+/// An application that reports each whole request and answers it with `answer`.
 pub(crate) async fn scripted(answer: &'static str) -> (SocketAddr, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
-    let (told, requests) = mpsc::unbounded_channel();
+    let (report, requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let told = told.clone();
+            let report = report.clone();
             tokio::spawn(async move {
                 let mut text = String::new();
                 while let Ok(byte) = stream.read_u8().await {
                     text.push(char::from(byte));
                     let chunked = text.to_ascii_lowercase().contains("\r\ntransfer-encoding: chunked\r\n");
                     if text.ends_with("\r\n\r\n") && (!chunked || text.contains("\r\n0\r\n")) {
-                        let _ = told.send(std::mem::take(&mut text));
+                        let _ = report.send(std::mem::take(&mut text));
                         stream.write_all(answer.as_bytes()).await.expect("written");
                         if answer.starts_with("HTTP/1.0") {
                             return;
@@ -46,7 +46,8 @@ pub(crate) async fn scripted(answer: &'static str) -> (SocketAddr, mpsc::Unbound
 
 pub(crate) const FINE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
 
-/// One application behind everything that there is: beside a sidecar of another cluster, and as nobody's instance.
+/// Returns clients of one application by both paths: behind a sidecar in another cluster, and as an instance without a
+/// sidecar.
 pub(crate) async fn ways(federation: &Federation, app: SocketAddr) -> [Outbound; 2] {
     let west = federation.workload("us-west", app, echo().await).await;
     let gateway = crate::federation::splicing_gateway(west.address).await;
@@ -113,7 +114,7 @@ async fn what_an_application_must_not_answer_reaches_no_client() {
     for (answer, expected, body) in [
         ("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n", "502", "not asked"),
         ("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", "502", "coding"),
-        // The length beside the coding is none.
+        // `Content-Length` is ignored beside `Transfer-Encoding`.
         (
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\n\r\n",
             "200",

@@ -1,4 +1,4 @@
-//! What hostile and broken peers send to the data plane's listeners, and that good traffic goes on.
+//! Hostile and broken input to the data plane's listeners must not disturb good traffic.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
-//! What hostile and broken peers send, on every listener of the data plane that it can reach (`surfaces`). Each time it is refused
-//! or comes to nothing that can be read in two ways, the application behind hears nothing that it must not, and who was there
-//! before is served on.
+//! Hostile and broken input, on every listener of the data plane that it can reach (`surfaces`). Each input is refused
+//! or forwarded unambiguously, the application receives nothing that it must not, and existing clients are still
+//! served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::surfaces::{BALANCERS_HEADER, BYSTANDER, Bystander, CLIENTS, SESSIONS,
 
 /// A connection that is refused is closed by then.
 const CLOSED_WITHIN: Duration = Duration::from_secs(10);
-/// More than a server takes for a head: what it does not read, it closes upon, and its answer may be lost.
+/// More than a server accepts as a head: it closes with data unread, so its response may be lost.
 const TOO_LARGE: usize = 64 * 1024;
 
 /// Writes everything and reads to the end of the connection.
@@ -54,7 +54,7 @@ fn is_target(way: Way, got: &[u8], sent: &[u8]) -> bool {
     got == sent.as_bytes() || (way.is_edge() && canonical.is_ok_and(|canonical| canonical.as_bytes() == got))
 }
 
-/// What came to the application, without the bystanders'.
+/// Returns the requests that reached the application, except the bystanders'.
 fn heard(surfaces: &Surfaces) -> Vec<Request> {
     let mut heard = surfaces.recorder.take();
     // One that knows HTTP/2 would have taken its preface for a beginning only.
@@ -68,7 +68,7 @@ fn is_safe(safe: Safe, way: Way, status: u16, heard: &[Request]) -> bool {
     let refused = matches!(status, 400 | 405 | 414 | 431 | 501);
     let own_host =
         |request: &Request| ["", "."].iter().any(|dot| request.says(&format!("\r\nhost: {HOST}{dot}:{HTTP}\r\n")));
-    // What is passed on is written anew: nobody behind has two lengths to choose from.
+    // Forwarded requests are re-encoded, so no upstream sees two lengths.
     let is_framed = |request: &Request| request.count("content-length:") + request.count("transfer-encoding:") <= 1;
     if !heard.iter().all(is_framed) {
         return false;
@@ -77,9 +77,9 @@ fn is_safe(safe: Safe, way: Way, status: u16, heard: &[Request]) -> bool {
         Safe::Refused | Safe::Broken => refused && heard.is_empty(),
         Safe::Elsewhere if way.is_session() => status == 421 && heard.is_empty(),
         Safe::Elsewhere => match heard {
-            // What has been opened for one service already takes no CONNECT at all, and says so.
+            // A connection that is already bound to one service refuses every CONNECT.
             [] => matches!(status, 403 | 404 | 421) || (refused && way.takes_no_connect()),
-            // The address says what it is for, whatever the client calls it.
+            // The address determines the service, whatever host the client names.
             [_] => way.is_scoped() && status == 200,
             _ => false,
         },
@@ -103,23 +103,23 @@ fn is_safe(safe: Safe, way: Way, status: u16, heard: &[Request]) -> bool {
 
 async fn replay_http1(surfaces: &Surfaces, way: Way, cases: &[http1::Case]) {
     let mut bystander = surfaces.bystander(way).await;
-    // What does not begin with a request line passes as bytes where the port declares no protocol.
+    // Input without a request line passes as bytes if the port declares no protocol.
     let passes = |case: &&http1::Case| way.detects() && protocol(&case.bytes) != Some(Protocol::Http1);
     for http1::Case { row, what, bytes, safe } in cases.iter().filter(|case| !passes(case)) {
         let answer = exchange(surfaces, way, bytes, what).await;
         let heard = heard(surfaces);
-        let told = format!(
+        let note = format!(
             "row {row}, {what} at {way:?}: {answer}\n{heard:?}\n{:?}",
             bytes.get(..200.min(bytes.len())).map(|start| start.escape_ascii().to_string())
         );
-        assert!(heard.iter().all(|request| !request.says(HIDDEN)), "what was hidden came out: {told}");
-        assert!(answer.matches("HTTP/1.").count() <= 1, "more than one answer: {told}");
+        assert!(heard.iter().all(|request| !request.says(HIDDEN)), "what was hidden came out: {note}");
+        assert!(answer.matches("HTTP/1.").count() <= 1, "more than one answer: {note}");
         let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
         match status {
-            Some(status) => assert!(is_safe(*safe, way, status, &heard), "{told}"),
-            None => assert!(heard.is_empty() && bytes.len() > TOO_LARGE, "closed without a word: {told}"),
+            Some(status) => assert!(is_safe(*safe, way, status, &heard), "{note}"),
+            None => assert!(heard.is_empty() && bytes.len() > TOO_LARGE, "closed without a word: {note}"),
         }
-        assert!(bystander.is_served().await, "the bystander: {told}");
+        assert!(bystander.is_served().await, "the bystander: {note}");
     }
 }
 
@@ -149,7 +149,7 @@ async fn requests_of_http1_for_somebody_else() {
     }
 }
 
-/// What a load balancer says comes first, whole and once; and who may not say it is not believed.
+/// A load balancer's PROXY header must come first, whole and once; other senders are not trusted with one.
 #[tokio::test(flavor = "multi_thread")]
 async fn whose_a_connection_is_a_load_balancer_has_to_say_and_nobody_else_may() {
     let surfaces = Surfaces::start().await;
@@ -170,7 +170,7 @@ async fn whose_a_connection_is_a_load_balancer_has_to_say_and_nobody_else_may() 
         (BALANCERS_HEADER.to_vec(), "192.0.2.7"),
         (version_2(1), "192.0.2.7"),
         (b"PROXY TCP6 2001:db8::7 2001:db8::1 40000 80\r\n".to_vec(), "2001:db8::7"),
-        // What it opens for itself, to see whether it is answered.
+        // The load balancer's own health checks.
         (version_2(0), "127.0.0.1"),
         (b"PROXY UNKNOWN\r\n".to_vec(), "127.0.0.1"),
     ] {
@@ -199,7 +199,7 @@ async fn whose_a_connection_is_a_load_balancer_has_to_say_and_nobody_else_may() 
     }
 }
 
-/// How the frames of a stream come.
+/// The timing of a stream's frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     AtOnce,
@@ -207,7 +207,7 @@ enum Sent {
     LastLater,
 }
 
-/// What became of a case.
+/// The result of a case.
 struct Seen {
     outcome: Outcome,
     heard: Vec<Request>,
@@ -244,22 +244,22 @@ async fn replay_http2(surfaces: &Surfaces, way: Way, cases: &[http2::Case], sent
             }
         }
         let Seen { outcome, heard, is_served } = seen;
-        // A port of which nobody said what it speaks gets what its client speaks, and the application does not speak HTTP/2.
+        // A port without a declared protocol gets the client's protocol, and the application does not speak HTTP/2.
         let unspoken = way.detects() && (!split_last(frames).0.is_empty() || *safe != Safe::Refused);
-        let told = format!("row {row}, {what} at {way:?}, {sent:?}: {outcome:?}\n{heard:?}\n{}", frames.escape_ascii());
-        assert!(!heard.iter().any(hears_of_it), "what was hidden came out: {told}");
-        assert_ne!(outcome, Outcome::Silence, "{told}");
+        let note = format!("row {row}, {what} at {way:?}, {sent:?}: {outcome:?}\n{heard:?}\n{}", frames.escape_ascii());
+        assert!(!heard.iter().any(hears_of_it), "what was hidden came out: {note}");
+        assert_ne!(outcome, Outcome::Silence, "{note}");
         match outcome {
             // 503 if it closed the connection before the request was written.
-            Outcome::Answered(502 | 503) if unspoken => assert!(heard.is_empty(), "{told}"),
-            Outcome::Answered(status) => assert!(is_safe(*safe, way, status, &heard), "{told}"),
+            Outcome::Answered(502 | 503) if unspoken => assert!(heard.is_empty(), "{note}"),
+            Outcome::Answered(status) => assert!(is_safe(*safe, way, status, &heard), "{note}"),
             Outcome::GoAway(reason) | Outcome::Reset(reason) => {
                 let because = [PROTOCOL_ERROR, COMPRESSION_ERROR, ENHANCE_YOUR_CALM].contains(&reason);
-                assert!(because && (heard.is_empty() || *safe == Safe::Once), "{told}");
+                assert!(because && (heard.is_empty() || *safe == Safe::Once), "{note}");
             }
-            Outcome::Closed | Outcome::Silence => assert!(heard.is_empty(), "{told}"),
+            Outcome::Closed | Outcome::Silence => assert!(heard.is_empty(), "{note}"),
         }
-        assert!(is_served, "the bystander: {told}");
+        assert!(is_served, "the bystander: {note}");
     }
 }
 
@@ -280,7 +280,7 @@ async fn bodies_of_http2_that_are_not_what_was_announced() {
             replay_http2(&surfaces, way, &http2::bodies(&authority()), sent).await;
         }
     }
-    // Those that are in order arrive: what is missed above was looked for where it would be.
+    // Valid bodies arrive, which shows that the checks above look in the right place.
     for way in Way::all().filter(|way| !way.detects()) {
         let mut peer = surfaces.peer(way).await;
         peer.send(&http2::with_trailers(&authority(), "x-late", &field("x-late", b"1"))).await;
@@ -291,7 +291,7 @@ async fn bodies_of_http2_that_are_not_what_was_announced() {
     }
 }
 
-/// Row 2: what is sent before a tunnel is open is held, and passed on when it is; when it is not opened, it comes to nothing.
+/// Row 2: data sent before a tunnel opens is held, then forwarded if it opens and discarded if it does not.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_before_a_tunnel_is_open_is_held() {
     let surfaces = Surfaces::start().await;
@@ -308,19 +308,19 @@ async fn what_comes_before_a_tunnel_is_open_is_held() {
             timeout(CLOSED_WITHIN, stream.read_to_end(&mut answer)).await.expect("in time").expect("an end");
             let answer = String::from_utf8_lossy(&answer);
             let (head, rest) = answer.split_once("\r\n\r\n").expect("an answer");
-            let told = format!("port {port} at {way:?}: {answer}");
+            let note = format!("port {port} at {way:?}: {answer}");
             match port {
-                HTTP => assert!(status(head) == "200" && rest.starts_with("HTTP/1.1 200 "), "{told}"),
+                HTTP => assert!(status(head) == "200" && rest.starts_with("HTTP/1.1 200 "), "{note}"),
                 // Echoed, as bytes.
-                TCP => assert!(status(head) == "200" && rest == get, "{told}"),
-                _ => assert!(status(head) == "404" && !rest.contains("HTTP/1."), "{told}"),
+                TCP => assert!(status(head) == "200" && rest == get, "{note}"),
+                _ => assert!(status(head) == "404" && !rest.contains("HTTP/1."), "{note}"),
             }
-            assert_eq!(heard(&surfaces).len(), requests, "{told}");
+            assert_eq!(heard(&surfaces).len(), requests, "{note}");
         }
     }
 }
 
-/// Row 12: a session is for the service that its name says, and for who has a certificate of the federation.
+/// Row 12: a session is only for the service in its server name, and for clients with a certificate of the federation.
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_and_the_misdirected_get_no_session() {
     let surfaces = Surfaces::start().await;
@@ -346,7 +346,7 @@ async fn strangers_and_the_misdirected_get_no_session() {
     }
 }
 
-/// Row 14: what a session was opened with does not count for longer than it holds.
+/// Row 14: the authorization that opened a session counts only while it remains valid.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_request_of_a_session_is_authorized_again() {
     let surfaces = Surfaces::start().await;

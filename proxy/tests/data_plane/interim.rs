@@ -1,4 +1,4 @@
-//! What applications say before their response: hints, and whether they want a request's body.
+//! Interim responses: early hints and `100 Continue`.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::federation::{ANY_PORT, Federation, endpoint, get, reviews, status};
 
-/// What the application takes on one connection.
+/// The application's limit of concurrent streams per connection.
 const STREAMS: u32 = 20;
 const SOON: Duration = Duration::from_secs(10);
 

@@ -243,7 +243,7 @@ async fn headers_are_changed_behind_what_the_client_has_a_say_in() {
     assert!(body.contains("x-version: 2") && body.contains("x-more: b"), "{body}");
     assert!(!body.contains("x-more: a") && !body.contains("secret") && !body.contains("isthmus"), "{body}");
     assert!(body.contains(&format!("host: {HOST}:{HTTP}")), "{body}");
-    // What the mesh says itself is not the application's.
+    // Responses that the mesh generates are not the application's.
     let response_headers = HeaderChange { set: vec![field("x-route", "1")], ..Default::default() };
     route(&client, vec![Rule { response_headers, ..rule(below("/"), to(&[("shop/nobody", 1)])) }]);
     let response = get(client.address, "/", "").await;

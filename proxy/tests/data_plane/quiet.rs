@@ -1,4 +1,4 @@
-//! Requests from outside on which nothing moves any more: they hold nothing for long, whoever answers pings.
+//! Idle requests from external clients release their resources soon, even if the peer answers pings.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::federation::{ANY_PORT, Federation, echo, endpoint, read_head, reviews, status};
 
 const HOST: &str = "www.example.com";
-/// How long nothing may move here.
+/// The idle timeout in these tests.
 const QUIET: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(10);
 /// More than any buffer on the way.
@@ -101,7 +101,7 @@ impl Edge {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_http2_the_stream_ends_and_the_connection_stays() {
     let mut edge = edge().await;
-    // What is small is read before it is sent.
+    // A small body is buffered before it is sent.
     for (path, length, expected) in [("/", "1000000", 408), ("/", "1000", 408), ("/silent", "", 504)] {
         let mut peer = Peer::open(edge.connect().await).await;
         let method = if length.is_empty() { "GET" } else { "POST" };

@@ -1,4 +1,4 @@
-//! Policies about what only requests have: tokens, and services that decide about them.
+//! Policies that apply only to requests: tokens and external authorization.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -291,7 +291,7 @@ async fn a_service_decides_by_http() {
     }
 }
 
-/// Admits requests, and tells the application how much of their bodies it got.
+/// Admits requests, and reports to the application how much of their bodies it got.
 async fn body_checker() -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -301,8 +301,8 @@ async fn body_checker() -> SocketAddr {
             let field = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).expect("a field").to_owned();
             let mut body = vec![0; field("content-length: ").parse().expect("a number")];
             stream.read_exact(&mut body).await.expect("a body");
-            let told = format!("{}-{}", String::from_utf8_lossy(&body), field("x-envoy-auth-partial-body: "));
-            let answer = format!("HTTP/1.1 200 OK\r\nX-Body: {told}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let echoed = format!("{}-{}", String::from_utf8_lossy(&body), field("x-envoy-auth-partial-body: "));
+            let answer = format!("HTTP/1.1 200 OK\r\nX-Body: {echoed}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             let _ = stream.write_all(answer.as_bytes()).await;
         }
     });
@@ -324,8 +324,8 @@ async fn a_service_gets_the_start_of_a_body_and_the_application_all_of_it() {
         decides(&west, checker, Arc::new(authorizer));
         let answer = request(east, "POST", "/", "", body).await;
         match expected {
-            Ok(told) => {
-                assert!(answer.contains(&format!("x-body: {told}\r\n")) && answer.ends_with(body), "{answer}");
+            Ok(echoed) => {
+                assert!(answer.contains(&format!("x-body: {echoed}\r\n")) && answer.ends_with(body), "{answer}");
             }
             Err(refused) => assert_eq!(status(&answer), refused, "{answer}"),
         }

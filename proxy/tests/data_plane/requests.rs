@@ -1,4 +1,4 @@
-//! A request's whole way in one process: client → outbound → gateway → inbound → application.
+//! A request's whole path in one process: client → outbound → gateway → inbound → application.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -62,7 +62,7 @@ async fn connect_carries_tcp_with_half_close() {
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
 
     let mut stream = TcpStream::connect(east.address).await.expect("connected");
-    // What comes right behind CONNECT is held until the way is open.
+    // Data right after CONNECT is held until the tunnel is open.
     let opening = format!("CONNECT {HOST}:{TCP} HTTP/1.1\r\nHost: {HOST}:{TCP}\r\n\r\nearly ");
     stream.write_all(opening.as_bytes()).await.expect("written");
     let head = read_head(&mut stream).await;
@@ -223,7 +223,7 @@ async fn whoever_may_not_answer_for_the_service_gets_no_request() {
     assert_eq!(east.plane.metrics().tunnels.get(), 0);
 }
 
-/// An application that reads the first `broken` requests and closes without a word. It tells how many it got.
+/// An application that reads the first `broken` requests and closes without a response. Also returns its request count.
 async fn stumbling_app(broken: usize) -> (std::net::SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind(crate::federation::ANY_PORT).await.expect("bound");
     let (address, seen) = (listener.local_addr().expect("bound"), Arc::new(AtomicUsize::new(0)));
@@ -259,7 +259,7 @@ async fn an_only_instance_that_stumbles_is_asked_again_what_may_be_asked_twice()
     assert_eq!(status(&get(east.address, "/").await), "502");
     assert_eq!(seen.iter().map(|seen| seen.load(Ordering::SeqCst)).sum::<usize>(), 2);
     assert_eq!(east.plane.metrics().ejections.get_or_create(&labels).get(), 0);
-    // It saw the request, and then was gone: what is told is the former.
+    // The application saw the request and then disappeared: the first failure is the one reported.
     let listener = TcpListener::bind(crate::federation::ANY_PORT).await.expect("bound");
     let app = listener.local_addr().expect("bound");
     tokio::spawn(async move {
@@ -270,7 +270,7 @@ async fn an_only_instance_that_stumbles_is_asked_again_what_may_be_asked_twice()
     let east = federation.outbound("us-east", reviews(vec![endpoint("shop/legacy", app, app, None)], vec![])).await;
     let response = get(east.address, "/").await;
     assert_eq!(status(&response), "502", "{response}");
-    // Nobody saw it: that is so for every method.
+    // No application saw the request, whatever the method.
     let dead = dead().await;
     let east = federation.outbound("us-east", reviews(vec![endpoint("shop/legacy", dead, dead, None)], vec![])).await;
     let response = request(east.address, "POST", "/", "", "").await;
@@ -398,7 +398,7 @@ async fn a_session_that_is_over_costs_no_request_when_there_is_a_newer_certifica
     only.plane.identity().set_trust(next.bundle());
     let response = get(east.address, "/").await;
     assert_eq!(status(&response), "200", "{response}");
-    // Back again for TCP, which takes a way of its own.
+    // Switch back for TCP, which takes a separate code path.
     federation.certify(east.plane.identity(), "us-east", "shop/productpage");
     only.plane.identity().set_trust(federation.bundle());
     let connect = format!("CONNECT {HOST}:{TCP} HTTP/1.1\r\nHost: {HOST}:{TCP}\r\n\r\n");

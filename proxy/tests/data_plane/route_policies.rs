@@ -1,4 +1,4 @@
-//! What a route does besides choosing a backend: retries, timeouts of attempts, CORS, another host, headers for one backend.
+//! Route features besides choosing a backend: retries, per-attempt timeouts, CORS, host rewrites, per-backend headers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -100,7 +100,7 @@ async fn an_application_gets_the_host_and_the_headers_that_its_route_says() {
 async fn greeted() -> (SocketAddr, mpsc::Receiver<String>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
-    let (tell, told) = mpsc::channel(8);
+    let (sink, seen) = mpsc::channel(8);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request = Vec::new();
@@ -108,10 +108,10 @@ async fn greeted() -> (SocketAddr, mpsc::Receiver<String>) {
             {
             }
             let _ = stream.write_all(b"HTTP/1.1 500 No\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").await;
-            let _ = tell.send(String::from_utf8_lossy(&request).into_owned()).await;
+            let _ = sink.send(String::from_utf8_lossy(&request).into_owned()).await;
         }
     });
-    (address, told)
+    (address, seen)
 }
 
 #[tokio::test(flavor = "multi_thread")]

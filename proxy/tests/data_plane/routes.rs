@@ -1,4 +1,4 @@
-//! What routes for clients from outside come to: where they lead, and where they do not.
+//! Routes for external clients: their destinations and their errors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ async fn a_backend_that_is_none_is_500_and_one_without_instances_503() {
             let answer = get(ingress, "a", path).await;
             assert_eq!(status(&answer), expected, "{path}: {answer}");
         }
-        // What would have gone to the wrong one.
+        // The share of requests for the invalid backend.
         let mut halves = Vec::new();
         for _ in 0..40 {
             halves.push(status(&get(ingress, "a", "/half").await).to_owned());

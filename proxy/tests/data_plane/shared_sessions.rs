@@ -251,7 +251,7 @@ async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
     assert!(began.elapsed() < SOON);
 }
 
-/// Where there is another region, requests that may be repeated go there meanwhile.
+/// If there is another region, repeatable requests fail over to it meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_leave_a_gateway_that_stands_still() {
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
@@ -263,7 +263,7 @@ async fn requests_leave_a_gateway_that_stands_still() {
     let east = federation.outbound("us-east", reviews(vec![], offers)).await;
     let answer = crate::federation::get(east.address, "/").await;
     assert!(answer.contains("\r\n\r\nwest|"), "{answer}");
-    // It is on its way when nothing moves any more.
+    // This request is in flight when the gateway freezes.
     let slow = tokio::spawn(async move { crate::federation::get(east.address, "/slow").await });
     sleep(Duration::from_millis(100)).await;
     freeze.send_replace(true);

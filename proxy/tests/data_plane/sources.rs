@@ -1,4 +1,4 @@
-//! Whom a sidecar's outbound port serves: requests from there carry the workload's identity.
+//! The clients that a sidecar's outbound port serves: their requests carry the workload's identity.
 //!
 //! Needs root, `ip` and `curl`: two network namespaces of the test's own, joined by a link.
 

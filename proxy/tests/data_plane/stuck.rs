@@ -1,4 +1,4 @@
-//! Requests that are still on their way when nobody waits for their answers any more, to an application that reads nothing.
+//! Abandoned uploads that are still in flight to an application that reads nothing.
 
 use std::convert::Infallible;
 use std::net::{Shutdown, SocketAddr};

@@ -1,5 +1,5 @@
-//! Every listener of the data plane, with one application behind them all that remembers what it was sent, and clients beside
-//! the hostile ones who have to be served on.
+//! Every listener of the data plane, with one recording application behind them all, and bystanders that must still be
+//! served beside the hostile clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,21 +31,21 @@ use crate::federation::{
 pub(crate) enum Way {
     /// A client's connection to its sidecar.
     Outbound,
-    /// What its CONNECT opened there.
+    /// A tunnel that a client opened there by CONNECT.
     WithinConnect,
     /// A gateway's forward proxy.
     Egress,
     /// A service's virtual address.
     Vip,
-    /// The same of a port of which nobody said what it speaks.
+    /// A virtual address's port without a declared protocol.
     Detected,
-    /// A workload's port whose sidecar lets in who is not of the mesh.
+    /// A workload's port whose sidecar admits clients from outside the mesh.
     Clear,
-    /// The same of a port of which nobody said what it speaks.
+    /// Such a port without a declared protocol.
     ClearDetected,
-    /// What clients from outside come to, by a route for every host.
+    /// The ingress for external clients, with a route for every host.
     Ingress,
-    /// The same behind a load balancer, which says whose the connection is.
+    /// The ingress behind a load balancer that sends a PROXY header.
     Balanced,
     /// A data plane's session with a sidecar.
     Inbound,
@@ -76,7 +76,7 @@ impl Way {
         !self.is_session() && !matches!(self, Self::Outbound | Self::Egress)
     }
 
-    /// Whether its connections were opened for one service, by who may not open another within.
+    /// Whether its connections are bound to one service and may not open a tunnel.
     pub(crate) fn takes_no_connect(self) -> bool {
         self.is_clear() || self.is_edge() || self == Self::WithinConnect
     }
@@ -91,12 +91,12 @@ impl Way {
         matches!(self, Self::Ingress | Self::Balanced)
     }
 
-    /// Whether nobody vouches for who comes by it.
+    /// Whether its clients are unauthenticated.
     pub(crate) fn is_strangers(self) -> bool {
         self.is_clear() || self.is_edge() || matches!(self, Self::Egress | Self::Vip | Self::Detected)
     }
 
-    /// Whether what is no HTTP passes as bytes.
+    /// Whether non-HTTP data passes as bytes.
     pub(crate) fn detects(self) -> bool {
         matches!(self, Self::Detected | Self::ClearDetected)
     }
@@ -124,7 +124,7 @@ pub(crate) struct Surfaces {
     _detecting: Outbound,
 }
 
-/// Where clients behind the load balancer come from, as it says.
+/// The PROXY header with which the load balancer names the client's address.
 pub(crate) const BALANCERS_HEADER: &[u8] = b"PROXY TCP4 192.0.2.7 198.51.100.1 40000 80\r\n";
 
 /// The name that sessions are opened under.
@@ -211,7 +211,7 @@ impl Surfaces {
         }
     }
 
-    /// Whether there is a session under that name for who shows that identity: then it is answered with a SETTINGS frame.
+    /// Whether `identity` gets a session under that server name, which a SETTINGS frame confirms.
     pub(crate) async fn takes(&self, way: Way, identity: &LiveIdentity, sni: &str) -> bool {
         let stream = TcpStream::connect(self.address(way)).await.expect("connected");
         let asked = async {
@@ -222,7 +222,7 @@ impl Surfaces {
         asked.await.is_ok()
     }
 
-    /// What the landing side of a session sees, and whom it trusts.
+    /// Returns the view and the identity of a session's server side.
     pub(crate) fn landing(&self, way: Way) -> (&watch::Sender<Arc<View>>, &LiveIdentity) {
         match way {
             Way::Terminated => (&self.terminating.view, self.terminating.plane.identity()),
@@ -243,7 +243,7 @@ impl Surfaces {
     }
 }
 
-/// Where connections come that were on their way to `application` and were redirected to the sidecar of `workload`.
+/// Starts the listener for connections to `application` that were redirected to the sidecar of `workload`.
 fn in_the_clear(federation: &Federation, workload: &Workload, application: SocketAddr) -> SocketAddr {
     let accepting = Accepting::bind(ANY_PORT, Direction::Inbound).expect("bound");
     let (address, plane, shutdown) = (accepting.local_addr(), workload.plane.clone(), federation.shutdown.clone());
@@ -270,7 +270,7 @@ pub(crate) enum Bystander {
     Http2(Peer, u32),
 }
 
-/// What bystanders ask for.
+/// The path that bystanders request.
 pub(crate) const BYSTANDER: &str = "/bystander";
 
 impl Bystander {

@@ -1,4 +1,4 @@
-//! How a service is treated is its own: what one service's policy says holds for it at once, and for no other.
+//! A service's traffic policy applies to it at once, and to no other service.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -82,7 +82,7 @@ async fn a_limit_holds_for_its_service_and_as_long_as_it_says_so() {
         assert_eq!(status(&slow.await.expect("joined")), "200");
     }
 
-    // What is under way already does not keep the old limit.
+    // Requests in flight do not keep the old limit in force.
     let before = *begun.borrow();
     let slow = tokio::spawn(async move { get(address, SERVICE, "/slow").await });
     begun.wait_for(|count| *count > before).await.expect("begun");

@@ -1,4 +1,4 @@
-//! Requests that an HTTP/2 application did not look at, and says so: they are sent to it again.
+//! Requests that an HTTP/2 application reports as unprocessed are sent to it again.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ const OK: &[u8] = &[0x88];
 const TAKEN: u32 = 3;
 const TURNED_AWAY: u32 = 5;
 
-/// How the third request of the first connection is turned away.
+/// The refusal of the first connection's third request.
 #[derive(Clone, Copy, Debug)]
 enum Turn {
-    /// The connection goes, and the one before was the last that was looked at.
+    /// A GOAWAY that names the previous stream as the last one processed.
     GoAway,
     /// The stream is refused.
     Refused,

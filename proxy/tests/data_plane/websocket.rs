@@ -18,7 +18,7 @@ use crate::federation::{ANY_PORT, Federation, HOST, HTTP, echo, endpoint, read_h
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 
-/// An application that answers every request with `head` and then echoes. What it was asked comes first.
+/// An application that answers every request with `head`, sends back the request, and then echoes.
 async fn app(head: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -64,7 +64,7 @@ async fn a_websocket_goes_wherever_requests_go() {
         ("to nobody's", reviews(vec![bare], vec![])),
     ] {
         let east = federation.outbound("us-east", service).await;
-        // What a client sends too early is held, and arrives.
+        // Data that a client sends too early is held and then delivered.
         let (head, mut stream) = ask(east.address, "websocket", "early").await;
         assert_eq!(status(&head), "101", "{way}: {head}");
         let head = head.to_ascii_lowercase();
@@ -130,9 +130,9 @@ async fn http2_clients_ask_by_extended_connect() {
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("open"));
     stream.write_all(b"again").await.expect("open");
     stream.shutdown().await.expect("half closed");
-    let mut told = String::new();
-    stream.read_to_string(&mut told).await.expect("the end is passed on");
-    assert!(told.contains("sec-websocket-key: ") && told.ends_with("\r\n\r\nagain"), "{told}");
+    let mut tail = String::new();
+    stream.read_to_string(&mut tail).await.expect("the end is passed on");
+    assert!(tail.contains("sec-websocket-key: ") && tail.ends_with("\r\n\r\nagain"), "{tail}");
 }
 
 /// Row 2 of what peers will throw at it.

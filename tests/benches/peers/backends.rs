@@ -1,4 +1,4 @@
-//! What is behind the proxies: the same for all of them, and not measured.
+//! The backends behind the proxies: the same for all of them, and not measured.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use super::load::h2load::MESSAGE;
 use super::peer::listening;
 use super::stage::{GRPC, HTTP, Stage, TLS, hosts};
 
-/// What is answered to a GET.
+/// The response body of a GET.
 pub(crate) const BODY: &str = "All that is asked for here is answered with this one short line.";
 
 /// The path of a call: the backend answers it from a file of that name.

@@ -1,4 +1,4 @@
-//! Instructions that a process runs for a request, as Valgrind counts them: times differ too much from run to run to tell a few percent.
+//! Instructions per request, as Valgrind counts them: timings vary too much between runs to resolve a few percent.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ const WARM_UP: usize = 300;
 /// Requests that count.
 const REQUESTS: usize = 2_000;
 
-/// Where the counts of a process go, which runs by [`spawn`].
+/// Returns the path of the counts of a process started by [`spawn`].
 fn file(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("{name}.callgrind"))
 }
@@ -40,8 +40,8 @@ pub(crate) async fn instructions(
     let pid = process.pid().ok_or(io::ErrorKind::NotFound)?.to_string();
     let control = async |order: &str| -> io::Result<()> {
         let output = Command::new("callgrind_control").args([order, &pid]).output().await?;
-        let told = || io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
-        if output.status.success() { Ok(()) } else { Err(told()) }
+        let failure = || io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
+        if output.status.success() { Ok(()) } else { Err(failure()) }
     };
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n");
     let mut stream = TcpStream::connect(at).await?;

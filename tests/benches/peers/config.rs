@@ -1,4 +1,5 @@
-//! Configurations of the others, as templates beside this program, so that they can be read as what they are.
+//! Configurations of the other proxies, kept as templates beside this program so that they are readable in their own
+//! format.
 
 use std::fs;
 use std::io;

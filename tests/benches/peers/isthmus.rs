@@ -1,4 +1,4 @@
-//! Ours: a cluster of one gateway, and sidecars.
+//! Isthmus under test: a cluster of one gateway, and sidecars.
 
 use std::fs;
 use std::io;
@@ -16,30 +16,29 @@ use super::stage::{Stage, TLS};
 
 /// The gateway's binary; the sidecar's is beside it.
 const BINARY: &str = env!("CARGO_BIN_EXE_isthmus");
-/// What a row of ours is called.
+/// The label of Isthmus's rows.
 pub(crate) const OURS: &str = "Isthmus";
 /// The federation's domain.
 const DOMAIN: &str = "acme.mesh";
 /// The only cluster.
 const CLUSTER: &str = "bench";
-/// Tokio takes from here how many threads work, where the program does not say: the gateway has one for each processor
-/// otherwise, and the others have one.
+/// Limits Tokio to one worker thread, like the other proxies. By default the gateway has one per processor.
 const WORKER_THREADS: (&str, &str) = ("TOKIO_WORKER_THREADS", "1");
 /// The gateway's ports, and a sidecar's.
 const CONTROL: u16 = 15_012;
 const READINESS: u16 = 15_021;
 const STATUS: u16 = 15_020;
-/// Where clients reach a sidecar, and a gateway's forward proxy.
+/// The client port of a sidecar and of a gateway's forward proxy.
 pub(crate) const OUTBOUND: u16 = 15_001;
-/// Where a sidecar takes sessions.
+/// The port on which a sidecar accepts sessions.
 pub(crate) const INBOUND: u16 = 15_006;
-/// Where a gateway answers DNS.
+/// A gateway's DNS port.
 pub(crate) const DNS: u16 = 15_053;
-/// Where a gateway takes sessions of other clusters.
+/// The port on which a gateway accepts sessions from other clusters.
 pub(crate) const EAST_WEST: u16 = 15_443;
 /// How long a process may take to get ready. A large catalog is read and agreed meanwhile.
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// Between two looks whether it is.
+/// The interval between readiness checks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// The global name of a service of the shop.
@@ -52,7 +51,7 @@ pub(crate) fn tls_sni() -> String {
     format!("tls.shop.svc.{CLUSTER}.{DOMAIN}")
 }
 
-/// A gateway that runs, with one thread that works.
+/// A running gateway with one worker thread.
 pub(crate) struct Cluster {
     pub(crate) gateway: Process,
     ip: Ipv4Addr,
@@ -141,7 +140,7 @@ impl Cluster {
         Ok(sidecar)
     }
 
-    /// Where its processes have their files.
+    /// Returns the directory of its processes' files.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -160,7 +159,7 @@ impl Cluster {
             }
             if Instant::now() > end {
                 let told = format!("{exports} exports were not agreed, but {}", status["services"]);
-                return Err(io::Error::other(format!("{told}:\n{}", self.gateway.stderr())));
+                return Err(io::Error::other(format!("{problem}:\n{}", self.gateway.stderr())));
             }
             sleep(LOOK_EVERY).await;
         }
@@ -187,14 +186,14 @@ async fn ready(process: &Process, ip: Ipv4Addr, port: u16) -> io::Result<()> {
     Ok(())
 }
 
-/// A service as manifests tell of it.
+/// A service as manifests describe it.
 pub(crate) struct Service<'a> {
     pub(crate) name: &'a str,
     /// Names and numbers; the name says the protocol.
     pub(crate) ports: &'a [(&'a str, u16)],
     /// Its only instance.
     pub(crate) address: Ipv4Addr,
-    /// Where that one's sidecar takes sessions, if it has one.
+    /// The inbound port of the instance's sidecar, if it has one.
     pub(crate) sidecar_port: Option<u16>,
 }
 
@@ -224,8 +223,8 @@ impl Service<'_> {
     }
 }
 
-/// The service `tls`, whose instance does TLS itself where its sidecar would: what calls it from another cluster
-/// passes the gateway unopened.
+/// Returns the manifest of the service `tls`, whose instance terminates TLS in place of a sidecar: calls from other
+/// clusters pass through the gateway undecrypted.
 pub(crate) fn tls_service(address: Ipv4Addr) -> (String, String) {
     Service { name: "tls", ports: &[("tcp", TLS)], address, sidecar_port: Some(TLS) }.file()
 }

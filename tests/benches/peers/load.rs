@@ -1,4 +1,4 @@
-//! Load generators: wrk and h2load for HTTP, dnsperf for DNS, and our own for what there is none for.
+//! Load generators: wrk and h2load for HTTP, dnsperf for DNS, and our own for TCP and TLS.
 
 pub(crate) mod dnsperf;
 pub(crate) mod h2load;

@@ -12,18 +12,18 @@ use super::processor::{Used, resident};
 
 /// How long a program may take until it listens.
 const LISTENS_WITHIN: Duration = Duration::from_secs(20);
-/// Between two looks whether it does.
+/// The interval between connection attempts.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// As much of what a process wrote as an error shows.
+/// The maximum length of a process's output in an error.
 const LAST_WORDS: usize = 1_500;
 
 /// The processes that carry what clients send to one address.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) name: String,
-    /// Where clients go.
+    /// The address that clients connect to.
     pub(crate) at: SocketAddr,
-    /// Those whose processor time counts.
+    /// The processes whose processor time is measured.
     pub(crate) processes: Vec<Process>,
 }
 
@@ -46,7 +46,7 @@ impl Peer {
         self.processes.iter().filter_map(Process::pid)
     }
 
-    /// The same error, with whose it is and what the processes wrote last.
+    /// Adds the peer's name and its processes' last output to `error`.
     pub(crate) fn blamed(&self, error: &io::Error) -> io::Error {
         let words: Vec<String> = self.processes.iter().map(last_words).filter(|words| !words.is_empty()).collect();
         io::Error::other(format!("{}: {error}\n{}", self.name, words.join("\n")))

@@ -1,10 +1,10 @@
-//! Our data plane beside Envoy, HAProxy and nginx: the same load on the same machine in the same run, in turns.
+//! Our data plane compared with Envoy, HAProxy and nginx: the same load on the same machine in the same run, in turns.
 //!
-//! `--bench peers -- pair hop` runs these works alone, `--markdown FILE` writes what was seen to a file as well (a relative
-//! name is one in the repository). What is not installed is told and left out.
+//! `--bench peers -- pair hop` runs only these benchmarks; `--markdown FILE` also writes the results to a file (a
+//! relative name is resolved in the repository). Programs that are not installed are reported and skipped.
 //!
-//! What is compared is the processor time of the proxies for one unit of work, which the speed of the load generator and
-//! of the backend has no part in. Every proxy has one thread that works, and logs nothing of what it does.
+//! The compared figure is the proxies' processor time per unit of work, which does not depend on the speed of the load
+//! generator or the backend. Every proxy has one worker thread and no access log.
 
 mod backends;
 mod callgrind;
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     run("peers", Box::pin(peers()))
 }
 
-/// What the command line asks for.
+/// The command-line arguments.
 struct Args {
     works: Vec<Work>,
     markdown: Option<String>,

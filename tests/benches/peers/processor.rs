@@ -10,10 +10,11 @@ use std::time::Duration;
 pub(crate) struct Used(BTreeMap<u32, u64>);
 
 impl Used {
-    /// What the processes and their children have used so far. Nanoseconds, which `stat` has not.
+    /// Reads the processor time that the processes and their children have used so far, in nanoseconds, which `stat`
+    /// does not offer.
     ///
     /// # Errors
-    /// When one does not run, or the kernel does not count.
+    /// When a process is not running, or the kernel does not count.
     pub(crate) fn by(pids: impl IntoIterator<Item = u32>) -> io::Result<Self> {
         let mut threads = BTreeMap::new();
         for pid in pids {
@@ -31,7 +32,7 @@ impl Used {
         Ok(Self(threads))
     }
 
-    /// What was used since `before`. Of threads that ended in between, nothing is known.
+    /// Returns the time used since `before`. Threads that ended in between are not counted.
     pub(crate) fn since(&self, before: &Self) -> Duration {
         let of = |(thread, used): (&u32, &u64)| used.saturating_sub(before.0.get(thread).copied().unwrap_or_default());
         Duration::from_nanos(self.0.iter().map(of).sum())

@@ -1,4 +1,4 @@
-//! The others, each set up as its manual would have it for the purpose, with one worker and no log of what it does.
+//! The other proxies, each configured as its manual recommends, with one worker and no access log.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,7 @@ use super::peer::{Peer, listening};
 use super::stage::{ECHO, FLOOD, GRPC, HTTP, PEER, Stage, TLS, hosts};
 use super::trust::{envoy_client, envoy_server};
 
-/// What a row of Envoy's is called.
+/// The label of Envoy's rows.
 pub(crate) const ENVOY: &str = "Envoy";
 /// One that runs a plug-in.
 pub(crate) const ENVOY_PLUGIN: &str = "Envoy, plug-in";
@@ -26,7 +26,7 @@ pub(crate) const HAPROXY_SPLICE: &str = "HAProxy, option splice-response";
 pub(crate) const NGINX: &str = "nginx";
 /// Knot DNS's.
 pub(crate) const KNOT: &str = "Knot DNS";
-/// Where Debian has nginx's module for TCP; elsewhere it is part of the program.
+/// The path of nginx's TCP module on Debian; elsewhere it is built in.
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 /// Envoy with one worker.
@@ -79,7 +79,7 @@ async fn envoy_hop_with(
     Ok(Some(Peer::new(row, at, vec![process])))
 }
 
-/// What the application behind a pair speaks.
+/// The protocol of the application behind a pair.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Speaks {
     Http1,
@@ -123,7 +123,7 @@ pub(crate) async fn envoy_tunnel(stage: &Stage, programs: &Programs) -> io::Resu
     Ok(Some(Peer::new(ENVOY, at, vec![client, server])))
 }
 
-/// What the first half of a pair is told of the second.
+/// Returns the template values that point the first half of a pair at the second.
 fn between(stage: &Stage) -> [(&'static str, String); 3] {
     [
         ("CLIENT_TLS", envoy_client()),
@@ -188,7 +188,7 @@ pub(crate) async fn knot(stage: &Stage, programs: &Programs, names: &[String]) -
     Ok(Some(Peer::new(KNOT, at, vec![process])))
 }
 
-/// All that pass TLS by its server name.
+/// Starts all proxies that pass TLS through by server name.
 pub(crate) async fn sni(stage: &Stage, programs: &Programs) -> io::Result<Vec<Peer>> {
     let backend = stage.at(hosts::PLAIN, TLS);
     let values = [("SNI", tls_sni()), ("BACKEND", backend.to_string())];

@@ -1,5 +1,5 @@
-//! Turns: each proxy gets the same load after the other, again and again, and the median of each figure counts. What the
-//! machine does beside that comes over all of them.
+//! Rounds: the proxies get the same load in turn, repeatedly, and the median of each figure counts. Background load
+//! therefore affects all of them alike.
 
 use std::io;
 use std::time::Duration;
@@ -17,19 +17,19 @@ pub(crate) const WARM_UP: Duration = Duration::from_secs(2);
 /// Between two turns, for connections to be closed.
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// What a load generator did in a turn.
+/// The load generator's result for one turn.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Done {
     /// Requests, connections or GiB.
     pub(crate) units: f64,
-    /// In this time.
+    /// The duration of the turn.
     pub(crate) took: Duration,
     /// How long one unit took, where that is known.
     pub(crate) p50: Option<Duration>,
     pub(crate) p99: Option<Duration>,
 }
 
-/// What was seen of one proxy.
+/// The results of one proxy.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) name: String,

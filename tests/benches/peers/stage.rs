@@ -1,4 +1,4 @@
-//! What every work needs before there is anything to measure: addresses, a directory, certificates.
+//! The setup that every benchmark needs: addresses, a directory, certificates.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,12 +13,12 @@ use super::isthmus::host;
 use super::peer::Peer;
 use super::trust::Trust;
 
-/// How long a way may take until requests come through it: a registry is founded and a certificate issued meanwhile.
+/// The time limit for a path to start carrying requests: a registry is founded and a certificate issued meanwhile.
 const OPEN_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks whether they do.
+/// The interval between attempts.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Who is where in the block of addresses.
+/// The host numbers in the address block.
 pub(crate) mod hosts {
     /// Our gateway.
     pub(crate) const GATEWAY: u8 = 1;
@@ -26,15 +26,15 @@ pub(crate) mod hosts {
     pub(crate) const OTHER_GATEWAY: u8 = 2;
     /// One whose catalog changes.
     pub(crate) const CHANGING_GATEWAY: u8 = 3;
-    /// The sidecar of whoever calls.
+    /// The caller's sidecar.
     pub(crate) const CLIENT: u8 = 10;
-    /// The sidecar of whoever is called, and its application.
+    /// The callee's sidecar and its application.
     pub(crate) const SERVER: u8 = 11;
     /// An application without a sidecar.
     pub(crate) const PLAIN: u8 = 12;
     /// The sidecar of a caller that runs a plug-in.
     pub(crate) const PLUGIN_CLIENT: u8 = 13;
-    /// The others: where clients reach them.
+    /// The client-facing addresses of the other proxies.
     pub(crate) const ENVOY: u8 = 20;
     /// The second half of a pair.
     pub(crate) const ENVOY_SERVER: u8 = 21;
@@ -47,20 +47,21 @@ pub(crate) mod hosts {
     pub(crate) const PLUGIN_ENVOY: u8 = 26;
 }
 
-/// Where applications serve HTTP.
+/// The applications' HTTP port.
 pub(crate) const HTTP: u16 = 9080;
-/// Where they serve gRPC.
+/// The applications' gRPC port.
 pub(crate) const GRPC: u16 = 9090;
-/// Where they do TLS themselves.
+/// The port on which applications terminate TLS themselves.
 pub(crate) const TLS: u16 = 8443;
-/// Where one says again what it hears.
+/// The port of the echo application.
 pub(crate) const ECHO: u16 = 7000;
-/// Where one says as much as is listened to.
+/// The port of the application that sends as fast as its client reads.
 pub(crate) const FLOOD: u16 = 7001;
-/// Where the others take clients.
+/// The client port of the other proxies.
 pub(crate) const PEER: u16 = 10_000;
 
-/// Addresses that no other program uses, and a directory that goes away; whoever is on the stage must leave it before.
+/// Addresses that no other program uses, and a temporary directory. Processes that use them must end before this is
+/// dropped.
 pub(crate) struct Stage {
     block: Loopback,
     directory: TempDir,
@@ -75,7 +76,7 @@ impl Stage {
         Ok(Self { block, directory, trust })
     }
 
-    /// Where processes run and have their files.
+    /// Returns the processes' working directory.
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
     }

@@ -1,4 +1,4 @@
-//! What is printed of a work, and written as markdown: a row for each proxy, ours first.
+//! A benchmark's results, printed and written as markdown: a row for each proxy, ours first.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use isthmus_tests::bench::{Quantity, Report};
 
 use super::rounds::Seen;
 
-/// What was seen in one work.
+/// The results of one benchmark.
 pub(crate) struct Table {
     title: String,
-    /// What is counted: a request, a connection, a GiB.
+    /// The unit of work: a request, a connection, a GiB.
     unit: &'static str,
     rows: Vec<Seen>,
 }

@@ -1,4 +1,4 @@
-//! The works: what is put side by side, and the targets.
+//! The benchmarks and their targets.
 
 mod catalog;
 mod dns;
@@ -19,7 +19,7 @@ use isthmus_tests::bench::Report;
 use super::installed::{Program, Programs};
 use super::table::Tables;
 
-/// One of them.
+/// A benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
     /// Requests through two sidecars.
@@ -34,7 +34,7 @@ pub(crate) enum Work {
     Sni,
     /// Queries for addresses.
     Dns,
-    /// What a sidecar weighs.
+    /// A sidecar's memory use.
     Memory,
     /// Requests by the size of the catalog.
     Catalog,
@@ -87,7 +87,7 @@ impl Work {
         found.ok_or_else(|| io::Error::other(format!("there is no work {name:?}: {all}")))
     }
 
-    /// What it cannot do without: the backend and the load generator. Whom it compares with is looked at one by one.
+    /// Returns the required programs: the backend and the load generator. The compared proxies are checked separately.
     fn needs(self, programs: &Programs) -> Vec<&Program> {
         match self {
             Self::Pair | Self::Hop | Self::Catalog | Self::Plugin => vec![&programs.nginx, &programs.wrk],

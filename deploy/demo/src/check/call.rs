@@ -1,4 +1,4 @@
-//! Calls to the bookshop, and what their answers have to say.
+//! Calls to the bookshop, and checks of their responses.
 
 use std::net::SocketAddr;
 
@@ -35,10 +35,10 @@ pub(super) fn text(answer: &Value, pointer: &str) -> anyhow::Result<String> {
     found.map(str::to_owned).with_context(|| format!("the answer has no {pointer}: {answer}"))
 }
 
-/// That every service that `service` calls answered, and those that these call, with its caller's identity.
+/// Checks that every service in the call tree answered and saw its caller's identity.
 ///
 /// # Errors
-/// Where the tree is broken.
+/// The call at which the tree is broken.
 pub(super) fn ensure_whole(answer: &Value) -> anyhow::Result<()> {
     let service = text(answer, "/service")?;
     let Some(calls) = answer["calls"].as_object() else { bail!("{service} does not tell its calls: {answer}") };

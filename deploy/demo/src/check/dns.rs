@@ -59,7 +59,7 @@ pub(super) async fn service(server: SocketAddr, name: &str) -> anyhow::Result<(u
     found.with_context(|| format!("{server} has no SRV record for {name}: {}", answer.metadata.response_code))
 }
 
-/// That the zone has no such name.
+/// Checks that the zone has no such name.
 ///
 /// # Errors
 /// When the answer is anything but NXDOMAIN.

@@ -1,4 +1,4 @@
-//! What the bookshop's services ask each other.
+//! Calls between the bookshop's services.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The largest answer that is taken.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Tells how many calls led to this one, so that services that call each other in a circle stop.
+/// The header that counts the calls leading to this one, so that call cycles end.
 pub(super) const DEPTH_HEADER: &str = "x-bookshop-depth";
 /// The headers of a trace. An application copies them from a request to the calls that it makes for it.
 const PASSED_ON: [&str; 7] =
@@ -29,7 +29,7 @@ const DEPTH_MAX: u32 = 8;
 pub struct Call {
     /// Its name in the answer.
     pub name: String,
-    /// What is requested: an absolute `http` URL.
+    /// The absolute `http` URL to request.
     pub url: Uri,
 }
 
@@ -56,10 +56,10 @@ pub(super) fn parse_proxy(text: &str) -> Result<String, String> {
     authority.map(|authority| authority.to_string()).ok_or_else(|| format!("{text:?} is not http://HOST:PORT"))
 }
 
-/// How deep a request is, from its headers.
+/// Returns a request's call depth, from its headers.
 fn depth(headers: &HeaderMap) -> u32 {
-    let told = headers.get(DEPTH_HEADER).and_then(|value| value.to_str().ok());
-    told.and_then(|text| text.parse().ok()).unwrap_or(0)
+    let sent = headers.get(DEPTH_HEADER).and_then(|value| value.to_str().ok());
+    sent.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Makes a call on behalf of a request with these headers. A failure is an answer too.
@@ -82,7 +82,7 @@ async fn exchange(url: &Uri, proxy: Option<&str>, headers: &HeaderMap, depth: u3
     let dialed = proxy.unwrap_or(&origin);
     let stream = TcpStream::connect(dialed).await.with_context(|| format!("cannot connect to {dialed}"))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Ends with the exchange; what goes wrong on the connection shows in the answer.
+    // Ends with the exchange; connection errors surface in the response.
     tokio::spawn(connection);
     // A proxy is asked in absolute form, an origin in origin form (RFC 9112 §3.2).
     let target = match (proxy, url.path_and_query()) {

@@ -1,8 +1,8 @@
-//! Who called, as the sidecar says.
+//! The caller's identity, as the sidecar reports it.
 
 use http::HeaderMap;
 
-/// The header in which Envoy and its kin tell an application who called (XFCC).
+/// The header in which Envoy and similar proxies pass the caller's identity (XFCC).
 const HEADER: &str = "x-forwarded-client-cert";
 
 /// The caller's SPIFFE ID: the `URI` of the last element, the one that the nearest proxy added.

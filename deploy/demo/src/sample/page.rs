@@ -1,11 +1,11 @@
-//! The same story for a browser.
+//! The call tree as an HTML page.
 
 use std::fmt::Write as _;
 
 use http::{HeaderMap, Uri, header};
 use serde_json::Value;
 
-/// How deep a story is followed.
+/// The maximum depth of the rendered call tree.
 const DEPTH_MAX: usize = 16;
 
 /// Whether a request wants a page: it says `?format=html`, or it comes from a browser.

@@ -64,7 +64,7 @@ async fn answer(args: &Args, request: &Request<Incoming>) -> Response<Full<Bytes
     if path == "/healthz" {
         return respond(StatusCode::OK, "text/plain; charset=utf-8", "ok\n".to_owned());
     }
-    // For those who try retries, alerts and dashboards.
+    // For trying out retries, alerts and dashboards.
     let wanted = path.strip_prefix("/status/").and_then(|code| StatusCode::from_bytes(code.as_bytes()).ok());
     if let Some(status) = wanted.filter(|status| !status.is_informational()) {
         return respond(status, "text/plain; charset=utf-8", format!("{status}\n"));
@@ -79,7 +79,7 @@ async fn answer(args: &Args, request: &Request<Incoming>) -> Response<Full<Bytes
     respond(StatusCode::OK, "application/json", format!("{story:#}\n"))
 }
 
-/// Who answers, who asked, and what the called services said.
+/// Returns the call tree: this service, its caller, and the responses of its callees.
 async fn story(args: &Args, request: &Request<Incoming>) -> Value {
     let answers = args.calls.iter().map(|call| call::make(call, args.proxy.as_deref(), request.headers()));
     let names = args.calls.iter().map(|call| call.name.clone());

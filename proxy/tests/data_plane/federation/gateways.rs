@@ -21,7 +21,7 @@ use super::{ANY_PORT, metrics};
 /// Pieces on the way at a time.
 const IN_FLIGHT: usize = 1024;
 
-/// A gateway that stands still while its switch is on, and then goes on.
+/// A gateway that freezes while its switch is on, and then resumes.
 pub(crate) async fn gateway(workload: SocketAddr) -> (SocketAddr, watch::Sender<bool>) {
     distant_gateway(workload, Duration::ZERO).await
 }

@@ -28,13 +28,13 @@ pub(crate) async fn run(dnsperf: &Path, directory: &Path, peer: &Peer, duration:
     let mut command = Command::new(dnsperf);
     command.args(["-s", &address, "-p", &port, "-l", &seconds, "-d", QUERIES, "-c", "8"]);
     let output = command.current_dir(directory).kill_on_drop(true).output().await?;
-    let told = String::from_utf8_lossy(&output.stdout);
-    read(&told).ok_or_else(|| io::Error::other(format!("dnsperf: {told}{}", String::from_utf8_lossy(&output.stderr))))
+    let text = String::from_utf8_lossy(&output.stdout);
+    read(&text).ok_or_else(|| io::Error::other(format!("dnsperf: {text}{}", String::from_utf8_lossy(&output.stderr))))
 }
 
-/// How many queries there were in what time; none when not all of them went well.
-fn read(told: &str) -> Option<Done> {
-    let line = |start: &str| told.lines().find_map(|line| line.trim().strip_prefix(start)).map(str::trim);
+/// Parses the number of queries and the duration; `None` if any query failed.
+fn read(text: &str) -> Option<Done> {
+    let line = |start: &str| text.lines().find_map(|line| line.trim().strip_prefix(start)).map(str::trim);
     let first = |start: &str| line(start)?.split(' ').next();
     let done: u32 = first("Queries completed:")?.parse().ok()?;
     let is_good = first("Queries lost:")? == "0" && line("Response codes:")?.starts_with(&format!("NOERROR {done} "));

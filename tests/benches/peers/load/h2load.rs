@@ -14,7 +14,7 @@ use crate::rounds::Done;
 
 /// A message of gRPC: not compressed, five bytes long.
 pub(crate) const MESSAGE: &[u8] = b"\0\0\0\0\x05\x0a\x03you";
-/// What h2load tells of each request; without it, it tells no percentiles.
+/// The per-request log of h2load, which reports no percentiles otherwise.
 const LOG: &str = "h2load.log";
 /// The message's file.
 const DATA: &str = "message";
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     duration: Duration,
 ) -> io::Result<Done> {
     let log = directory.join(LOG);
-    // h2load writes after what is there.
+    // h2load appends to an existing log.
     match fs::remove_file(&log) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -44,10 +44,10 @@ pub(crate) async fn run(
     command.args(["-t1", "-m1", &clients, &seconds, &log_file, "-d", DATA, "-H", &authority]);
     command.args(["-H", "content-type: application/grpc", "-H", "te: trailers", &url]);
     let output = command.current_dir(directory).kill_on_drop(true).output().await?;
-    let told = String::from_utf8_lossy(&output.stdout);
-    let seen = read(&told).filter(|_| output.status.success());
+    let text = String::from_utf8_lossy(&output.stdout);
+    let seen = read(&text).filter(|_| output.status.success());
     let (units, took) =
-        seen.ok_or_else(|| io::Error::other(format!("h2load: {told}{}", String::from_utf8_lossy(&output.stderr))))?;
+        seen.ok_or_else(|| io::Error::other(format!("h2load: {text}{}", String::from_utf8_lossy(&output.stderr))))?;
     let samples = samples(&fs::read_to_string(log)?);
     Ok(Done { units, took, p50: Some(samples.percentile(50)), p99: Some(samples.percentile(99)) })
 }
@@ -60,9 +60,9 @@ pub(crate) async fn probe(h2load: &Path, directory: &Path, peer: &Peer, call: (&
     run(h2load, directory, peer, call, Duration::from_secs(1)).await.map(drop)
 }
 
-/// How many requests there were in what time; none when not all of them went well.
-fn read(told: &str) -> Option<(f64, Duration)> {
-    let line = |start: &str| told.lines().find_map(|line| line.strip_prefix(start));
+/// Parses the number of requests and the duration; `None` if any request failed.
+fn read(text: &str) -> Option<(f64, Duration)> {
+    let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
     let took = time(line("finished in ")?.split(',').next()?)?;
     let requests = line("requests: ")?;
     let count = |of: &str, what: &str| {

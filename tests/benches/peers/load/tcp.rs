@@ -22,7 +22,7 @@ use crate::stage::{ECHO, FLOOD, Stage, hosts};
 pub(crate) const SERVICE: &str = "talk";
 /// A small message: less than a segment, and more than a keystroke.
 const MESSAGE_LEN: usize = 128;
-/// Connections on which all comes that can.
+/// The number of connections in a bulk transfer.
 pub(crate) const STREAMS: usize = 4;
 /// Read and written at once.
 pub(crate) const CHUNK: usize = 64 << 10;
@@ -122,7 +122,7 @@ pub(crate) async fn messages(peer: &Peer, duration: Duration) -> io::Result<Done
     Ok(timed(begun.elapsed(), all))
 }
 
-/// What is told of units each of which was timed.
+/// Summarizes individually timed units.
 pub(crate) fn timed(took: Duration, each: Vec<Duration>) -> Done {
     let samples: Samples = each.into_iter().collect();
     let units = f64::from(u32::try_from(samples.count()).unwrap_or(u32::MAX));
@@ -153,7 +153,7 @@ pub(crate) async fn bulk(peer: &Peer, duration: Duration) -> io::Result<Done> {
     gibibytes(clients, begun).await
 }
 
-/// What all of them took in.
+/// Sums the bytes that all clients received, in GiB.
 pub(crate) async fn gibibytes(mut clients: JoinSet<io::Result<u64>>, begun: Instant) -> io::Result<Done> {
     let mut bytes = 0;
     while let Some(read) = clients.join_next().await {

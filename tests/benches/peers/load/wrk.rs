@@ -29,19 +29,19 @@ pub(crate) async fn run(
     command.args(["-t1", &clients, &seconds, "--latency", "-H", &host]).kill_on_drop(true);
     command.args(fields.iter().flat_map(|field| ["-H", field])).arg(&url);
     let output = command.output().await?;
-    let told = String::from_utf8_lossy(&output.stdout);
-    if !output.status.success() || COMPLAINTS.iter().any(|complaint| told.contains(complaint)) {
-        return Err(io::Error::other(format!("wrk: {told}{}", String::from_utf8_lossy(&output.stderr))));
+    let text = String::from_utf8_lossy(&output.stdout);
+    if !output.status.success() || COMPLAINTS.iter().any(|complaint| text.contains(complaint)) {
+        return Err(io::Error::other(format!("wrk: {text}{}", String::from_utf8_lossy(&output.stderr))));
     }
-    read(&told).ok_or_else(|| io::Error::other(format!("wrk did not say what it saw: {told}")))
+    read(&text).ok_or_else(|| io::Error::other(format!("wrk did not say what it saw: {text}")))
 }
 
-fn read(told: &str) -> Option<Done> {
+fn read(text: &str) -> Option<Done> {
     let percentile = |percent: &str| {
-        let line = told.lines().find_map(|line| line.trim().strip_prefix(percent))?;
+        let line = text.lines().find_map(|line| line.trim().strip_prefix(percent))?;
         time(line.trim())
     };
-    let (requests, rest) = told.lines().find_map(|line| line.trim().split_once(" requests in "))?;
+    let (requests, rest) = text.lines().find_map(|line| line.trim().split_once(" requests in "))?;
     let took = time(rest.split(',').next()?)?;
     Some(Done { units: requests.parse().ok()?, took, p50: percentile("50%"), p99: percentile("99%") })
 }

@@ -1,4 +1,5 @@
-//! What a large catalog costs a request: the same one through two gateways, one of which knows a thousand times as much.
+//! The cost of a large catalog per request: the same request through two gateways, one with a thousand times as many
+//! services.
 
 use std::io;
 

@@ -20,14 +20,14 @@ use crate::table::{Tables, judge_processor};
 
 /// The CPU of a query, as a multiple of Knot's. Clients cache names for 5 s, so one path to an answer is worth more.
 const PROCESSOR_MAX: f64 = 2.0;
-/// How many times the processor time of few names many may take, and changes.
+/// The maximum processor time with many names or with changes, as a multiple of that with few names.
 const GROWTH_MAX: f64 = 1.1;
 const FEW: (&str, usize) = ("Isthmus, 1,000 names", 1_000);
 const MANY: (&str, usize) = ("Isthmus, 50,000 names", 50_000);
 const CHANGING: (&str, usize) = ("Isthmus, 10 changes a second", 1_000);
 const CHANGE_EVERY: Duration = Duration::from_millis(100);
 
-/// What names resolve to: addresses for benchmarks (RFC 2544), at which nobody listens.
+/// The range that names resolve to: benchmark addresses (RFC 2544), on which nothing listens.
 const ADDRESSES: &str = "vip_range: 198.18.0.0/15\n";
 
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {

@@ -16,7 +16,7 @@ use crate::table::{Tables, judge_processor};
 
 const PROCESSOR_MAX: f64 = 1.0;
 const SERVICE: &str = "plain";
-/// What a browser sends besides the host.
+/// The headers that a browser sends besides `Host`.
 const FIELDS: [&str; 10] = [
     "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
     "Accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",

@@ -1,4 +1,4 @@
-//! What a sidecar weighs: idle, and with many clients that stay connected and say nothing.
+//! A sidecar's memory use: idle, and with many idle client connections.
 
 use std::io;
 use std::time::Duration;
@@ -20,9 +20,9 @@ const IDLE_MAX: Quantity = Quantity::Bytes(12_000_000);
 const CONNECTED_MAX: Quantity = Quantity::Bytes(22_000_000);
 /// Clients that stay connected.
 const CLIENTS: usize = 1_000;
-/// After this long without requests, what is left is what idling takes.
+/// The time without requests after which a proxy counts as idle.
 const IDLE_FOR: Duration = Duration::from_secs(3);
-/// An answer later than this is none.
+/// The response timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const SERVICE: &str = "plain";
 
@@ -43,8 +43,8 @@ pub(crate) async fn measure(programs: &Programs, report: &mut Report) -> io::Res
         sleep(IDLE_FOR).await;
         let many = Quantity::Bytes(peer.resident()?);
         drop(connected);
-        let told = |what: &str| format!("memory: {}, {what}", peer.name);
-        let (alone, busy) = (told("idle"), told(&format!("{CLIENTS} idle clients")));
+        let label = |what: &str| format!("memory: {}, {what}", peer.name);
+        let (alone, busy) = (label("idle"), label(&format!("{CLIENTS} idle clients")));
         if peer.name == OURS {
             report.below(format!("{alone} (aim 10 MB)"), idle, IDLE_MAX);
             report.below(format!("{busy} (aim 18 MB)"), many, CONNECTED_MAX);

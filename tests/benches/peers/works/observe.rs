@@ -1,4 +1,4 @@
-//! What it costs a request that lines of the access log are written for all, at both sidecars on its way.
+//! The cost per request of logging every request at both sidecars.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! What a plug-in costs that adds a header to a request and to its response: HTTP/1.1 through one proxy, with it and without.
+//! The cost of a plug-in that adds a header to a request and its response: HTTP/1.1 through one proxy, with and without
+//! it.
 
 use std::fs;
 use std::io;
@@ -20,7 +21,7 @@ use crate::stage::{HTTP, Stage, hosts, open, open_to_http};
 use crate::table::Tables;
 
 const SERVICE: &str = "plain";
-/// What a row of ours with a plug-in is called.
+/// The label of Isthmus's rows with a plug-in.
 const OURS_PLUGIN: &str = "Isthmus, plug-in";
 /// How much more of the processor than in Envoy the plug-in may take.
 const PROCESSOR_MAX: f64 = 1.0;
@@ -75,7 +76,7 @@ async fn sidecar(
     Ok((cluster, Peer::new(row, stage.at(client, OUTBOUND), vec![sidecar])))
 }
 
-/// What the plug-in adds to a request.
+/// Returns the processor time that the plug-in adds to a request.
 fn cost(rows: &[Seen], without: &str, with: &str) -> Option<Duration> {
     let each = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.each);
     Some(each(with)?.saturating_sub(each(without)?).max(Duration::from_nanos(1)))

@@ -1,4 +1,5 @@
-//! What rules cost a request: the same one through a gateway's forward proxy, with 10 rules for each of 1,000 services, and without any.
+//! The cost of rules per request: the same request through a gateway's forward proxy, with 10 rules for each of 1,000
+//! services, and without any.
 
 use std::io;
 

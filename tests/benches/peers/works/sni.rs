@@ -17,7 +17,7 @@ use crate::table::{Tables, judge_processor};
 
 const CONNECTION_MAX: f64 = 1.1;
 const BULK_MAX: f64 = 1.0;
-/// Those that are measured by: each as it comes.
+/// The proxies to compare with, each with its defaults.
 const OTHERS: [&str; 3] = [HAPROXY, NGINX, ENVOY];
 
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
