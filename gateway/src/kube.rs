@@ -54,17 +54,17 @@ const READ_WITHIN: Duration = Duration::from_secs(90);
 pub struct InPod {
     pod: Pod,
     client: Client,
-    /// Where other clusters reach this gateway, once that is known.
+    /// The address at which other clusters reach this gateway, once known.
     pub outside: watch::Receiver<Option<SocketAddr>>,
-    /// Where this cluster's other gateways are.
+    /// The addresses of this cluster's other gateways.
     pub siblings: Siblings,
-    /// Those of them that take new connections.
+    /// The siblings that accept new connections.
     pub ready_siblings: watch::Receiver<Arc<BTreeSet<SocketAddr>>>,
     /// The networks of the cluster's Services.
     service_cidrs: watch::Receiver<Vec<String>>,
 }
 
-/// Why something fails, if it does. The log has each reason once.
+/// The last failure's reason, so that each is logged once.
 #[derive(Default)]
 struct LastFailure(String);
 

@@ -30,7 +30,7 @@ pub struct Ca {
     pub administrators: Vec<ClusterName>,
 }
 
-/// Where a root's private key is.
+/// The place where a root's private key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Custody {
@@ -51,9 +51,9 @@ pub struct Root {
     pub not_after: Option<UnixMillis>,
     /// Whether it signs at present.
     pub signs: bool,
-    /// Where its private key is.
+    /// The place where its private key is kept.
     pub custody: Custody,
-    /// Who can open its sealed key.
+    /// The gateways that can open its sealed key.
     pub keepers: Vec<Member>,
 }
 
@@ -62,7 +62,7 @@ pub struct Root {
 pub struct Rotation {
     /// The new root, by its key.
     pub root: Digest,
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
     /// When it was begun.
     pub started_at: UnixMillis,
@@ -86,7 +86,7 @@ pub struct ClusterProgress {
     pub reach: Reach,
     /// Whether all of its gateways have done theirs.
     pub done: bool,
-    /// Whether those that have not only wait for a root that is offline.
+    /// Whether the unfinished gateways only wait for an offline root.
     pub unsigned: bool,
     /// Its gateways.
     pub gateways: Vec<GatewayProgress>,
@@ -99,7 +99,7 @@ pub struct GatewayProgress {
     pub node: NodeId,
     /// Its name.
     pub name: Label,
-    /// Whether it has told that it is done.
+    /// Whether it has reported that it is done.
     pub done: bool,
     /// The root that signed its present certificates, by its key.
     pub certified_by: Option<Digest>,
@@ -125,7 +125,7 @@ pub enum NextRoot {
         /// Its certificate, DER.
         certificate: Blob,
     },
-    /// An operator's own. Its key was sealed by the operator's tool, so that no gateway is told it.
+    /// An operator's own root. The operator's tool sealed its key, so that it is never sent in the clear.
     Own {
         /// Its certificate, DER.
         certificate: Blob,
@@ -134,7 +134,7 @@ pub enum NextRoot {
     },
 }
 
-/// Those that a root's key is to be sealed to.
+/// The gateways that a root's key is to be sealed to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keepers {
     /// The federation.
@@ -156,7 +156,7 @@ pub struct Keeper {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeepersRequest {
-    /// Which ones.
+    /// The clusters.
     pub clusters: BTreeSet<ClusterName>,
 }
 
@@ -189,7 +189,7 @@ pub struct Advance {
     pub fence: Vec<ClusterName>,
 }
 
-/// What came of going on, or of giving up.
+/// The result of advancing or aborting a rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationChanged {
     /// False when it was so before.

@@ -1,8 +1,8 @@
-//! What goes to the machine with the root's key, and what comes back: two files of JSON.
+//! The two JSON files that go to the machine with the root's key and come back.
 //!
-//! Neither is secret, and neither is believed: the requests are shown to the operator and checked before they are
-//! signed, the certificates are verified before they are taken up. Each carries what it is, a format number, the
-//! federation, and the root that it is for. Nothing here touches a disk.
+//! Neither is secret, and neither is trusted: requests are shown to the operator and checked before signing, and
+//! certificates are verified before use. Each file has its kind, a format number, the federation and the root that it
+//! is for. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -29,11 +29,11 @@ pub struct Asking {
     pub cluster: ClusterName,
     /// Its name.
     pub gateway: Label,
-    /// What it asks for.
+    /// Its certificate requests.
     pub requests: Requests,
 }
 
-/// What the root signed for one gateway.
+/// The certificates that the root signed for one gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Signed {
@@ -49,7 +49,7 @@ pub struct Signed {
 
 /// A kind of entry.
 pub trait Entry: Serialize + DeserializeOwned {
-    /// What a file of these says that it is.
+    /// The `kind` of a file with these entries.
     const KIND: &'static str;
 }
 
@@ -62,7 +62,7 @@ impl Entry for Signed {
 }
 
 impl Asking {
-    /// What is wrong with the requests in themselves, as the end of a sentence.
+    /// Returns the defect of the requests, if any, as the end of a sentence.
     fn flaw(&self) -> Option<String> {
         let Requests { gateway_key, authority_key, gateway, authority } = &self.requests;
         for (csr, named) in [(gateway, gateway_key), (authority, authority_key)] {
@@ -92,9 +92,9 @@ pub struct CaFile<T> {
     pub entries: Vec<T>,
 }
 
-/// What is asked of the root.
+/// The file of requests to the root.
 pub type RequestsFile = CaFile<Asking>;
-/// What the root answered.
+/// The file of certificates from the root.
 pub type SignedFile = CaFile<Signed>;
 
 /// Why a file cannot be used.
@@ -103,31 +103,31 @@ pub enum FileError {
     /// Not JSON of this shape.
     #[error("it is not a file of {kind}: {reason}")]
     Shape {
-        /// What was expected.
+        /// The expected kind.
         kind: &'static str,
-        /// What the parser says.
+        /// The parser's message.
         reason: String,
     },
     /// JSON of another kind.
     #[error("it is a file of {found:?}, not of {kind}")]
     Kind {
-        /// What was expected.
+        /// The expected kind.
         kind: &'static str,
-        /// What it says that it is.
+        /// The file's kind.
         found: String,
     },
     /// From another release.
     #[error("it has format {found}, this release knows {FORMAT}: use the same release on both machines")]
     Format {
-        /// What it has.
+        /// The file's format number.
         found: u32,
     },
     /// Beyond a bound.
     #[error("it has more than {limit} {what}")]
     TooMuch {
-        /// What there is too much of.
+        /// The unit that the limit counts.
         what: &'static str,
-        /// How much is allowed.
+        /// The limit.
         limit: usize,
     },
     /// One entry is bad; then none of the file is used.
@@ -135,9 +135,9 @@ pub enum FileError {
     Entry {
         /// From 1.
         index: usize,
-        /// Whose.
+        /// The entry's gateway.
         gateway: String,
-        /// What is wrong.
+        /// The defect.
         reason: String,
     },
 }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_such_a_file_is_refused_with_what_it_is() {
+    fn other_files_are_refused_with_the_reason() {
         let text = file(vec![asking("us-east")]).to_text().expect("text");
         let shape = |text: &str| matches!(RequestsFile::parse(text.as_bytes()), Err(FileError::Shape { .. }));
         for bad in ["", "{}", "[]", &text[..text.len() / 2], &text.replace("us-east", "US"), &format!("{text}x")] {
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_requests_are_told_by_entry_and_gateway() {
+    fn bad_requests_are_reported_by_entry_and_gateway() {
         let refused = |file: &RequestsFile| match file.check() {
             Err(FileError::Entry { index, gateway, reason }) => (index, gateway, reason),
             other => panic!("{other:?}"),

@@ -6,7 +6,7 @@ use isthmus_model::registry::token::Digest;
 use isthmus_model::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-/// What waits for the root that signs at present.
+/// The pending requests for the current signing root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequests {
     /// The federation.
@@ -15,7 +15,7 @@ pub struct CaRequests {
     pub root: Digest,
     /// Whether the root's key is with an operator. If not, voters sign by themselves.
     pub offline: bool,
-    /// What waits, the longest first.
+    /// The pending requests, oldest first.
     pub requests: Vec<CaRequest>,
 }
 
@@ -34,7 +34,7 @@ pub struct CaRequest {
     pub waiting_ms: u64,
     /// When its present certificates end; null for a gateway that is joining.
     pub certificates_end: Option<UnixMillis>,
-    /// What it asks for.
+    /// Its certificate requests.
     pub requests: Requests,
 }
 
@@ -53,7 +53,7 @@ pub struct CaIssued {
     pub certificates_end: UnixMillis,
 }
 
-/// How the certificates of the gateway that is asked, and of all others, stand.
+/// The state of certificate issuance, for this gateway and all others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issuance {
     /// Whether the root's key is with an operator; null before this gateway has heard of its federation.

@@ -29,31 +29,31 @@ pub struct ExplainRequest {
 pub struct Explanation {
     /// Whether the call works.
     pub works: bool,
-    /// What was looked at, in the order of the way.
+    /// The steps that were checked, in the order of the request path.
     pub steps: Vec<Step>,
-    /// What to do, if it does not work.
+    /// The remedy, if the call fails.
     pub remedy: Option<String>,
 }
 
-/// One step of the way.
+/// One step of the request path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// Its name: `name`, `catalog`, `route`, `gateway`, `identity`, `policy` or `instance`.
     pub name: String,
-    /// How it stands.
+    /// Its result.
     pub state: StepState,
-    /// What was found.
+    /// The finding.
     pub text: String,
 }
 
-/// How a step stands.
+/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StepState {
-    /// It is fine.
+    /// The step passed.
     Good,
     /// The call ends here.
     Bad,
-    /// It was not tried, or a data plane of an earlier version does not report it.
+    /// The step was not tried, or a data plane of an earlier version does not report it.
     Untried,
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ExportRule {
     /// A namespace, or `namespace/name` of a service.
     pub scope: ExportScope,
-    /// Who may export it.
+    /// The clusters that may export it.
     pub clusters: BTreeSet<ClusterName>,
 }
 

@@ -1,4 +1,4 @@
-//! What sidecars know.
+//! The views of sidecars.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ pub struct Views {
     pub sidecars: Vec<SidecarView>,
 }
 
-/// What one sidecar knows.
+/// One sidecar's view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SidecarView {
     /// Its workload's address.
@@ -34,7 +34,7 @@ pub struct SidecarView {
 pub struct KnownService {
     /// `namespace/name`
     pub name: String,
-    /// Where its requests can go.
+    /// The destinations of its requests.
     pub destinations: Vec<KnownDestination>,
 }
 
@@ -45,7 +45,7 @@ pub struct KnownDestination {
     pub name: String,
     /// Ready instances there.
     pub ready: u32,
-    /// All of them.
+    /// All instances there.
     pub total: u32,
     /// For how long it gets no requests, because it failed.
     pub ejected_for_ms: Option<u64>,

@@ -92,14 +92,14 @@ pub use traffic::{Calls, Sum, TrafficReport};
 /// Why a request was not answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What is wrong and what to check.
+    /// The error and what to check.
     pub error: String,
 }
 
 /// Whether pods of the cluster can look up names of the federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameLookup {
-    /// Why not.
+    /// The reason the lookup fails.
     pub failure: Option<String>,
 }
 
@@ -112,7 +112,7 @@ pub struct WithSidecar {
     pub warning: Option<String>,
 }
 
-/// How a gateway and its federation stand.
+/// The status of a gateway and its federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The gateway's release.
@@ -123,7 +123,7 @@ pub struct Status {
     pub cluster: ClusterName,
     /// The gateway's name.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
     /// The registry, as this gateway sees it.
     pub registry: RegistryState,
@@ -141,7 +141,7 @@ pub struct Status {
     /// The virtual addresses of services, as this gateway listens on them.
     #[serde(default)]
     pub vips: Vips,
-    /// How gateways' certificates stand.
+    /// The state of the gateways' certificates.
     #[serde(default)]
     pub issuance: Issuance,
     /// Data planes that run plug-ins on a kernel without Landlock.
@@ -174,7 +174,7 @@ pub struct Vips {
 pub struct UnboundVip {
     /// The address and port.
     pub address: SocketAddr,
-    /// Why.
+    /// The bind error.
     pub reason: String,
 }
 
@@ -183,15 +183,15 @@ pub struct UnboundVip {
 pub struct RegistryState {
     /// This replica's number.
     pub node: NodeId,
-    /// What it is in the registry.
+    /// Its Raft role.
     pub role: Role,
     /// The Raft term.
     pub term: u64,
-    /// Who leads, if anyone is known to.
+    /// The leader, if known.
     pub leader: Option<Member>,
-    /// Who votes.
+    /// The voters.
     pub voters: Vec<Member>,
-    /// Who replicates without a vote.
+    /// The learners, which replicate without a vote.
     pub learners: Vec<Member>,
     /// Index of the last entry in this replica's log.
     pub last_log: u64,
@@ -255,7 +255,7 @@ pub struct SnapshotAge {
 pub struct Clusters {
     /// By name.
     pub clusters: Vec<Cluster>,
-    /// Those that left or were fenced, by name.
+    /// The clusters that left or were fenced, by name.
     pub departed: Vec<Departed>,
 }
 
@@ -264,9 +264,9 @@ pub struct Clusters {
 pub struct Cluster {
     /// Its name.
     pub name: ClusterName,
-    /// Where it stands.
+    /// Its locality.
     pub locality: Locality,
-    /// How near it is.
+    /// Its proximity to this gateway.
     pub proximity: Proximity,
     /// Whether one of its gateways answers.
     pub reach: Reach,
@@ -280,7 +280,7 @@ pub struct Cluster {
     pub gateways: Vec<Gateway>,
 }
 
-/// What a replica may do in the registry.
+/// A replica's role in the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Seat {
@@ -305,7 +305,7 @@ pub struct Gateway {
     pub east_west: SocketAddr,
     /// Whether it answers; the gateway that was asked always does.
     pub reach: Reach,
-    /// What it may do in the registry.
+    /// Its role in the registry.
     pub seat: Seat,
     /// When it was last heard; null for the gateway that was asked, and before the first word.
     pub heard_at: Option<UnixMillis>,
@@ -337,12 +337,12 @@ pub struct Service {
     pub backends: Vec<Backend>,
 }
 
-/// What a cluster has of a service.
+/// A cluster's instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     /// The cluster.
     pub cluster: ClusterName,
-    /// How near it is.
+    /// Its proximity to this gateway.
     pub proximity: Proximity,
     /// Whether it exports the service.
     pub exported: bool,
@@ -354,8 +354,8 @@ pub struct Backend {
     pub total: u32,
 }
 
-/// Where requests for a port of a service go, as the gateway itself would send them. A data plane also
-/// avoids what it has seen failing lately.
+/// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
+/// destinations that failed recently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The service.
@@ -370,10 +370,10 @@ pub struct Endpoints {
     pub levels: Vec<Level>,
 }
 
-/// The destinations of one nearness.
+/// The destinations of one proximity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Level {
-    /// How near.
+    /// The proximity.
     pub proximity: Proximity,
     /// Its share of all requests, per mille.
     pub share_permille: u32,
@@ -403,7 +403,7 @@ pub struct Destination {
     pub total: u32,
     /// Whether mutual TLS ends at the instance, not at a gateway or nowhere.
     pub sidecar: bool,
-    /// Who may answer there.
+    /// The identities that may answer there.
     pub identities: Vec<SpiffeId>,
     /// Why the gateway refuses the instance's sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -433,7 +433,7 @@ pub struct Problem {
     pub object: Option<String>,
     /// `error`: not taken, the last good state stays. `warning`: taken. `notice`: all is well if it was meant so.
     pub severity: String,
-    /// What is wrong and what to check.
+    /// The problem and what to check.
     pub reason: String,
     /// When the gateway first saw it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -453,6 +453,6 @@ impl Problem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupRequest {
-    /// Whom it shall be sealed to: `isthmus-recipient1...`.
+    /// The recipient to seal it to: `isthmus-recipient1...`.
     pub recipient: String,
 }

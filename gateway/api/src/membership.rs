@@ -1,4 +1,4 @@
-//! Who goes and how, and what was done.
+//! Membership changes and the audit trail.
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::audit::Record;
@@ -14,7 +14,7 @@ pub struct Departed {
     pub fenced_because: Option<String>,
     /// The cluster whose operator brought it about.
     pub by: ClusterName,
-    /// When.
+    /// The time of departure.
     pub at: UnixMillis,
 }
 
@@ -24,35 +24,35 @@ pub struct Departed {
 pub enum MembershipChange {
     /// Moves traffic away, or lets it come back.
     Drain {
-        /// Away, or back.
+        /// True to drain, false to undo it.
         draining: bool,
     },
     /// Ends the membership.
     Leave {},
     /// Ends the membership and trust in all keys, at once.
     Fence {
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// Takes a fence back.
     Unfence {},
     /// Lets the cluster's operators act on others, or no longer.
     Administer {
-        /// May they?
+        /// Whether the cluster is an administrator.
         administrator: bool,
     },
 }
 
-/// What came of it.
+/// The result of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipChanged {
-    /// Of which cluster.
+    /// The cluster.
     pub cluster: ClusterName,
     /// False when it was so already.
     pub changed: bool,
 }
 
-/// What was done to membership and trust, the oldest first.
+/// The changes of membership and trust, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
     /// The last thousand.

@@ -22,7 +22,7 @@ pub struct TapRequest {
     pub headers: Vec<String>,
 }
 
-/// What was seen since the last question.
+/// The requests seen since the last poll.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Tapped {
     /// The requests, as in the access log.
@@ -31,11 +31,11 @@ pub struct Tapped {
     pub seen: u64,
     /// Sidecars of the service.
     pub sidecars: u32,
-    /// Those that have told something since the tap began.
+    /// The sidecars that have reported since the tap began.
     pub answered: u32,
 }
 
-/// Has other requests logged for a while.
+/// Changes the access log's filter for a while.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogRequest {
@@ -43,11 +43,11 @@ pub struct LogRequest {
     pub service: ServiceName,
     /// Which requests.
     pub filter: LogFilter,
-    /// For how long.
+    /// The duration, in milliseconds.
     pub lasts_ms: u64,
 }
 
-/// Who does.
+/// The sidecars that a [`LogRequest`] applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Logging {
     /// Sidecars of the service.

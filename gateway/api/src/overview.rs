@@ -1,4 +1,4 @@
-//! What the dashboard shows.
+//! The dashboard's data.
 
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, FederationDomain, ServiceName};
@@ -34,18 +34,18 @@ pub struct Overview {
     pub links: Vec<Link>,
     /// The calls that fail most often, then the slowest.
     pub worst: Vec<WorstCalls>,
-    /// What happened, the latest first.
+    /// Events, the latest first.
     pub events: Vec<Event>,
 }
 
 /// A judgement in a sentence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What it is.
+    /// The sentence.
     pub text: String,
-    /// A command that tells more.
+    /// A command that shows details.
     pub command: Option<String>,
 }
 
@@ -64,20 +64,20 @@ pub struct ClusterTraffic {
     pub exports: usize,
     /// Calls that its instances get each second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
 }
 
 /// Calls between clusters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {
-    /// Where they come from.
+    /// The source cluster.
     pub from: String,
-    /// Where they go.
+    /// The destination cluster.
     pub to: String,
-    /// How many, each second.
+    /// Calls a second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
 }
 
@@ -90,11 +90,11 @@ pub struct WorstCalls {
     pub source_cluster: Option<String>,
     /// The service.
     pub service: String,
-    /// Where it responds; null if it does not.
+    /// The responding cluster; null if none responds.
     pub cluster: Option<String>,
-    /// How many, each second.
+    /// Calls a second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
     /// The duration that 99 % do not exceed.
     pub p99_ms: Option<f64>,
@@ -105,9 +105,9 @@ pub struct WorstCalls {
 pub struct Event {
     /// When, by the gateway's clock.
     pub at: UnixMillis,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What.
+    /// The description.
     pub text: String,
     /// The service that it is about, if it is one.
     pub service: Option<ServiceName>,
@@ -118,7 +118,7 @@ pub struct Event {
 pub struct ServiceRows {
     /// How many there are in all, as far as they were searched for.
     pub total: usize,
-    /// Those of this page.
+    /// The services on this page.
     pub services: Vec<ServiceRow>,
 }
 
@@ -127,11 +127,11 @@ pub struct ServiceRows {
 pub struct ServiceRow {
     /// Its name.
     pub name: ServiceName,
-    /// Where it has instances.
+    /// Its instances, by cluster.
     pub clusters: Vec<Instances>,
     /// Calls a second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
     /// The duration that 99 % do not exceed.
     pub p99_ms: Option<f64>,
@@ -144,9 +144,9 @@ pub struct ServiceRow {
 pub struct Instances {
     /// The cluster.
     pub cluster: ClusterName,
-    /// Those that take work.
+    /// Ready instances.
     pub ready: u32,
-    /// All.
+    /// All instances.
     pub total: u32,
     /// Whether the cluster answers.
     pub reach: Reach,
@@ -155,22 +155,22 @@ pub struct Instances {
 /// One service: who calls it, and where these calls go.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ServicePage {
-    /// What its row says.
+    /// Its row in the list of services.
     pub service: ServiceRow,
     /// Its callers, the busiest first.
     pub callers: Vec<Part>,
-    /// What it calls.
+    /// The services that it calls.
     pub calls: Vec<Part>,
     /// The versions that respond.
     pub versions: Vec<Part>,
     /// The clusters that respond, each with its history.
     pub clusters: Vec<Part>,
-    /// What is said about it in the cluster that was asked.
+    /// Its routes and policies in this gateway's cluster.
     #[serde(default)]
     pub rules: Vec<RuleRow>,
-    /// What happened to it, the latest first.
+    /// Its events, the latest first.
     pub events: Vec<Event>,
-    /// Where requests for its first port go.
+    /// The destinations of requests for its first port.
     pub endpoints: Endpoints,
     /// How many hours the histories of clusters can cover with `?hours=N`, which a Prometheus server answers. Empty without one.
     pub ranges: Vec<u32>,
@@ -183,24 +183,24 @@ pub struct RuleRow {
     pub object: String,
     /// Which requests it is for.
     pub requests: String,
-    /// What becomes of them.
+    /// The effect on those requests.
     pub outcome: String,
 }
 
 /// A part of a service's calls.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Part {
-    /// What they have in common.
+    /// The caller, callee, version or cluster that the calls share.
     pub name: String,
-    /// How many, each second.
+    /// Calls a second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
     /// Calls in each step of the last 15 minutes or of the hours that were asked for, oldest first.
     pub history: Vec<u32>,
 }
 
-/// What depends on what.
+/// The service dependency graph.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Graph {
     /// Services, or groups of them.
@@ -212,12 +212,12 @@ pub struct Graph {
     pub left_out: usize,
 }
 
-/// A place in the graph.
+/// A node of the graph.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name, which tells it from others.
+    /// Its unique name.
     pub id: String,
-    /// What to show.
+    /// The text to display.
     pub label: String,
     /// The cluster that it is in, if it is in one.
     pub cluster: Option<String>,
@@ -229,36 +229,36 @@ pub struct Node {
     pub row: usize,
 }
 
-/// Calls between two places.
+/// Calls between two nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct GraphEdge {
-    /// The caller's place.
+    /// The calling node.
     pub from: String,
-    /// The place that is called.
+    /// The called node.
     pub to: String,
     /// How many calls, each second.
     pub per_second: f64,
-    /// Those that fail.
+    /// Failed calls a second.
     pub failed_per_second: f64,
 }
 
 /// The certificates of the federation, as far as they are known here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificates {
-    /// Those that end first, first.
+    /// The certificates, the earliest expiry first.
     pub certificates: Vec<Certificate>,
 }
 
 /// A certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// What it is: a root, an intermediate, a gateway's or a workload's.
+    /// Its kind: a root, an intermediate, a gateway's or a workload's.
     pub what: String,
-    /// Whose it is.
+    /// Its owner.
     pub whose: String,
-    /// When it ends.
+    /// Its expiry.
     pub ends: UnixMillis,
-    /// Who renews it.
+    /// The party that renews it.
     pub renewed: String,
     /// Whether that is overdue, or to be planned now.
     pub due: bool,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct Proxies {
     /// By workload and address.
     pub proxies: Vec<Proxy>,
-    /// Gateways of the cluster that told nothing, as `cluster/gateway`: they do not answer, or are of an earlier version.
+    /// The cluster's gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier
+    /// version.
     #[serde(default)]
     pub silent_gateways: Vec<String>,
 }
@@ -52,7 +53,7 @@ pub struct Proxy {
 pub struct RunningPlugin {
     /// `namespace/name` of its WasmPlugin.
     pub name: String,
-    /// Where its program comes from.
+    /// The URL of its program.
     pub url: String,
     /// The SHA-256 of the program that runs. Missing if none does.
     pub digest: Option<Digest>,
@@ -60,7 +61,7 @@ pub struct RunningPlugin {
     pub problem: Option<String>,
 }
 
-/// Who called workloads in plaintext within the last hour, as the sidecars attached to this gateway report it.
+/// The plaintext clients of workloads in the last hour, as the sidecars attached to this gateway report them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaintextCalls {
     /// By name.

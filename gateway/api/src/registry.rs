@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::Member;
 
-/// How the registry's replicas stand, as the gateway that is asked sees them.
+/// The status of the registry's replicas, as this gateway sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryView {
     /// The current term.
     pub term: u64,
-    /// Who leads, as far as is known.
+    /// The leader, if known.
     pub leader: Option<Member>,
     /// Index of the last entry in this gateway's log.
     pub last_log: u64,
@@ -34,7 +34,7 @@ pub struct RegistryView {
 /// One replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// Whose it is.
+    /// Its gateway.
     pub member: Member,
     /// `leader`, `voter` or `learner`.
     pub role: Cow<'static, str>,

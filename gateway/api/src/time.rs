@@ -7,7 +7,7 @@ use isthmus_model::time::UnixMillis;
 /// How far the clocks of machines may be apart: beyond, tokens and certificates are refused for a moment.
 pub const CLOCKS_APART_MAX: Duration = Duration::from_secs(30);
 
-/// Units of spans, longest first: length in milliseconds, name, and the least span that is told in it.
+/// Units of spans, longest first: length in milliseconds, name, and the shortest span that is printed in the unit.
 const UNITS: [(u64, &str, u64); 4] = [
     (86_400_000, "d", 2 * 86_400_000),
     (3_600_000, "h", 2 * 3_600_000),

@@ -1,4 +1,4 @@
-//! Tokens, as the API tells of them.
+//! Tokens in the admin API.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ pub struct Tokens {
     pub tokens: Vec<Token>,
 }
 
-/// Whom a join token admits. Fields that are left out do not matter.
+/// The gateways that a join token admits. An omitted field does not restrict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Invitation {
@@ -39,7 +39,7 @@ fn once() -> u32 {
     1
 }
 
-/// What a token is good for.
+/// The permission that a token grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Grant {
@@ -52,17 +52,17 @@ pub enum Grant {
     },
 }
 
-/// What became of a token.
+/// A token's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenState {
-    /// It works.
+    /// The token is valid.
     Open,
     /// As many gateways joined with it as it admits.
     Used,
     /// An operator revoked it.
     Revoked,
-    /// Its time is over.
+    /// The token has expired.
     Expired,
 }
 
@@ -73,7 +73,7 @@ pub struct Redemption {
     pub node: NodeId,
     /// From where it came, as the gateway that it asked saw it.
     pub from: Option<IpAddr>,
-    /// When.
+    /// The time of the join.
     pub at: UnixMillis,
 }
 
@@ -82,7 +82,7 @@ pub struct Redemption {
 pub struct Token {
     /// Its public part.
     pub id: TokenId,
-    /// What it is good for.
+    /// Its grant.
     pub grant: Grant,
     /// The cluster that minted it.
     pub minted_by: ClusterName,
@@ -92,12 +92,12 @@ pub struct Token {
     pub minted_at: UnixMillis,
     /// When it stops working.
     pub expires_at: UnixMillis,
-    /// What became of it.
+    /// Its state.
     pub state: TokenState,
     /// Whether the root that it pins was replaced. Then it does not work any more.
     #[serde(default)]
     pub outdated: bool,
-    /// Who joined with it.
+    /// The gateways that joined with it.
     pub redemptions: Vec<Redemption>,
 }
 
@@ -105,9 +105,9 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// What it shall be good for.
+    /// The token's grant.
     pub grant: Grant,
-    /// For how long.
+    /// Its lifetime, in seconds.
     pub ttl_seconds: u64,
 }
 
@@ -125,7 +125,7 @@ pub struct TokenCreated {
 /// A token that does not work any more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRevoked {
-    /// Which one.
+    /// The token's id.
     pub id: TokenId,
     /// False when it had been revoked before.
     pub changed: bool,

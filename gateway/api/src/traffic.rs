@@ -1,16 +1,16 @@
-//! Who calls whom.
+//! Traffic between callers and services.
 
 use isthmus_model::telemetry::Tally;
 use serde::{Deserialize, Serialize};
 
-/// The recent calls that have an end in the gateway's cluster, and those of other clusters as far as their gateways tell them.
+/// The recent calls from or to the gateway's cluster, and those that other clusters' gateways report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficReport {
     /// The length of a step of the histories, in seconds.
     pub step_seconds: u64,
     /// By caller and destination, the busiest first.
     pub calls: Vec<Calls>,
-    /// Gateways that told nothing, as `cluster/gateway`: they do not answer, or are of an earlier version.
+    /// Gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier version.
     pub silent_gateways: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ pub struct Calls {
     pub tcp: bool,
     /// Calls a second, in the last ten seconds.
     pub per_second: f64,
-    /// Those that failed: 5xx, or no response.
+    /// Failed calls a second: 5xx, or no response.
     pub failed_per_second: f64,
     /// The median duration in milliseconds.
     pub p50_ms: Option<f64>,

@@ -14,7 +14,7 @@ Examples:
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// List who did what to membership and trust
+    /// List the changes of membership and trust, and who made them
     #[command(after_help = EXAMPLES)]
     List,
 }

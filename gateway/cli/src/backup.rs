@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::table::Table;
-use super::{Asker, CliError, Output, print, tell};
+use super::{Asker, CliError, Output, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -69,7 +69,7 @@ pub(super) enum Command {
     Create {
         /// The backup's file
         file: PathBuf,
-        /// Whom it is sealed to, as `backup create-key` printed it
+        /// The recipient to seal it to, as `backup create-key` printed it
         #[arg(long)]
         recipient: Recipient,
     },
@@ -94,7 +94,7 @@ pub(super) struct RestoreArgs {
     /// The private half of the recipient's key
     #[arg(long, value_name = "FILE")]
     identity: PathBuf,
-    /// The configuration of the gateway that shall start the federation again; the backup has to know it
+    /// The configuration of the gateway that restarts the federation; the gateway must be in the backup
     #[arg(short, long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -229,9 +229,9 @@ fn restore(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let json = json!({ "node": node, "kept_identity": kept_identity, "taken_at": taken_at, "others": others });
     answer(output, &json, &text)?;
     let config = args.config.display();
-    tell(format_args!("isthmus: start it: isthmus gateway --config {config}"));
+    notify(format_args!("isthmus: start it: isthmus gateway --config {config}"));
     if !others.is_empty() {
-        tell(format_args!(
+        notify(format_args!(
             "isthmus: then on each of {}: stop the gateway, run isthmus registry discard --config FILE, start it",
             others.join(", ")
         ));

@@ -31,10 +31,10 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the roots of trust, and how far a change of root is
+    /// Show the roots of trust and the progress of a rotation
     #[command(after_help = show::EXAMPLES)]
     Show,
-    /// Replace the root of trust by a new one, while traffic goes on
+    /// Replace the root of trust without interrupting traffic
     #[command(after_help = rotate::EXAMPLES)]
     Rotate(rotate::Args),
     /// Name the clusters that keep the root's key
@@ -43,7 +43,7 @@ pub(super) enum Command {
         /// The clusters, at least two if you can; all others lose it. Three or more also vote alone in the registry
         #[arg(required_unless_present = "undo")]
         clusters: Vec<ClusterName>,
-        /// Let every gateway that votes keep it, as at first
+        /// Let every voting gateway keep the key, which is the default
         #[arg(long, conflicts_with = "clusters")]
         undo: bool,
     },

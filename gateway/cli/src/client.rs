@@ -16,19 +16,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::kube::open_tunnel;
-use super::{CliError, tell};
+use super::{CliError, notify};
 
 /// How long a connection may take: to the same machine, or through a Kubernetes API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an answer may take. A write looks for a quorum for ten seconds, a cluster that leaves waits for five more to hear that it has;
 /// then the gateway says so.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this long, a person wants to know what is being waited for.
+/// The delay after which the user is notified of the wait.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The largest answer: 50,000 services with a kilobyte for each of a few clusters.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// Where a gateway's admin API is.
+/// The address of a gateway's admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminAddress {
     /// The socket in the data directory.
@@ -40,7 +40,7 @@ pub enum AdminAddress {
 }
 
 impl AdminAddress {
-    /// What to check when nobody answers.
+    /// Returns advice for when the gateway is unreachable.
     pub(super) fn remedy(&self) -> &'static str {
         match self {
             Self::Socket(_) | Self::Port(_) => {
@@ -96,7 +96,8 @@ impl AdminClient {
         Self { address }
     }
 
-    /// The same for a gateway that votes, if any of the cluster of a context would do. On a machine, the operator chooses one.
+    /// Returns a client of a voting gateway, if the address is a context without a pod. On a machine, the operator
+    /// chooses the gateway.
     pub(super) async fn at_voter(&self) -> Result<Self, CliError> {
         let AdminAddress::Context(context, None) = &self.address else { return Ok(self.clone()) };
         let status = self.get("/v1/status").await?;
@@ -108,30 +109,30 @@ impl AdminClient {
         Ok(Self::new(AdminAddress::Context(context.clone(), pod)))
     }
 
-    /// Reads a route.
+    /// Sends a GET request.
     ///
     /// # Errors
-    /// What the gateway answered, or that it did not.
+    /// When the gateway returns an error or does not answer.
     pub async fn get(&self, path: &str) -> Result<Value, CliError> {
         self.call(Method::GET, path, Bytes::new()).await
     }
 
-    /// Creates something.
+    /// Sends a POST request.
     ///
     /// # Errors
-    /// What the gateway answered, or that it did not.
+    /// When the gateway returns an error or does not answer.
     pub async fn post(&self, path: &str, body: &impl serde::Serialize) -> Result<Value, CliError> {
         let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
         self.call(Method::POST, path, body.into()).await
     }
 
-    /// Has something made that is not JSON.
+    /// Sends a POST request whose response is not JSON.
     pub(super) async fn fetch(&self, path: &str, body: &impl serde::Serialize) -> Result<Bytes, CliError> {
         let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
         self.answer(Method::POST, path, body.into()).await
     }
 
-    /// Removes something.
+    /// Sends a DELETE request.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -149,7 +150,7 @@ impl AdminClient {
         let answered = tokio::select! {
             answered = answer.as_mut() => answered,
             () = tokio::time::sleep(PATIENCE) => {
-                tell(format_args!("isthmus: waiting for the gateway at {} ...", self.address));
+                notify(format_args!("isthmus: waiting for the gateway at {} ...", self.address));
                 answer.await
             }
         };
@@ -201,11 +202,11 @@ impl AdminClient {
 }
 
 fn refusal(status: StatusCode, body: &[u8]) -> CliError {
-    let told = serde_json::from_slice::<api::Failure>(body).map(|failure| failure.error);
-    let told = told.unwrap_or_else(|_| format!("the gateway answered {status}: is this its admin API?"));
+    let message = serde_json::from_slice::<api::Failure>(body).map(|failure| failure.error);
+    let message = message.unwrap_or_else(|_| format!("the gateway answered {status}: is this its admin API?"));
     match status {
-        StatusCode::SERVICE_UNAVAILABLE => CliError::Unavailable(told),
-        _ => CliError::Failed(told),
+        StatusCode::SERVICE_UNAVAILABLE => CliError::Unavailable(message),
+        _ => CliError::Failed(message),
     }
 }
 

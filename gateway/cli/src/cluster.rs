@@ -1,4 +1,4 @@
-//! `isthmus cluster`: who stays a member, and how one goes.
+//! `isthmus cluster`: lists clusters and changes their membership.
 
 pub(crate) mod list;
 
@@ -9,7 +9,7 @@ use isthmus_api::{Clusters, MembershipChange, MembershipChanged};
 use isthmus_model::drain;
 use isthmus_model::name::ClusterName;
 
-use super::{Asker, CliError, tell};
+use super::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 A cluster may drain and leave by itself. Everything else is for clusters that administer the federation:
@@ -92,15 +92,15 @@ pub(super) enum Command {
     Promote {
         /// The cluster
         cluster: ClusterName,
-        /// Take this right away
+        /// Revoke the administrator role
         #[arg(long)]
         undo: bool,
     },
 }
 
-/// How often a drain that is waited for is looked at.
+/// The interval for polling a drain.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// How much longer than it should take a drain is waited for.
+/// The wait for a drain beyond its expected duration.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
@@ -151,9 +151,9 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
     })
 }
 
-/// Waits until a draining cluster exports nothing any more, and tells how that goes.
+/// Waits until a draining cluster has no exports, and prints the progress.
 async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
-    let (began, mut told) = (tokio::time::Instant::now(), None);
+    let (began, mut reported) = (tokio::time::Instant::now(), None);
     loop {
         let answer = match asker.client.get("/v1/clusters").await {
             // A lost response does not end the drain.
@@ -175,9 +175,9 @@ async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
             );
             return Err(CliError::Failed(message));
         }
-        if told != Some(exports) {
-            told = Some(exports);
-            tell(format_args!("waiting for {cluster} to drain: {exports} services on offer ..."));
+        if reported != Some(exports) {
+            reported = Some(exports);
+            notify(format_args!("waiting for {cluster} to drain: {exports} services on offer ..."));
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }

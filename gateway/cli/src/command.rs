@@ -28,7 +28,7 @@ pub(crate) enum Command {
     /// Take a Kubernetes cluster out of the federation, and remove its gateways
     #[command(after_help = kube::uninstall::EXAMPLES)]
     Uninstall(kube::uninstall::Args),
-    /// Prepare the first gateway of a federation, and choose where the root's key is
+    /// Prepare the first gateway of a federation, and choose where the root's key is kept
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
     /// Set up a gateway or a sidecar on this machine, without Kubernetes
@@ -37,7 +37,7 @@ pub(crate) enum Command {
     /// Run a workload's sidecar
     #[command(after_help = PROXY_EXAMPLES)]
     Proxy(isthmus_proxy::app::Args),
-    /// Show how the gateway and its federation stand
+    /// Show the status of the gateway and its federation
     #[command(after_help = status::EXAMPLES)]
     Status,
     /// Show who calls whom now: rates, errors and durations
@@ -49,13 +49,13 @@ pub(crate) enum Command {
     /// Show the requests that a service gets, as they come
     #[command(after_help = tap::EXAMPLES)]
     Tap(tap::Args),
-    /// Tell why a workload reaches a service, or does not, and what to do
+    /// Explain why a workload can or cannot reach a service, and what to do
     #[command(after_help = explain::EXAMPLES)]
     Explain(explain::Args),
-    /// Tell where the dashboard is; with --context, show it on this machine
+    /// Print the dashboard's address; with --context, serve it on this machine
     #[command(after_help = dashboard::EXAMPLES)]
     Dashboard(dashboard::Args),
-    /// Write what a bug report needs into a file
+    /// Write the data for a bug report to a file
     #[command(after_help = diagnose::EXAMPLES)]
     Diagnose(diagnose::Args),
     /// List clusters; drain, fence or promote one, or let it leave
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     /// Create, list and delete the tokens that let clusters join and sidecars attach
     #[command(subcommand, after_help = token::EXAMPLES)]
     Token(token::Command),
-    /// Say which clusters may export a namespace or a service
+    /// Restrict which clusters may export a namespace or a service
     #[command(subcommand, after_help = export_rule::EXAMPLES)]
     ExportRule(export_rule::Command),
     /// List the changes of membership and trust

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use isthmus_config::{GatewayConfig, machine};
 
-use super::{CliError, Output, print, tell};
+use super::{CliError, Output, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -27,7 +27,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Tell everything that is wrong with a configuration file
+    /// Report every problem in a configuration file
     #[command(after_help = CHECK_EXAMPLES)]
     Check {
         /// The configuration file
@@ -51,7 +51,7 @@ pub(super) fn run(command: &Command, output: Output) -> Result<(), CliError> {
 fn check(file: &Path, output: Output) -> Result<(), CliError> {
     let loaded = GatewayConfig::load(file);
     let problems = loaded.as_ref().err().map(|error| error.problems.as_slice()).unwrap_or_default();
-    // A file can be meant for another machine, so that these do not make it a bad one.
+    // The file may be meant for another machine, so these do not make it invalid.
     let obstacles = |config| {
         let directory = file.parent().unwrap_or(Path::new("."));
         [machine::obstacles(config), machine::conflicts(config, directory)].concat()
@@ -70,8 +70,8 @@ fn check(file: &Path, output: Output) -> Result<(), CliError> {
         Output::Table if loaded.is_ok() => {
             print("ok\n")?;
             let (obstacles, others) = warnings.split_at(obstacles);
-            obstacles.iter().for_each(|warning| tell(format_args!("here, the gateway would not start: {warning}")));
-            others.iter().for_each(tell);
+            obstacles.iter().for_each(|warning| notify(format_args!("here, the gateway would not start: {warning}")));
+            others.iter().for_each(notify);
         }
         Output::Table => {}
     }

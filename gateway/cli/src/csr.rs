@@ -57,7 +57,7 @@ pub(super) fn failed(path: &Path, error: impl std::fmt::Display) -> CliError {
 pub(super) fn read<T: Entry>(path: &Path) -> Result<CaFile<T>, CliError> {
     let mut text = Vec::new();
     let file = fs::File::open(path).map_err(|error| failed(path, error))?;
-    // One byte more than may be, so that a file that is too long is told from one that fits.
+    // Read one byte over the limit to detect a file that is too long.
     let limit = u64::try_from(FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
     file.take(limit).read_to_end(&mut text).map_err(|error| failed(path, error))?;
     CaFile::parse(&text).map_err(|error| failed(path, error))

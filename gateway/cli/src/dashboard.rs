@@ -1,4 +1,4 @@
-//! `isthmus dashboard`: where it is. That of a gateway in a Kubernetes cluster is shown from here.
+//! `isthmus dashboard`: prints the dashboard's address, or serves that of a gateway in Kubernetes locally.
 
 use axum::body::Body;
 use axum::http::{StatusCode, Uri, header};
@@ -18,7 +18,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// With --context: the port of this machine to show it on. 0 takes a free one
+    /// With --context: the local port to serve it on; 0 picks a free one
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     port: u16,
 }

@@ -15,7 +15,7 @@ Examples:
 
 It exits with 1 if the call does not work.";
 
-/// Where remedies begin, below the texts of the steps.
+/// The column at which remedies begin, aligned with the steps' texts.
 const COLUMN: usize = 12;
 
 #[derive(Debug, clap::Args)]
@@ -26,10 +26,10 @@ pub(super) struct Args {
     /// The service that it calls: namespace/name or namespace/name:port
     #[arg(value_name = "TO")]
     to: Called,
-    /// The request that routes and policies are asked about
+    /// The request to evaluate routes and policies against
     #[arg(long, value_name = "METHOD PATH", default_value = "GET /")]
     request: Line,
-    /// Send the request to the application, too. Without this, it gets none
+    /// Also send the request to the application, which otherwise gets none
     #[arg(long)]
     send: bool,
     /// Call it by its name within the cluster, such as ratings.shop.svc.cluster.local

@@ -53,7 +53,7 @@ struct PodArgs {
     /// The address of the pod's node
     #[arg(long, value_name = "IP", requires = "pod", help_heading = IN_A_POD)]
     node_ip: Option<IpAddr>,
-    /// Where the API server asks for sidecars
+    /// The port of the sidecar injection webhook
     #[arg(long, value_name = "PORT", requires = "pod", help_heading = IN_A_POD)]
     webhook_port: Option<u16>,
     /// The image of sidecars for new pods
@@ -121,9 +121,9 @@ impl TokenArgument {
         let bad = |why: String| CliError::Usage(format!("{flag}: {why}"));
         match self.0.strip_prefix('@') {
             Some(file) => {
-                let told = |why: &dyn fmt::Display| bad(format!("{file}: {why}"));
-                let text = read_token(Path::new(file)).map_err(|error| told(&error))?;
-                text.parse().map_err(|error: TokenParseError| told(&error))
+                let to_error = |why: &dyn fmt::Display| bad(format!("{file}: {why}"));
+                let text = read_token(Path::new(file)).map_err(|error| to_error(&error))?;
+                text.parse().map_err(|error: TokenParseError| to_error(&error))
             }
             None => self.0.parse().map_err(|error: TokenParseError| bad(error.to_string())),
         }

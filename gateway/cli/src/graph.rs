@@ -40,13 +40,13 @@ fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) ->
             called.entry([called_service(calls), cluster(calls)]).or_default().add(calls);
         }
     }
-    // A String takes everything.
+    // Writing to a string cannot fail.
     let mut written = String::new();
     let _ = if is_dot { dot(&callers, &mut written) } else { list(&callers, &mut written) };
     if is_dot { written } else { written + &without(&traffic.silent_gateways) }
 }
 
-/// What each caller calls. Both are a name and a cluster.
+/// The callees of each caller. Both are keyed by name and cluster.
 type Callers<'a> = BTreeMap<[&'a str; 2], BTreeMap<[&'a str; 2], Sum>>;
 
 fn list(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {

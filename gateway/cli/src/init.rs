@@ -40,10 +40,10 @@ pub(super) struct Args {
     config: PathBuf,
     #[command(flatten)]
     root: RootArgs,
-    /// Where to write what the offline root has to sign
+    /// The file for the requests that the offline root must sign
     #[arg(long, value_name = "FILE", default_value = "requests.json")]
     requests: PathBuf,
-    /// What the offline root signed: goes on with a founding that was begun with --root offline
+    /// The certificates that the offline root signed; continues a founding begun with --root offline
     #[arg(long, value_name = "FILE", conflicts_with_all = ["root", "root_cert", "root_key", "requests"])]
     signed: Option<PathBuf>,
 }
@@ -51,8 +51,8 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
     let name = config.gateway_name(config.advertised(config.listen.east_west));
-    let data = DataDir::open(&config.data_dir).map_err(told)?;
-    let member = member::resume(&name, &data).map_err(told)?;
+    let data = DataDir::open(&config.data_dir).map_err(to_error)?;
+    let member = member::resume(&name, &data).map_err(to_error)?;
     if let Some(file) = &args.signed {
         return signed(args, &name, &data, member, file, output);
     }
@@ -63,7 +63,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     }
 }
 
-fn told(error: impl std::fmt::Display) -> CliError {
+fn to_error(error: impl std::fmt::Display) -> CliError {
     CliError::Failed(error.to_string())
 }
 
@@ -78,8 +78,8 @@ fn sealed(
     let wanted = root.as_ref().map(RootAuthority::digest);
     let member = match (member, root) {
         (Some(member), _) => member,
-        (None, Some(root)) => member::found_under(name, data, || Ok(root)).map_err(told)?,
-        (None, None) => member::found(name, data).map_err(told)?,
+        (None, Some(root)) => member::found_under(name, data, || Ok(root)).map_err(to_error)?,
+        (None, None) => member::found(name, data).map_err(to_error)?,
     };
     prepared(args, &member, wanted, output)
 }
@@ -95,7 +95,7 @@ fn offline(
     if let Some(member) = member {
         return prepared(args, &member, Some(root.key()), output);
     }
-    let requests = member::ask_root(name, data, root).map_err(told)?;
+    let requests = member::ask_root(name, data, root).map_err(to_error)?;
     let asking = Asking { cluster: name.cluster.clone(), gateway: name.gateway.clone(), requests };
     write(&args.requests, &RequestsFile::new(name.federation.clone(), root.key(), vec![asking.clone()]))?;
     let Asking { requests, .. } = asking;
@@ -138,13 +138,13 @@ fn signed(
         Some(member) => member,
         None => found(()).map_err(|error| match error {
             EnrollError::Identity(_) | EnrollError::NotForThisGateway => failed(path, error),
-            error => told(error),
+            error => to_error(error),
         })?,
     };
     prepared(args, &member, Some(file.root), output)
 }
 
-/// Tells that the gateway can start, unless what it is a member of has another root than was `wanted`.
+/// Reports that the gateway can start, unless its federation has a root other than `wanted`.
 fn prepared(args: &Args, member: &Member, wanted: Option<Digest>, output: Output) -> Result<(), CliError> {
     let roots: Vec<Digest> = member.roots.iter().filter_map(|root| certificate_key_digest(root).ok()).collect();
     if wanted.is_some_and(|wanted| !roots.contains(&wanted)) {

@@ -112,10 +112,10 @@ struct Global {
     /// The context in the kubeconfig of the cluster to work on: a gateway in one of its pods answers, instead of --admin
     #[arg(long, global = true, value_name = "NAME", help_heading = GLOBAL)]
     context: Option<String>,
-    /// The namespace of names that have none, and the only one that lists show
+    /// The default namespace for names, and the filter for lists
     #[arg(short, long, global = true, value_name = "NAMESPACE", help_heading = GLOBAL)]
     namespace: Option<Label>,
-    /// How to print answers
+    /// The output format
     #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     output: Output,
 }
@@ -125,41 +125,41 @@ enum Output {
     /// Aligned columns, for people
     #[default]
     Table,
-    /// What the admin API answered
+    /// The admin API's response
     Json,
 }
 
 /// The exit code for wrong usage.
 const USAGE: u8 = 2;
-/// The exit code when standard output is closed: that of a process which SIGPIPE ends, as a shell tells it.
+/// The exit code when standard output is closed: the one that a shell reports for a process killed by SIGPIPE.
 const UNREAD: u8 = 141;
-/// What every token begins with.
+/// The prefix of every token.
 const TOKEN_PREFIX: &str = "isthmus1.";
 
-/// Why a command did not do what it was asked.
+/// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// An argument that cannot be what was meant.
+    /// An invalid argument.
     #[error("{0}")]
     Usage(String),
-    /// Nobody answered.
+    /// The admin API did not answer.
     #[error("cannot reach the gateway at {address}: {source}\n{}", .address.remedy())]
     Unreachable {
-        /// Where.
+        /// The address that was tried.
         address: AdminAddress,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It was tried.
+    /// The operation failed.
     #[error("{0}")]
     Failed(String),
-    /// It was tried, and may go through later: the registry takes no writes at present.
+    /// The operation failed but may succeed later: the registry accepts no writes at present.
     #[error("{0}")]
     Unavailable(String),
     /// A configuration file with problems.
     #[error(transparent)]
     Config(#[from] isthmus_config::ConfigError),
-    /// The system refused what every command needs, such as writing to standard output.
+    /// A basic I/O operation failed, such as writing to standard output.
     #[error("{0}; is standard output open, and are there file descriptors left?")]
     System(#[from] io::Error),
     /// A long-running command ended.
@@ -177,12 +177,12 @@ impl CliError {
     }
 }
 
-/// An error and what caused it, each said once: some errors tell their cause in their own text already.
+/// Formats an error and its causes, each once: some errors already include their cause in their text.
 fn causes(error: &anyhow::Error) -> String {
-    error.chain().map(ToString::to_string).fold(String::new(), |told, cause| match told {
-        told if told.contains(&cause) => told,
-        told if told.is_empty() => cause,
-        told => format!("{told}: {cause}"),
+    error.chain().map(ToString::to_string).fold(String::new(), |joined, cause| match joined {
+        joined if joined.contains(&cause) => joined,
+        joined if joined.is_empty() => cause,
+        joined => format!("{joined}: {cause}"),
     })
 }
 
@@ -193,7 +193,7 @@ pub fn main<E: Extension>() -> ExitCode {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
             // Arguments that are not understood are repeated, and a token may be among them.
-            tell(without_tokens(error.render().to_string().trim_end()));
+            notify(without_tokens(error.render().to_string().trim_end()));
             return ExitCode::from(USAGE);
         }
         // Help and version, which were asked for.
@@ -201,13 +201,13 @@ pub fn main<E: Extension>() -> ExitCode {
     };
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever read the answer has read enough (`isthmus service list | head -1`).
+        // The reader closed the pipe (`isthmus service list | head -1`).
         Err(CliError::System(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(UNREAD),
         Err(error) => {
             match &error {
                 // Editors and CI jump to lines that begin with `file:line:`.
-                CliError::Config(problems) => tell(problems),
-                _ => tell(format_args!("isthmus: {error}")),
+                CliError::Config(problems) => notify(problems),
+                _ => notify(format_args!("isthmus: {error}")),
             }
             ExitCode::from(error.exit_code())
         }
@@ -248,18 +248,18 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
     }
 }
 
-/// `text` with nothing left of tokens but what they begin with.
+/// Returns `text` with every token redacted to its prefix.
 fn without_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN_PREFIX);
     let before = parts.next().unwrap_or_default().to_owned();
-    parts.fold(before, |told, part| {
+    parts.fold(before, |joined, part| {
         let secret = part.find(|c: char| c.is_whitespace() || c == '\'').unwrap_or(part.len());
-        told + TOKEN_PREFIX + "..." + part.get(secret..).unwrap_or_default()
+        joined + TOKEN_PREFIX + "..." + part.get(secret..).unwrap_or_default()
     })
 }
 
-/// Says something beside the answer, on standard error. Who closed that has no use for it.
-fn tell(text: impl Display) {
+/// Prints a message to standard error. Write errors are ignored: a caller that closed it does not want messages.
+fn notify(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn a_cause_is_reported_once() {
         let cause = io::Error::other("the disk is full");
         let telling = CliError::System(io::Error::other("the disk is full")).to_string();
         let error = anyhow::Error::from(cause).context(telling.clone()).context("starting");

@@ -1,4 +1,4 @@
-//! Where the log goes: to standard error, as text for people or JSON for collectors.
+//! Logging to standard error, as text for people or JSON for collectors.
 
 use std::io::Write;
 
@@ -11,9 +11,9 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use super::CliError;
 
-/// What is logged by default. The Raft library tells every step of its own at `info`, and every message that did
-/// not reach a replica at `warn` and `error`: several lines for each heartbeat, as long as one replica is down.
-/// The gateway itself says once when another is down, and when its own replica stopped.
+/// The default log filter. The Raft library logs each of its steps at `info`, and each message that did not reach a
+/// replica at `warn` and `error`: several lines per heartbeat while one replica is down. The gateway itself logs once
+/// when another is down, and when its own replica stops.
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::replication=off,kube_client=off,kube_runtime=off";
 
 /// The form of the log.
@@ -26,26 +26,25 @@ pub(super) enum LogFormat {
     Json,
 }
 
-/// The arguments of a command that logs. Commands that only ask a gateway have nothing to log, and the sidecar
-/// has its own way: its configuration.
+/// The arguments of a command that logs. Commands that only query a gateway log nothing, and the sidecar takes its log
+/// settings from its configuration.
 #[derive(Debug, clap::Args)]
 pub struct Logged<T: clap::Args> {
-    /// The command's own.
+    /// The command's own arguments.
     #[command(flatten)]
     pub args: T,
-    /// Those of the log.
+    /// The logging arguments.
     #[command(flatten)]
     pub log: LogArgs,
 }
 
-/// What to log, and how.
+/// The log's filter and format.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LogArgs {
-    /// What to log: a level (error, warn, info, debug, trace), or levels by module as in
-    /// `info,isthmus_proxy=debug`
+    /// The log filter: a level (error, warn, info, debug, trace), or levels by module as in `info,isthmus_proxy=debug`
     #[arg(long, value_name = "FILTER", default_value = DEFAULT_FILTER)]
     log: String,
-    /// How to write the log to standard error
+    /// The format of the log on standard error
     #[arg(long, value_enum, default_value_t)]
     log_format: LogFormat,
 }
@@ -54,7 +53,7 @@ impl LogArgs {
     /// Starts logging, for the rest of the process. Warnings and errors are also written to `warnings`.
     ///
     /// # Errors
-    /// A filter that is none.
+    /// When the filter is invalid.
     pub fn start<W: Write + 'static>(&self, warnings: fn() -> W) -> Result<(), CliError> {
         let filter = EnvFilter::try_new(&self.log);
         let filter = filter.map_err(|error| CliError::Usage(format!("--log {:?}: {error}", self.log)))?;

@@ -1,4 +1,4 @@
-//! `isthmus registry`: how the replicas of the registry stand, and the way out when most of them are lost.
+//! `isthmus registry`: the status of the registry's replicas, and recovery when most of them are lost.
 
 mod discard;
 mod recover;
@@ -16,7 +16,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show how far each replica is, and how many voters may fail
+    /// Show each replica's progress, and how many voters may fail
     #[command(after_help = show::EXAMPLES)]
     Show,
     /// Start the federation again on this gateway alone, when most voters are lost for good

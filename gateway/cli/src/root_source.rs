@@ -1,4 +1,4 @@
-//! Where a root comes from, on the command line: the same flags found a federation and replace its root.
+//! The flags that choose a root. Founding a federation and rotating its root use the same ones.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -10,7 +10,7 @@ use isthmus_model::name::FederationDomain;
 use super::CliError;
 use crate::csr::failed;
 
-/// Where the root's key shall be.
+/// The place where the root's key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Custody {
     /// In the registry, sealed to the gateways that vote
@@ -21,7 +21,7 @@ pub(super) enum Custody {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct RootArgs {
-    /// Where the root's key shall be
+    /// The place to keep the root's key
     #[arg(long, value_enum)]
     root: Option<Custody>,
     /// A root or intermediate CA of your own, PEM
@@ -32,10 +32,10 @@ pub(super) struct RootArgs {
     root_key: Option<PathBuf>,
 }
 
-/// What the flags say.
+/// The root that the flags select.
 #[derive(Debug)]
 pub(super) enum RootSource {
-    /// Nothing.
+    /// No flag was given.
     Unsaid,
     /// A new one, sealed.
     New,

@@ -20,7 +20,7 @@ use clap::Subcommand;
 use ipnet::IpNet;
 use plan::Plan;
 
-use super::{Asker, CliError, tell};
+use super::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -36,11 +36,11 @@ Needs root and systemd. --dry-run shows what a command would do, and changes not
 const MARK: &str = "# Written by `isthmus setup`; `isthmus setup --undo` removes it.\n";
 /// The part of [`MARK`] that all releases have written.
 const MARK_START: &str = "# Written by `isthmus setup`; ";
-/// Where configurations are.
+/// The directory of configuration files.
 const DIRECTORY: &str = "/etc/isthmus";
-/// Where units are that no package brought, and what changes those of packages.
+/// The directory of units that no package installed, and of drop-ins for packaged units.
 const UNITS: &str = "/etc/systemd/system";
-/// What a unit does beside what its package says.
+/// The drop-in file that extends a packaged unit.
 const DROP_IN: &str = "setup.conf";
 /// Addresses of services, unless the operator names others: the same for all machines of a cluster.
 const VIP_RANGE: &str = "10.11.0.0/16";
@@ -75,7 +75,7 @@ enum Command {
     Sidecar(sidecar::Args),
 }
 
-/// What gateways and sidecars have in common.
+/// The arguments that gateways and sidecars share.
 #[derive(Debug, clap::Args)]
 struct Common {
     /// This machine's address, for other machines
@@ -154,12 +154,12 @@ fn is_marked(file: &Path) -> bool {
     std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK_START))
 }
 
-/// Whether a command ends well.
+/// Whether a command succeeds.
 fn is_ok(program: &str, args: &[&str]) -> bool {
     Process::new(program).args(args).output().is_ok_and(|output| output.status.success())
 }
 
-/// What [`start`] would do.
+/// Prints the commands that [`start`] would run.
 fn show_start(unit: &str) -> Result<(), CliError> {
     super::print(&format!("$ systemctl enable {unit}\n$ systemctl restart {unit}\n\n"))
 }
@@ -171,7 +171,7 @@ fn start(unit: &str, address: SocketAddr) -> Result<(), CliError> {
         let log = log.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         CliError::Failed(format!("{unit} {why}; its log ends with:\n{}", log.trim_end()))
     };
-    // It may run already, with what it had before.
+    // The unit may already be running with its previous configuration.
     if !is_ok("systemctl", &["enable", unit]) || !is_ok("systemctl", &["restart", unit]) {
         return Err(failed("does not start"));
     }

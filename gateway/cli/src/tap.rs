@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::table::printable;
-use super::{Asker, CliError, Output, client, print, tell};
+use super::{Asker, CliError, Output, client, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -120,14 +120,14 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         if is_over {
             break last;
         }
-        // What came meanwhile is shown, too.
+        // Requests that arrived in the meantime are shown too.
         is_over = tokio::select! {
             () = sleep(INTERVAL) => Instant::now() >= ends,
             _ = stopped.as_mut() => true,
         };
     };
     let shown = if shown == 0 { "none".to_owned() } else { shown.to_string() };
-    tell(format_args!("{} of {} sidecars answered; {seen} requests seen, {shown} shown", last.answered, last.sidecars));
+    notify(format_args!("{} of {} sidecars answered; {seen} requests seen, {shown} shown", last.answered, last.sidecars));
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::token::TokenId;
 
 use super::table::Table;
-use super::{Asker, CliError, Output, tell};
+use super::{Asker, CliError, Output, notify};
 use crate::namespace::Namespace;
 
 pub(super) const EXAMPLES: &str = "\
@@ -50,7 +50,7 @@ pub(super) enum Command {
     /// List the tokens on record
     #[command(after_help = LIST_EXAMPLES)]
     List,
-    /// Revoke a token: it is useless from now on
+    /// Revoke a token
     #[command(after_help = DELETE_EXAMPLES)]
     Delete {
         /// The token's id, as `isthmus token list` shows it
@@ -62,12 +62,12 @@ pub(super) enum Command {
 pub(super) struct CreateArgs {
     #[command(flatten)]
     grant: GrantArgs,
-    /// How long the token works: 10m, 24h, 7d
+    /// The token's lifetime: 10m, 24h, 7d
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
     ttl: Duration,
 }
 
-/// What the token is good for: a join, or a workload.
+/// The token's grant: a join or a workload.
 #[derive(Debug, clap::Args)]
 struct GrantArgs {
     /// A join token: lets a gateway of this cluster join
@@ -79,7 +79,7 @@ struct GrantArgs {
     /// How many gateways may join with it
     #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "workload")]
     uses: u32,
-    /// Where they have to come from, as the gateways that they ask see it
+    /// The network that joining gateways must come from, as the contacted gateway sees it
     #[arg(long, value_name = "CIDR", conflicts_with = "workload")]
     from: Option<IpNet>,
     /// A workload token: lets sidecars of this workload attach, until it expires
@@ -131,7 +131,7 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
     if asker.output == Output::Table
         && let Ok(TokenCreated { id, expires_at, .. }) = serde_json::from_value(answer.clone())
     {
-        tell(format_args!("token {id}, until {}; use it {hint}", time::moment(expires_at)));
+        notify(format_args!("token {id}, until {}; use it {hint}", time::moment(expires_at)));
     }
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))
 }

@@ -8,7 +8,7 @@ use isthmus_api::{Calls, Sum, TrafficReport};
 use isthmus_model::name::ServiceName;
 
 use super::table::Table;
-use super::{Asker, CliError, Output, tell};
+use super::{Asker, CliError, Output, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -17,7 +17,7 @@ Examples:
   isthmus top --once | head -5
   isthmus top -o json | jq '.calls[] | select(.failed_per_second > 0)'";
 
-/// The pause between two looks.
+/// The refresh interval.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Clears a terminal, and goes to its first line.
 const CLEAR: &str = "\x1b[2J\x1b[H";
@@ -44,7 +44,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if let Err(error) = show().await {
-            tell(format_args!("isthmus: {error}"));
+            notify(format_args!("isthmus: {error}"));
         }
     }
 }
@@ -78,7 +78,7 @@ fn table(service: Option<&ServiceName>, traffic: &TrafficReport) -> String {
     text + &without(&traffic.silent_gateways)
 }
 
-/// Says which gateways told nothing.
+/// Names the gateways that did not report.
 pub(super) fn without(silent: &[String]) -> String {
     match silent {
         [] => String::new(),
@@ -94,7 +94,7 @@ pub(super) fn called(calls: &Calls) -> &str {
     calls.service.as_deref().unwrap_or("unknown")
 }
 
-/// Where calls go.
+/// Returns the calls' destination cluster.
 pub(super) fn cluster(calls: &Calls) -> &str {
     calls.cluster.as_deref().unwrap_or_default()
 }

@@ -23,15 +23,15 @@ const KEEP_DEFAULT: usize = 7;
 /// Scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BackupSchedule {
-    /// To whom they are sealed.
+    /// The recipient that they are sealed to.
     #[serde(serialize_with = "text")]
     pub recipient: Recipient,
-    /// How often.
+    /// The interval between backups.
     #[serde(with = "duration::text")]
     pub every: Duration,
     /// How many files are kept.
     pub keep: usize,
-    /// Where.
+    /// The directory for the files.
     pub directory: PathBuf,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Units with their length in milliseconds, longest first; the order in which durations are printed.
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Why a text is no duration.
+/// The error for an invalid duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a duration: write a number with a unit (ms, s, m, h, d), for example 200ms, 10m or 24h")]
 pub struct DurationError(String);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn formatted_values_parse_back() {
         for text in ["200ms", "10s", "10m", "1h30m", "1d", "7d12h", "0s"] {
             assert_eq!(format(parse(text).expect("valid")), text);
         }

@@ -27,9 +27,9 @@ pub const FOUNDER_MAP: &str = "isthmus-federation";
 pub const LEASE: &str = "isthmus-leader";
 /// The controller's name in entries.
 pub const CONTROLLER: &str = "isthmus.dev/gateway";
-/// Who writes them, as the API server records it.
+/// The gateways' field manager, as the API server records it.
 pub const MANAGER: &str = "isthmus.dev";
-/// What the API server selects pods by, for the webhook.
+/// The label by which the API server selects pods for the webhook.
 pub const INJECT_LABEL: &str = "isthmus.dev/inject";
 /// The name of the MutatingWebhookConfiguration.
 pub const WEBHOOK: &str = "isthmus";
@@ -43,7 +43,7 @@ pub fn gateway_class() -> ApiResource {
     ApiResource::from_gvk_with_plural(&kind, "gatewayclasses")
 }
 
-/// What the API server said, with its causes, which the client's own text leaves out.
+/// Formats an API error with its causes, which the client's own text omits.
 #[must_use]
 pub fn cause(error: kube::Error) -> String {
     format!("{:#}", anyhow::Error::from(error))

@@ -1,8 +1,8 @@
 //! The gateway's configuration: one YAML file, read and validated once, then passed down as values.
 //!
-//! Every problem of a file is told at once, each with its line; a field that is not known is a problem, not a
-//! comment. Nothing is read from the environment, and nothing is reloaded: what changes at run time is in the
-//! manifests and in the registry. [`GatewayConfig`] prints itself as a file that means the same.
+//! All problems of a file are reported at once, each with its line; an unknown field is a problem. Nothing is read from
+//! the environment, and nothing is reloaded: settings that change at run time are in the manifests and the registry.
+//! [`GatewayConfig`] prints itself as an equivalent file.
 
 mod backup;
 mod display;
@@ -44,12 +44,12 @@ pub use providers::ExtensionProviders;
 use serde::Serialize;
 pub use telemetry::{AccessLog, Prometheus, Tracing};
 
-/// Where sidecars of this machine are served without a token.
+/// The socket that serves this machine's sidecars without a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ControlSocketConfig {
-    /// The socket. Whoever can write to its directory can take its place.
+    /// The socket's path. Anyone who can write to its directory can replace it.
     pub path: PathBuf,
-    /// Whose processes are which workload.
+    /// The workload of each user's processes.
     pub workloads: Users,
 }
 
@@ -61,30 +61,30 @@ pub type Users = BTreeMap<u32, WorkloadName>;
 pub struct GatewayConfig {
     /// The federation's domain.
     pub federation: FederationDomain,
-    /// The cluster that the gateway stands for.
+    /// The gateway's cluster.
     pub cluster: ClusterName,
     /// The gateway's name within the cluster.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
     /// Whether the gateway founds the federation when its data directory is empty and it has no token.
     pub found: bool,
     /// Keys, certificates, the registry's log and the admin socket.
     pub data_dir: PathBuf,
-    /// Where the cluster's services are read from.
+    /// The source of the cluster's services.
     #[serde(flatten)]
     pub source: CatalogSource,
     /// The settings for objects of the catalog.
     #[serde(flatten)]
     pub objects: ObjectSettings,
-    /// What it listens on.
+    /// The listeners' addresses.
     pub listen: Listen,
-    /// Who stands before a listener and says whose connections it passes on.
+    /// The load balancers that send the PROXY protocol.
     pub proxy_protocol: ProxyProtocol,
-    /// Where sidecars of this machine are served without a token.
+    /// The socket that serves this machine's sidecars without a token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub control_socket: Option<ControlSocketConfig>,
-    /// Where others reach the east-west port, when that is not where it listens.
+    /// The east-west address for peers, if it differs from the listener's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<SocketAddr>,
     /// The range of virtual addresses; without one, services have none.
@@ -92,30 +92,30 @@ pub struct GatewayConfig {
     pub vip_range: Option<IpNet>,
     /// Ports of the own services whose bytes are not looked at when their Service does not say what they are.
     pub opaque_ports: BTreeSet<u16>,
-    /// Where requests from outside are taken.
+    /// The listeners for external clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Ingress>,
-    /// What one client without a sidecar may have.
+    /// The limits for each client without a sidecar.
     pub client_limits: ClientLimits,
     /// Proxies whose `X-Forwarded-*` fields are kept.
     pub trusted_proxies: Vec<IpNet>,
     /// Clients of the forward proxy.
     pub egress_sources: Vec<IpNet>,
-    /// Where other clusters' pods are: connections to their instances of headless services lead there.
+    /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
-    /// Names of others.
+    /// DNS forwarding for names outside the federation.
     pub dns: Dns,
-    /// Services that can decide about requests.
+    /// External authorization services.
     #[serde(rename = "extensionProviders")]
     pub providers: ExtensionProviders,
     /// Whether the admin port shows the dashboard.
     pub dashboard: bool,
     /// Which requests are logged.
     pub access_log: AccessLog,
-    /// Where spans go.
+    /// The collector for spans.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing: Option<Tracing>,
-    /// Where older calls are kept, for the dashboard.
+    /// The Prometheus server with the dashboard's older data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prometheus: Option<Prometheus>,
     /// When backups are written.
@@ -147,7 +147,7 @@ impl GatewayConfig {
     }
 }
 
-/// Where a cluster's services are read from.
+/// The source of a cluster's services.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum CatalogSource {
     /// A directory of manifests.
@@ -216,7 +216,7 @@ pub struct Ingress {
     pub http: Option<SocketAddr>,
     /// The directory of certificates and keys: `NAME.crt` and `NAME.key`, PEM.
     pub certificates: PathBuf,
-    /// How long nothing may move on a request and its response until they are given up.
+    /// The time without progress after which a request and its response are aborted.
     #[serde(with = "duration::text")]
     pub stream_idle_timeout: Duration,
 }
@@ -324,13 +324,13 @@ impl GatewayConfig {
         read::read(text, base, None)
     }
 
-    /// Where the gateway stands.
+    /// Returns the gateway's federation, cluster and locality.
     #[must_use]
     pub fn site(&self) -> Site {
         Site { federation: self.federation.clone(), cluster: self.cluster.clone(), locality: self.locality.clone() }
     }
 
-    /// Who the gateway is, with the address at which others reach it.
+    /// Returns the gateway's identity, with the address at which others reach it.
     #[must_use]
     pub fn gateway_name(&self, east_west: SocketAddr) -> GatewayName {
         GatewayName {
@@ -343,8 +343,8 @@ impl GatewayConfig {
         }
     }
 
-    /// Where sidecars on other machines reach the control port. None when only the kernel knows the port, or when only
-    /// this machine reaches it and others reach the gateway.
+    /// Returns the control address for sidecars on other machines. `None` when the kernel chooses the port, or when the
+    /// port is local to this machine but the gateway is not.
     #[must_use]
     pub fn control_contact(&self) -> Option<SocketAddr> {
         let (mut control, east_west) = (self.listen.control, self.advertised(self.listen.east_west));
@@ -355,14 +355,13 @@ impl GatewayConfig {
         (reachable && control.port() != 0).then_some(control)
     }
 
-    /// The address to tell others for the east-west port, given the one that was bound.
+    /// Returns the east-west address to advertise, given the bound one.
     #[must_use]
     pub fn advertised(&self, bound: SocketAddr) -> SocketAddr {
         self.advertise.unwrap_or(bound)
     }
 
-    /// What manifests may say of endpoints here. A listener on every address is on the advertised one, as far as this
-    /// can know.
+    /// Returns the rules for endpoints in manifests. A wildcard listener is assumed to be on the advertised address.
     #[must_use]
     pub fn manifest_rules(&self) -> ReadOptions {
         let advertised = self.advertise.map(|advertised| advertised.ip());

@@ -1,4 +1,4 @@
-//! What keeps a gateway with a valid configuration from starting on this machine.
+//! Checks for conditions on this machine that keep a gateway with a valid configuration from starting.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use isthmus_proxy::config::SidecarConfig;
 
 use super::{CatalogSource, GatewayConfig};
 
-/// Where `isthmus setup sidecar` writes configurations, beside the gateway's.
+/// The directory, beside the gateway's configuration, where `isthmus setup sidecar` writes configurations.
 pub const SIDECARS: &str = "sidecars";
 
 /// Tries what the gateway will need.
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_directory_a_foreign_address_and_a_port_in_use_are_told_once_each() {
+    fn a_missing_directory_a_foreign_address_and_a_port_in_use_are_reported_once_each() {
         let block = Loopback::block();
         let here = block.ip(1);
         let text = |address: &str| {
@@ -113,14 +113,14 @@ mod tests {
                 here
             )
         };
-        let told = |address: &str| {
+        let reported = |address: &str| {
             obstacles(&GatewayConfig::parse(&text(address), Path::new("/")).expect("a valid configuration"))
         };
         let directory = "`manifests`: there is no directory /nonexistent/manifests; create it";
-        assert_eq!(told(&here.to_string()), [directory]);
+        assert_eq!(reported(&here.to_string()), [directory]);
         let taken = UdpSocket::bind((here, 15053)).expect("a free port");
         let in_use = format!("`listen.dns`: another program has {}:15053; end it, or set another port", here);
-        assert_eq!(told(&here.to_string()), [directory.to_owned(), in_use]);
+        assert_eq!(reported(&here.to_string()), [directory.to_owned(), in_use]);
         // A gateway that is running has the port itself.
         let directory_of_data = tempfile::tempdir().expect("a directory");
         let running =
@@ -129,7 +129,7 @@ mod tests {
         let socket = std::os::unix::net::UnixListener::bind(config.admin_socket()).expect("a socket");
         assert_eq!(obstacles(&config), [directory]);
         drop((taken, socket));
-        let foreign = told("192.0.2.1");
+        let foreign = reported("192.0.2.1");
         assert!(
             foreign.len() == 2 && foreign[1].contains("192.0.2.1 is not an address of this machine"),
             "{foreign:?}"

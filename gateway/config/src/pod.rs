@@ -36,6 +36,6 @@ pub enum OutboundPolicy {
     /// Any
     #[default]
     AllowAny,
-    /// Those that a ServiceEntry lists
+    /// Only hosts that a ServiceEntry lists
     RegistryOnly,
 }

@@ -22,7 +22,7 @@ const PROVIDERS_MAX: usize = 64;
 /// The timeout if none is given. A request waits for it, so that it is shorter than Istio's, which is ten minutes.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
-/// What ends the names of a cluster's services, the longest first.
+/// The suffixes of a cluster's service names, longest first.
 const SUFFIXES: [&str; 3] = [".svc.cluster.local", ".svc.clusterset.local", ".svc"];
 
 /// Services that can decide about requests, by the name that policies have for them.

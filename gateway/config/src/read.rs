@@ -35,9 +35,9 @@ const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(60);
 const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Users of the control socket: the workloads of one machine.
 const USERS_MAX: usize = 1_024;
-/// The shortest that streams from outside may be quiet: a slow application must not look like a silent one.
+/// The shortest idle timeout for external streams: a slow application must not look like a silent one.
 const STREAM_IDLE_MIN: Duration = Duration::from_secs(1);
-/// The longest: what holds its places for longer is left behind.
+/// The longest idle timeout: a stream that is idle for longer has been abandoned.
 const STREAM_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads the text of a file in the directory `base`, and of the `pod` what the file leaves open.
@@ -281,7 +281,7 @@ fn control_socket(section: &mut Section<'_>, base: &Path) -> Option<ControlSocke
     Some(ControlSocketConfig { path: path?, workloads: users })
 }
 
-/// Where the gateway itself is.
+/// Returns the gateway's own addresses.
 fn own_addresses(listen: Option<&Listen>, advertise: Option<SocketAddr>) -> Vec<IpAddr> {
     let listeners = listen.into_iter().flat_map(|listen| listen.all().map(|(_, address)| address));
     listeners.chain(advertise).map(|address| address.ip()).filter(|ip| !ip.is_unspecified()).collect()
@@ -316,7 +316,7 @@ fn proxy(text: &str) -> Result<IpNet, String> {
     }
 }
 
-/// What one client may have: up to all that a listener takes.
+/// Reads the per-client limits, which may be as high as a listener's total.
 fn client_limits(section: &mut Section<'_>) -> ClientLimits {
     let most = Limits::REACHED_BY_STRANGERS.total;
     let mut number = |name, default| {

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 /// Units with their bytes, largest first.
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
-/// Why a text is no amount of bytes.
+/// The error for an invalid size.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an amount of bytes: write a number with a unit (KiB, MiB, GiB), for example 512KiB or 8MiB")]
 pub struct SizeError(String);
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn formatted_values_parse_back() {
         for text in ["1KiB", "512KiB", "8MiB", "1GiB", "1025KiB"] {
             assert_eq!(format(parse(text).expect("valid")), text);
         }
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_clear_is_refused() {
+    fn ambiguous_sizes_are_refused() {
         for bad in ["", "8", "MiB", "8MB", "8 MiB", "-1MiB", "+1MiB", "1.5MiB", "0MiB", "8mib", "99999999999999GiB"] {
             assert!(parse(bad).is_err(), "{bad:?}");
         }

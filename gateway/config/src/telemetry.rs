@@ -16,7 +16,7 @@ use super::read::boolean;
 pub struct AccessLog {
     /// Which requests.
     pub requests: LogFilter,
-    /// How lines are written.
+    /// The format of the lines.
     pub format: LogFormat,
     /// Whether they have the query of a path.
     pub query: bool,
@@ -24,12 +24,12 @@ pub struct AccessLog {
     pub tap_headers: Vec<String>,
 }
 
-/// Where the spans of the gateway and of its cluster's sidecars go.
+/// The export of spans from the gateway and its cluster's sidecars.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tracing {
     /// The collector: `host:port`.
     pub endpoint: String,
-    /// How it takes them.
+    /// The collector's protocol.
     pub protocol: Protocol,
     /// The share of traces that are sampled, in millionths.
     #[serde(serialize_with = "percent")]
@@ -70,7 +70,7 @@ fn percent<S: Serializer>(share: &u32, serializer: S) -> Result<S::Ok, S::Error>
 }
 
 impl GatewayConfig {
-    /// What data planes log and trace.
+    /// Returns the log and trace settings for data planes.
     #[must_use]
     pub fn telemetry(&self) -> Settings {
         let AccessLog { requests, format, query, .. } = &self.access_log;

@@ -60,7 +60,7 @@ fn one_address_moves_every_listener_but_admin_stays_on_loopback() {
 }
 
 #[test]
-fn what_is_advertised_defaults_to_what_was_bound() {
+fn the_advertised_address_defaults_to_the_bound_one() {
     let bound = socket("127.0.0.1:40000");
     assert_eq!(config("listen: {east_west: \"127.0.0.1:0\"}\n").advertised(bound), bound);
     assert_eq!(config("advertise: 203.0.113.7\n").advertised(bound), socket("203.0.113.7:15443"));
@@ -144,7 +144,7 @@ fn defaults_print_as_themselves() {
 }
 
 #[test]
-fn every_problem_is_told_with_its_line() {
+fn every_problem_is_reported_with_its_line() {
     let text =
         "federation: acme\ncluster: US\nlocality: r\nsurprise: 1\ndns:\n  upstreams:\n    - 1.1.1.1\n    - nobody\n";
     let error = GatewayConfig::parse(text, Path::new("")).expect_err("invalid");
@@ -245,7 +245,7 @@ fn text_that_is_no_yaml_is_a_problem_at_its_line() {
 }
 
 #[test]
-fn a_tab_is_told_as_such_and_not_as_what_the_parser_makes_of_it() {
+fn a_tab_is_reported_as_such_and_not_as_what_the_parser_makes_of_it() {
     for tabbed in ["\tfoo: 1\n", "listen:\n\tdns: 127.0.0.1\n", "join:\n  \tfoo: 1\n"] {
         let found = the_problem(tabbed);
         assert!(found.ends_with(": the line is indented with a tab: indent with spaces"), "{tabbed:?} gave {found:?}");

@@ -1,4 +1,4 @@
-//! How patient the gateway is with the registry and with joining.
+//! The timeouts of the registry and of joining.
 
 use std::num::NonZeroU64;
 use std::time::Duration;

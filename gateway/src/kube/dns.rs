@@ -55,10 +55,10 @@ impl InPod {
     }
 }
 
-/// Looks a name of the federation up, as any pod of the cluster would.
+/// Looks up a name of the federation, as any pod of the cluster would.
 ///
 /// # Errors
-/// What the system's resolver says.
+/// When the system's resolver fails.
 pub async fn look_up() -> Result<(), String> {
     match timeout(LOOKUP_WITHIN, lookup_host(FEDERATED_NAME)).await {
         Ok(found) => found.map(drop).map_err(|error| error.to_string()),

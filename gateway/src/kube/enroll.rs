@@ -1,8 +1,8 @@
-//! How a gateway in a pod becomes a member.
+//! Enrollment of a gateway in a pod.
 //!
-//! The cluster's first gateway founds the federation, or joins with the token that an operator puts into a Secret. Every other one asks: it
-//! creates a Secret of its own, into which a running gateway writes a token ([`super::invite`]). A Secret needs no further port, and who may
-//! write Secrets in this namespace controls its gateways anyway.
+//! The cluster's first gateway founds the federation, or joins with the token that an operator puts into a Secret.
+//! Every other gateway creates a Secret of its own, into which a running gateway writes a token ([`super::invite`]). A
+//! Secret needs no further port, and anyone who may write Secrets in this namespace controls its gateways anyway.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
 /// A request that is not answered in this time is made anew: the others had no quorum when they saw it.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// What to do next.
+/// The next step of enrollment.
 enum Step {
     Found,
     /// With a token from this Secret.

@@ -261,18 +261,18 @@ mod tests {
         let unusable = Arc::new(UnusableSecrets::from([(secret, "there is no Secret tls".to_owned())]));
         let known = Known { generation: 3, ..Known::default() };
         let status = status(&IngressGateway { since: 0, listeners }, &known, &[], &unusable);
-        let told = |conditions: &Value| -> Vec<String> {
+        let summarize = |conditions: &Value| -> Vec<String> {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let conditions = conditions.as_array().expect("a list").iter();
             conditions.map(|one| format!("{} {}", text(&one["type"]), text(&one["reason"]))).collect()
         };
-        assert_eq!(told(&status["conditions"]), ["Accepted ListenersNotValid", "Programmed AddressNotAssigned"]);
+        assert_eq!(summarize(&status["conditions"]), ["Accepted ListenersNotValid", "Programmed AddressNotAssigned"]);
         let first = &status["listeners"][0];
         assert_eq!(
-            told(&first["conditions"]),
+            summarize(&first["conditions"]),
             ["Accepted Accepted", "ResolvedRefs InvalidCertificateRef", "Programmed Invalid", "Conflicted NoConflicts"]
         );
         assert_eq!(first["attachedRoutes"], 2);
-        assert!(told(&status["listeners"][1]["conditions"])[0].contains("PortUnavailable"));
+        assert!(summarize(&status["listeners"][1]["conditions"])[0].contains("PortUnavailable"));
     }
 }

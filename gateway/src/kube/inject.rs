@@ -56,7 +56,7 @@ const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
 /// The fewest digits with which CronJobs end the names of their Jobs: minutes since 1970.
 const CRON_DIGITS_MIN: usize = 8;
 
-/// What every sidecar of the cluster has in common.
+/// The settings that all sidecars of the cluster share.
 #[derive(Clone, Debug)]
 pub(super) struct Sidecars {
     /// The image.
@@ -82,9 +82,9 @@ pub(super) struct Sidecars {
 pub(super) enum Injection {
     /// A JSON Patch (RFC 6902).
     Patch(Value),
-    /// It has a sidecar.
+    /// The pod already has a sidecar.
     Done,
-    /// It gets none, for this reason.
+    /// The pod gets no sidecar, for this reason.
     Left(String),
 }
 
@@ -142,7 +142,8 @@ impl Sidecars {
         Injection::Patch(patch.into())
     }
 
-    /// What tells other tools about the sidecar. Annotations for Prometheus that are there may be about the application's metrics.
+    /// Returns the annotations that describe the sidecar to other tools. Existing Prometheus annotations may be about
+    /// the application's metrics.
     fn annotations(&self, known: &Value) -> Vec<(&'static str, String)> {
         let is_scraped = known.as_object().is_some_and(|known| known.keys().any(|name| name.starts_with(SCRAPING)));
         let scraping = [
@@ -242,7 +243,8 @@ impl Sidecars {
     }
 }
 
-/// What metrics call a pod's workload: its owner's name, and the app and version of its labels, in Istio's order.
+/// Returns the workload's names for metrics: its owner's name, and the app and version from its labels, in Istio's
+/// order.
 fn names(pod: &Value) -> Option<WorkloadNames> {
     let metadata = &pod["metadata"];
     let owner = metadata["ownerReferences"].as_array().into_iter().flatten().find(|owner| owner["controller"] == true);
@@ -264,7 +266,8 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
     WorkloadNames::new(workload, app, version)
 }
 
-/// Has the kubelet ask the sidecar instead of the application. Probes over TLS pass the sidecar as they are.
+/// Redirects the kubelet's probes to the sidecar, as application health checks. Probes over TLS pass through the
+/// sidecar unchanged.
 fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Value>) {
     let (mut probes, mut patch) = (BTreeMap::new(), Vec::new());
     // Of init containers, only sidecars have probes.
@@ -288,7 +291,7 @@ fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Valu
     (probes, patch)
 }
 
-/// A probe that the sidecar can make, and its field.
+/// Returns the application health check for a kubelet's probe, and its handler field, if the sidecar can make it.
 fn original(container: &Value, probe: &Value) -> Option<(AppHealthCheck, &'static str)> {
     let handler = ["httpGet", "tcpSocket", "grpc"].into_iter().find(|handler| probe[handler].is_object())?;
     let action = &probe[handler];

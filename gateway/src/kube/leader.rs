@@ -27,16 +27,16 @@ pub(super) const GATHER: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What the objects follow from.
+/// The inputs from which the objects are derived.
 #[derive(Clone)]
 pub struct LeaderInputs {
     /// The own cluster.
     pub cluster: ClusterName,
-    /// What is agreed.
+    /// The replicated registry.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// What the cluster has.
+    /// The cluster's own catalog.
     pub source: watch::Receiver<Arc<SourceState>>,
-    /// What both come to.
+    /// The view built from both.
     pub view: watch::Receiver<Arc<View>>,
     /// Certificates of gateways that cannot be used.
     pub unusable_secrets: watch::Receiver<Arc<UnusableSecrets>>,
@@ -57,7 +57,7 @@ impl InPod {
                 () = self.write_all(leads, &inputs) => {}
                 () = self.miss_lease() => {
                     tracing::info!("the Lease {LEASE} was deleted");
-                    // It would release the next Lease, which has the same holder.
+                    // Left running, the task would release the next Lease, which has the same holder.
                     holding.abort();
                 }
             }

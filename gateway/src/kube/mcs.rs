@@ -37,7 +37,7 @@ const WRITES_AT_ONCE: usize = 16;
 /// How long a service's address stays after its last export: a client that still calls it must not reach another service.
 const ADDRESS_REST: Duration = Duration::from_secs(600);
 
-/// What was written, and what has to go.
+/// The objects that were written, and those to delete.
 #[derive(Default)]
 struct Written {
     /// `None` for what was found and not written since.
@@ -56,7 +56,7 @@ impl Written {
         self.objects = objects;
     }
 
-    /// What has to go, and what has to be written.
+    /// Returns the objects to delete and those to write.
     fn differences(&mut self, wanted: BTreeMap<Place, Wanted>, now: Instant) -> (Vec<Place>, Vec<(Place, Wanted)>) {
         let resting = &mut self.resting;
         resting.retain(|place, _| !wanted.contains_key(place));
@@ -97,7 +97,7 @@ impl InPod {
     /// Writes for as long as this gateway leads.
     pub(super) async fn write_imports(&self, mut inputs: LeaderInputs) {
         let (mut siblings, mut written, mut again) = (self.ready_siblings.clone(), Written::default(), Instant::now());
-        // What the objects follow from, as soon as they do. Most changes of the catalog concern endpoints.
+        // `done` holds the inputs of the last complete write. Most changes of the catalog concern endpoints.
         let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Troubles::default());
         loop {
             let registry = inputs.registry.borrow_and_update().clone();
@@ -107,7 +107,7 @@ impl InPod {
             gateways.insert(self.pod.ip);
             let view = inputs.view.borrow_and_update().clone();
             let headless = headless(&view);
-            // What is not known to be up to date deletes nothing.
+            // Nothing is deleted on the basis of possibly stale state.
             let is_current = view.agreement.stale_since.is_none() && source.stale_since.is_none();
             let seen = (registry, imports, gateways, headless, is_current);
             let is_done = done.as_ref().is_some_and(|(registry, imports, gateways, headless, is_current)| {
@@ -165,7 +165,7 @@ impl InPod {
         served(&self.client, "multicluster.x-k8s.io", &["v1beta1", "v1alpha1"], "ServiceImport").await
     }
 
-    /// What an earlier leader wrote.
+    /// Lists the objects that an earlier leader wrote.
     async fn found(&self, imports: Option<&ApiResource>) -> Result<BTreeMap<Place, Option<Wanted>>, Error> {
         let mut found = BTreeMap::new();
         for kind in [Kind::Service, Kind::EndpointSlice, Kind::ServiceImport] {
@@ -246,7 +246,7 @@ impl InPod {
     }
 }
 
-/// How the API server names a kind. `imports`: what it serves of ServiceImports.
+/// Returns a kind's API resource. `imports` is the resource of ServiceImports, if the cluster serves it.
 fn resource(kind: Kind, imports: Option<&ApiResource>) -> Option<ApiResource> {
     let (group, version, name) = match kind {
         Kind::Service => ("", "v1", "Service"),

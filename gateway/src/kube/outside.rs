@@ -1,4 +1,4 @@
-//! Where other clusters reach the gateways: at a load balancer, or at the nodes.
+//! The address at which other clusters reach the gateways: a load balancer's or a node's.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to look for another one. Clouds keep answers about their load balancers for a minute.
 const NEXT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What a Service says of its address.
+/// A Service's external address.
 #[derive(Debug, PartialEq, Eq)]
 enum Outside {
     Address(SocketAddr),

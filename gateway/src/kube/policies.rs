@@ -132,7 +132,7 @@ fn ancestors(
 fn conditions(known: &Known, remark: Option<(Severity, String)>) -> Option<Vec<Value>> {
     let present = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let own = written(&[accepted(ACCEPTED, remark)], known.generation, present, &now());
-    // It stays at its place: two controllers that sort would undo each other's changes for ever.
+    // The condition keeps its position: two controllers that sort would undo each other's changes for ever.
     let mut next = present.to_vec();
     match next.iter_mut().find(|condition| condition["type"] == ACCEPTED) {
         Some(condition) => own.into_iter().for_each(|own| *condition = own),
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_tells_for_each_of_its_targets_whether_it_is_followed() {
+    fn a_policy_has_a_status_for_each_target() {
         let target = json!({ "group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public" });
         let others = json!({ "ancestorRef": target, "controllerName": "example.com/gateway", "conditions": [] });
         let known = |ancestors: &[Value]| Known {

@@ -140,12 +140,12 @@ fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Op
     });
     let missing = missing.map(|backend| {
         // Its manifest and the ReferenceGrants say what stood in its place.
-        let told = |part: &str| problems(source, kind, &name.name, Severity::Warning).find(|told| told.contains(part));
+        let find_warning = |part: &str| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.contains(part));
         let invalid = || {
-            let (reason, told) = told(WITHOUT_GRANT)
-                .map(|told| ("RefNotPermitted", told))
-                .or(told(SHARE_LOST).map(|told| ("InvalidKind", told)))?;
-            Some((reason, told.to_owned()))
+            let (reason, warning) = find_warning(WITHOUT_GRANT)
+                .map(|warning| ("RefNotPermitted", warning))
+                .or(find_warning(SHARE_LOST).map(|warning| ("InvalidKind", warning)))?;
+            Some((reason, warning.to_owned()))
         };
         let is_invalid = *backend == Backend::invalid(backend.weight);
         let known = is_invalid.then(invalid).flatten();

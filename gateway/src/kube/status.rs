@@ -173,12 +173,12 @@ pub(super) fn written(conditions: &[Condition], generation: i64, known: &[Value]
     timed.collect()
 }
 
-/// What is wrong with an object, first of all.
+/// Returns an object's first problem of this severity.
 pub(super) fn problem(source: &SourceState, kind: Kind, name: &NamespacedName, severity: Severity) -> Option<String> {
     problems(source, kind, name, severity).next().map(ToOwned::to_owned)
 }
 
-/// All that is wrong with an object.
+/// Returns all of an object's problems of this severity.
 pub(super) fn problems<'a>(
     source: &'a SourceState,
     kind: Kind,

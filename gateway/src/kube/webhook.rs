@@ -122,10 +122,10 @@ impl Injector {
         Ok(())
     }
 
-    /// Puts a sidecar into a pod, or into a workload's template of pods, unless it cannot have one.
+    /// Adds a sidecar to a pod, or to a workload's pod template, unless it cannot have one.
     ///
     /// # Errors
-    /// What is wrong with the gateway or the pod.
+    /// When the gateway is not ready to inject, or the pod is invalid.
     pub fn add_sidecar(&self, mut pod: Map<String, Value>) -> Result<WithSidecar, String> {
         pod.entry("metadata").or_insert_with(|| json!({}));
         let mut pod = Value::Object(pod);
@@ -146,7 +146,7 @@ impl Injector {
         Ok(WithSidecar { pod, warning })
     }
 
-    /// What the sidecars of new pods have in common. `None` before the gateway has joined its federation.
+    /// Returns the settings for the sidecars of new pods. `None` before the gateway has joined its federation.
     fn sidecars(&self) -> Option<Sidecars> {
         let InPod { pod, service_cidrs, .. } = &self.pod;
         let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
@@ -216,7 +216,7 @@ impl InPod {
     }
 }
 
-/// Publishes how the webhook shows the certificate in the Secret.
+/// Publishes a TLS acceptor with the certificate in the Secret.
 async fn follow_certificate(client: Client, publish: watch::Sender<Option<TlsAcceptor>>) {
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
     let mut known = Vec::new();

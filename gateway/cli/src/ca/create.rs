@@ -22,10 +22,10 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The federation that it is to be the root of
+    /// The federation that the root is for
     #[arg(long)]
     federation: FederationDomain,
-    /// Where to keep it; made if need be, for its owner only
+    /// The directory for the root; created if missing, accessible to its owner only
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }

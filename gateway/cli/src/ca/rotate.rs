@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::show::{self, outdated, phase, short};
 use crate::client::unreadable;
 use crate::root_source::{RootArgs, RootSource};
-use crate::{Asker, CliError, tell};
+use crate::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Makes a new root, has every gateway and sidecar trust it, lets it sign, has everything signed
@@ -43,14 +43,14 @@ Examples:
   # Give up, as long as the new root has signed nothing
   isthmus ca rotate --undo";
 
-/// How often the progress is looked at: a phase takes a second or so.
+/// The interval for polling the progress. A phase takes about a second.
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);
-/// How long clusters that do not answer are waited for: a gateway that restarts is back by then.
+/// The wait for unreachable clusters: long enough for a gateway to restart.
 const DOWN_PATIENCE: Duration = Duration::from_secs(15);
 /// How long clusters that answer may take for their part.
 const WAIT_DEFAULT: Duration = Duration::from_secs(180);
-/// How often a person is told what is being waited for.
-const TELL_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval for repeating an unchanged progress message.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -96,12 +96,12 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         }
     };
     let began = if started.changed { "began a rotation" } else { "going on with the rotation" };
-    tell(format_args!("isthmus: {began} to the root {}", short(&started.root)));
-    let answer = Walk { asker, args, root: started.root, told: None }.finish().await?;
+    notify(format_args!("isthmus: {began} to the root {}", short(&started.root)));
+    let answer = Walk { asker, args, root: started.root, reported: None }.finish().await?;
     asker.print(answer, finished)
 }
 
-/// The root that the flags name. An operator's own key is sealed here, so that no gateway is told it.
+/// Returns the root that the flags name. An operator's own key is sealed here, so that it is never sent in the clear.
 async fn next_root(asker: &Asker, args: &RootArgs) -> Result<Option<NextRoot>, CliError> {
     let Keepers { federation, keepers } = read(asker.client.get("/v1/ca/keepers").await?)?;
     Ok(match args.read(&federation)? {
@@ -146,13 +146,13 @@ impl Patience {
         if Instant::now() >= self.until {
             return Err(error);
         }
-        tell(format_args!("isthmus: trying again: {error}"));
+        notify(format_args!("isthmus: trying again: {error}"));
         tokio::time::sleep(LOOK_INTERVAL).await;
         Ok(())
     }
 }
 
-/// What to do next, given how the rotation stands.
+/// The next action, given the state of the rotation.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Done,
@@ -194,18 +194,18 @@ fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patienc
     if blocking.is_empty() { Next::Advance } else { Next::Blocked(blocking) }
 }
 
-/// A rotation from wherever it stands to its end.
+/// Drives a rotation from its current phase to its end.
 struct Walk<'a> {
     asker: &'a Asker,
     args: Args,
     root: Digest,
-    /// What was last told, and when.
-    told: Option<(String, Instant)>,
+    /// The last progress message and its time.
+    reported: Option<(String, Instant)>,
 }
 
 impl Walk<'_> {
     async fn finish(mut self) -> Result<Value, CliError> {
-        // Every step forward earns new patience.
+        // Each step forward resets the timeout.
         let mut standing = None;
         let mut since = Instant::now();
         loop {
@@ -216,7 +216,7 @@ impl Walk<'_> {
                 (standing, since) = (stands, Instant::now());
             }
             if let Some(rotation) = &ca.rotation {
-                self.tell(rotation);
+                self.report_progress(rotation);
             }
             match next(&ca, &self.root, &self.args.fence, since.elapsed(), self.args.wait) {
                 Next::Done => return Ok(answer),
@@ -242,10 +242,10 @@ impl Walk<'_> {
             answer => {
                 let RotationChanged { changed, fenced } = read(answer?)?;
                 for cluster in fenced {
-                    tell(format_args!("isthmus: fenced {cluster}"));
+                    notify(format_args!("isthmus: fenced {cluster}"));
                 }
                 if changed {
-                    tell(match from {
+                    notify(match from {
                         Phase::Distribute => "isthmus: every cluster trusts the new root, which signs from now on",
                         Phase::Reissue => "isthmus: everything is signed by the new root; the old one is retired",
                     });
@@ -255,8 +255,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Tells the progress of each cluster when it changed, and again now and then.
-    fn tell(&mut self, rotation: &Rotation) {
+    /// Prints each cluster's progress when it changes, and every [`REPORT_INTERVAL`].
+    fn report_progress(&mut self, rotation: &Rotation) {
         let clusters: Vec<String> = rotation
             .clusters
             .iter()
@@ -271,18 +271,18 @@ impl Walk<'_> {
             })
             .collect();
         let text = format!("isthmus: {}: {}", phase(rotation.phase), clusters.join("; "));
-        let stale = |(told, at): &(String, Instant)| *told != text || at.elapsed() >= TELL_INTERVAL;
-        if self.told.as_ref().is_none_or(stale) {
-            tell(&text);
+        let stale = |(reported, at): &(String, Instant)| *reported != text || at.elapsed() >= REPORT_INTERVAL;
+        if self.reported.as_ref().is_none_or(stale) {
+            notify(&text);
             if rotation.waits_for().any(|cluster| cluster.unsigned) {
-                tell(OFFLINE);
+                notify(OFFLINE);
             }
-            self.told = Some((text, Instant::now()));
+            self.reported = Some((text, Instant::now()));
         }
     }
 }
 
-/// What an operator does while the root that signs is offline.
+/// Instructions for the operator while the signing root is offline.
 const OFFLINE: &str = "isthmus: their requests wait for the root, whose key is offline: isthmus csr list --out requests.json, \
      there isthmus csr sign, and here isthmus csr import";
 

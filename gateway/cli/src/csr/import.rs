@@ -7,7 +7,7 @@ use isthmus_api::{CaIssued, CaRequests, time};
 
 use super::{failed, read};
 use crate::table::Table;
-use crate::{Asker, CliError, Output, client, print, tell};
+use crate::{Asker, CliError, Output, client, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Each certificate is verified against the federation's root and the request that waits for it,
@@ -20,7 +20,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// What `isthmus csr sign` wrote
+    /// The file that `isthmus csr sign` wrote
     file: PathBuf,
 }
 
@@ -29,8 +29,8 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let own: CaRequests = typed(asker.client.get("/v1/ca/requests").await?)?;
     if federation != own.federation || root != own.root {
         let (ours, why) = (&own.federation, "signed for another federation or by another root");
-        let told = format!("{why}: for {federation} by {root}; this gateway's is {ours}, {}", own.root);
-        return Err(failed(&args.file, told));
+        let message = format!("{why}: for {federation} by {root}; this gateway's is {ours}, {}", own.root);
+        return Err(failed(&args.file, message));
     }
     let (mut taken, mut refused) = (Vec::new(), 0);
     // One at a time, so that one bad entry keeps no other gateway waiting.
@@ -39,7 +39,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
             Ok(answer) => taken.push(typed::<CaIssued>(answer)?),
             Err(CliError::Failed(why)) => {
                 refused += 1;
-                tell(format_args!("isthmus: {}: {why}", args.file.display()));
+                notify(format_args!("isthmus: {}: {why}", args.file.display()));
             }
             Err(error) => return Err(error),
         }

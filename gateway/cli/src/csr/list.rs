@@ -7,7 +7,7 @@ use isthmus_api::{CaRequest, CaRequests, time};
 
 use super::{gateways, write};
 use crate::table::Table;
-use crate::{Asker, CliError, client, tell};
+use crate::{Asker, CliError, client, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Shows gateways that join and gateways that renew; those keep their present certificates until
@@ -21,7 +21,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Write what waits into a file, for `isthmus csr sign` on the machine that keeps the root's key
+    /// Write the pending requests to a file, for `isthmus csr sign` on the machine that keeps the root's key
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -40,7 +40,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         let who = gateways(waiting.requests.len());
         write(path, &file(waiting))?;
         let shown = path.display();
-        tell(format_args!(
+        notify(format_args!(
             "requests of {who} in {shown}; where the root's key is: isthmus csr sign --requests {shown}"
         ));
     }

@@ -13,7 +13,7 @@ use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::time::UnixMillis;
 
 use super::{failed, gateways, read, write};
-use crate::{CliError, Output, print, tell};
+use crate::{CliError, Output, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Shows whose keys it is about to certify, and asks. Compare them with `isthmus csr list` at a
@@ -25,7 +25,7 @@ Examples:
   isthmus csr sign --root-dir root --requests requests.json --out signed.json
   isthmus csr sign --root-dir root --requests requests.json --out signed.json --yes";
 
-/// What a person may type: `yes` and the end of the line.
+/// The longest confirmation: `yes` and the line ending.
 const ANSWER_BYTES_MAX: u64 = 8;
 
 #[derive(Debug, clap::Args)]
@@ -33,10 +33,10 @@ pub(crate) struct Args {
     /// The directory with root.key and root.crt
     #[arg(long, value_name = "DIR")]
     root_dir: PathBuf,
-    /// What to sign: from `isthmus csr list --out`, or from `isthmus init`
+    /// The requests to sign, from `isthmus csr list --out` or `isthmus init`
     #[arg(long, value_name = "FILE")]
     requests: PathBuf,
-    /// Where to write what was signed
+    /// The file for the signed certificates
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// Sign without asking
@@ -60,7 +60,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         let (asked, own) = (requests.root, root.digest());
         return Err(refused(format!("it asks another root: {asked}, and this is {own}")));
     }
-    tell(summary(&root, &requests));
+    notify(summary(&root, &requests));
     if !args.yes && !confirmed()? {
         return Err(CliError::Failed("nothing was signed".to_owned()));
     }
@@ -78,7 +78,7 @@ fn sign(root: &RootAuthority, asking: &Asking) -> Result<Signed, isthmus_identit
     Ok(Signed { cluster, gateway, authority_key: requests.authority_key, certificates })
 }
 
-/// What is about to be signed.
+/// Describes the requests that are about to be signed.
 fn summary(root: &RootAuthority, requests: &RequestsFile) -> String {
     let ends = time::moment(UnixMillis::from(root.not_after()));
     let mut text = format!(
@@ -97,13 +97,13 @@ fn summary(root: &RootAuthority, requests: &RequestsFile) -> String {
 }
 
 fn confirmed() -> Result<bool, CliError> {
-    tell("Sign? Type yes:");
+    notify("Sign? Type yes:");
     let mut answer = String::new();
     let input = io::stdin();
     if input.is_terminal() {
         input.read_line(&mut answer)?;
     } else {
-        // Whatever else it is, it is not more than a yes.
+        // A longer input cannot be a yes.
         input.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
     }
     Ok(answer.trim() == "yes")

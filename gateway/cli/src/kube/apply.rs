@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 use super::settings::Settings;
 use super::{changes, chart, failed};
 use crate::table::printable;
-use crate::{CliError, tell};
+use crate::{CliError, notify};
 
 /// The field manager, and the ConfigMap that lists what was applied.
 pub(super) const INSTALL: &str = "isthmus-install";
-/// The list's place in it, and that of the operator's settings.
+/// The ConfigMap's keys for the object list and for the operator's settings.
 const OBJECTS: &str = "objects";
 const SETTINGS: &str = "settings";
 /// The last release whose gateways became ready.
@@ -25,7 +25,7 @@ const READY: &str = "ready";
 /// The release of the Multi-Cluster Services API that a definition is of.
 const RELEASE_LABEL: &str = "multicluster.x-k8s.io/release-version";
 
-/// Which object.
+/// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Reference {
     group: String,
@@ -45,7 +45,7 @@ pub(super) struct Release {
 /// Writes objects into one cluster.
 pub(super) struct Applier {
     client: Client,
-    /// What the API server calls a kind, and where its objects are.
+    /// The API resource and scope of each kind.
     kinds: BTreeMap<(String, String), (ApiResource, Scope)>,
 }
 
@@ -74,7 +74,7 @@ impl Applier {
         Ok(())
     }
 
-    /// What the operator has set so far.
+    /// Returns the operator's stored settings.
     pub(super) async fn settings(&self) -> Result<Settings, CliError> {
         self.entry(SETTINGS).await?.map_or_else(|| Settings::load(&[]), |json| Settings::former(&json))
     }
@@ -134,36 +134,36 @@ impl Applier {
         let (reference, before, after) = self.write(object).await?;
         let what = format!("{} {}", reference.kind, reference.name);
         match before {
-            None => tell(format_args!("created {what}")),
+            None => notify(format_args!("created {what}")),
             Some(before) if before != after => {
                 // Terminals and logs of pipelines are read by others.
                 let changes = if reference.kind == "Secret" { Vec::new() } else { changes::describe(&before, &after) };
                 let changes: String = changes.iter().map(|line| format!("\n  {}", printable(line))).collect();
-                tell(format_args!("changed {what}{changes}"));
+                notify(format_args!("changed {what}{changes}"));
             }
             Some(_) => {}
         }
         Ok(reference)
     }
 
-    /// Writes one object. Returns what it was and is.
+    /// Writes one object. Returns its state before and after.
     async fn write(&mut self, object: Value) -> Result<(Reference, Option<Value>, Value), CliError> {
         let object = read(object)?;
         let reference = reference(&object);
         let (api, name) = (self.api(&reference).await?, &reference.name);
-        let told = |error| failed(format_args!("cannot apply {} {name}", reference.kind), &error);
-        let before = api.get_opt(name).await.map_err(told)?;
+        let to_error = |error| failed(format_args!("cannot apply {} {name}", reference.kind), &error);
+        let before = api.get_opt(name).await.map_err(to_error)?;
         let applied =
-            api.patch(name, &PatchParams::apply(INSTALL).force(), &Patch::Apply(&object)).await.map_err(told)?;
+            api.patch(name, &PatchParams::apply(INSTALL).force(), &Patch::Apply(&object)).await.map_err(to_error)?;
         Ok((reference, before.map(content), content(applied)))
     }
 
     async fn delete(&mut self, gone: &Reference) -> Result<(), CliError> {
         let Reference { kind, name, .. } = gone;
-        let told = |error| failed(format_args!("cannot delete {kind} {name}"), &error);
-        let deleted = self.api(gone).await?.delete_opt(name, &DeleteParams::default()).await.map_err(told)?;
+        let to_error = |error| failed(format_args!("cannot delete {kind} {name}"), &error);
+        let deleted = self.api(gone).await?.delete_opt(name, &DeleteParams::default()).await.map_err(to_error)?;
         if deleted.is_some() {
-            tell(format_args!("deleted {kind} {name}"));
+            notify(format_args!("deleted {kind} {name}"));
         }
         Ok(())
     }

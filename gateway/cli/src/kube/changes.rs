@@ -1,4 +1,4 @@
-//! What differs between two versions of an object, for an operator. Pure.
+//! Describes the differences between two versions of an object, for an operator. Pure.
 
 use std::collections::BTreeSet;
 

@@ -24,7 +24,7 @@ const TEMPLATES: [&str; 7] = [
     include_str!("../../../../deploy/chart/templates/webhook.yaml"),
 ];
 
-/// What templates take as it is, by its path in the chart.
+/// The files that templates include verbatim, by their path in the chart.
 const FILES: [(&str, &str); 4] = [
     ("files/grafana/federation.json", include_str!("../../../../deploy/chart/files/grafana/federation.json")),
     ("files/grafana/gateways.json", include_str!("../../../../deploy/chart/files/grafana/gateways.json")),
@@ -32,7 +32,7 @@ const FILES: [(&str, &str); 4] = [
     ("files/prometheus/rules.yaml", include_str!("../../../../deploy/chart/files/prometheus/rules.yaml")),
 ];
 
-/// What a template has that is not of the three things above.
+/// A template construct that is not one of the three supported ones.
 #[derive(Debug, thiserror::Error)]
 #[error("the chart has a template that cannot be rendered: {0}")]
 pub(super) struct UnknownTemplate(String);

@@ -1,4 +1,4 @@
-//! `isthmus check`: what is wrong with an installation, or with manifests, and the command that mends it.
+//! `isthmus check`: finds problems in an installation or in manifests, and names the command that fixes each.
 
 mod certificates;
 mod conditions;
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::{causes, client, current_context, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{CliError, Output, print, tell};
+use crate::{CliError, Output, print, notify};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints what is wrong, and a command that helps where there is one. Exits with 1 if something is broken.
@@ -108,12 +108,12 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
     }
 }
 
-/// What is wrong with a cluster for an installation.
+/// Checks whether a cluster is fit for an installation.
 pub(super) async fn before_installation(client: &Client) -> Result<Vec<Finding>, CliError> {
     preflight::check(client).await.map_err(|error| super::failed("cannot look at the cluster", &error))
 }
 
-/// Tells what is wrong, and fails if something is broken.
+/// Prints the findings, and fails if one is an error.
 pub(super) fn report(findings: &[Finding]) -> Result<(), CliError> {
     let broken = findings.iter().any(|finding| finding.severity == Severity::Error);
     let text: String = findings.iter().map(line).collect();
@@ -121,7 +121,7 @@ pub(super) fn report(findings: &[Finding]) -> Result<(), CliError> {
         return Err(CliError::Failed(format!("Isthmus cannot be installed in this cluster:\n{}", text.trim_end())));
     }
     if !text.is_empty() {
-        tell(text.trim_end());
+        notify(text.trim_end());
     }
     Ok(())
 }
@@ -176,7 +176,7 @@ impl Installation {
         serde_json::from_value(self.gateway.get(path).await?).map_err(|error| unreadable(&error))
     }
 
-    /// What a gateway says of the federation.
+    /// Checks the federation's status as a gateway reports it.
     async fn federation(&self) -> Result<Vec<Finding>, CliError> {
         let status: Status = match self.ask("/v1/status").await {
             Ok(status) => status,
@@ -235,7 +235,7 @@ impl Installation {
         format!("isthmus install --context {}", self.context)
     }
 
-    /// Has the API server pretend to create a pod.
+    /// Tests the webhook with a dry-run creation of a pod.
     async fn webhook(&self) -> Option<Finding> {
         let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
         if let Ok(None) = webhooks.get_opt(WEBHOOK).await {

@@ -7,7 +7,7 @@ use isthmus_api::WithSidecar;
 use serde_json::{Value, json};
 
 use crate::client::{AdminClient, unreadable};
-use crate::{CliError, print, tell};
+use crate::{CliError, print, notify};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints the objects of the manifest as JSON. A gateway of the cluster says what its sidecars need.
@@ -54,7 +54,7 @@ pub(crate) async fn run(gateway: &AdminClient, args: &Args) -> Result<(), CliErr
         })?;
         let answer: WithSidecar = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
         if let Some(warning) = answer.warning {
-            tell(format_args!("{name}: {warning}"));
+            notify(format_args!("{name}: {warning}"));
         }
         *pod = answer.pod;
     }
@@ -70,7 +70,7 @@ fn read(file: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-/// Where a workload has its pod, or the template of its pods.
+/// Returns the path of the pod, or pod template, in a workload of this kind.
 fn template(kind: &Value) -> Option<&'static str> {
     match kind.as_str()? {
         "Pod" => Some(""),

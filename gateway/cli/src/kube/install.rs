@@ -22,7 +22,7 @@ use super::settings::Settings;
 use super::{chart, check, check_owner, client, current_context, failed, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::root_source::RootArgs;
-use crate::{Asker, CliError, ca, cluster, print, tell};
+use crate::{Asker, CliError, ca, cluster, print, notify};
 
 pub(crate) const EXAMPLES: &str = "\
 Run it again to change settings, or with a newer `isthmus` to upgrade. What was set before stays until it is set again; null removes a setting.
@@ -41,10 +41,10 @@ Examples:
   # For a repository that Argo CD or Flux applies
   isthmus install --dry-run --values values.yaml > isthmus.yaml";
 
-/// The chart's value that has namespaces count which were labelled for Istio.
+/// The chart value that enables injection in namespaces labelled for Istio.
 const ISTIO_LABEL: &str = "inject.istioLabel";
 const KIALI_MARK: &str = "inject.kialiMark";
-/// How long the join token works.
+/// The lifetime of the join token.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// How often to ask a gateway that is not ready for an answer.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         check_owner(&client, |release| format!("helm upgrade {release} deploy/chart")).await?;
     }
     let mut applier = Applier::new(client.clone());
-    // What is printed depends on the arguments alone.
+    // The output of a dry run depends on the arguments alone.
     let mut settings = if args.dry_run { given } else { applier.settings().await?.with(given) };
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
@@ -102,7 +102,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let to_keep = settings.to_json();
     match settings.get(ISTIO_LABEL).and_then(Value::as_bool) {
         None if !has_istio(&client).await? => {
-            tell("namespaces with the label istio-injection=enabled get sidecars too, because there is no Istio");
+            notify("namespaces with the label istio-injection=enabled get sidecars too, because there is no Istio");
             settings.set(ISTIO_LABEL, true.into());
         }
         Some(true) if has_istio(&client).await? => {
@@ -183,7 +183,7 @@ async fn complete(
     }
     if settings.config("locality").is_none() {
         let locality = locality(client, settings.config("cluster").unwrap_or_default()).await?;
-        tell(format_args!("locality: {locality}"));
+        notify(format_args!("locality: {locality}"));
         settings.set("config.locality", locality.into());
     }
     let federation = settings.config("federation").unwrap_or_default().parse();
@@ -203,7 +203,7 @@ async fn put_into_effect(
         return applier.apply_release(release, Some(release)).await;
     };
     let Some(former) = former.filter(|former| former != release) else { return Err(error) };
-    tell(format_args!("{error}\ngoing back to the last version and settings that worked"));
+    notify(format_args!("{error}\ngoing back to the last version and settings that worked"));
     applier.apply_release(&former, Some(&former)).await?;
     // A StatefulSet waits for its broken pod for ever.
     progress::delete_unready(client).await?;
@@ -244,8 +244,8 @@ async fn ask<T: serde::de::DeserializeOwned>(gateway: &AdminClient, path: &str) 
     serde_json::from_value(gateway.get(path).await?).map_err(|error| unreadable(&error))
 }
 
-/// Where the cluster is: in the region of most of its nodes, and in a zone if all of them are in it. Without such labels, clusters count as
-/// regions of their own.
+/// Returns the cluster's locality: the region of most of its nodes, and a zone if all of them are in it. Without such
+/// labels, each cluster is a region of its own.
 async fn locality(client: &Client, cluster: &str) -> Result<String, CliError> {
     let nodes = Api::<Node>::all(client.clone()).list_metadata(&ListParams::default()).await;
     let nodes = nodes.map_err(|error| failed("cannot list the nodes; set config.locality", &error))?;
@@ -317,7 +317,7 @@ async fn show_members(context: Option<&str>, own: &str, deadline: Instant) -> Re
                 return print(&cluster::list::table(&members));
             }
             Err(CliError::Unreachable { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
-                tell(
+                notify(
                     "the gateways are ready. You may not run commands in their pods, so that the clusters are not listed",
                 );
                 return Ok(());

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::failed;
 use super::tunnel::is_ready;
-use crate::{CliError, tell};
+use crate::{CliError, notify};
 
 /// The gateways' StatefulSet.
 pub(super) const GATEWAYS: &str = "isthmus";
@@ -22,7 +22,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliError> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
-    let mut told: BTreeMap<String, String> = BTreeMap::new();
+    let mut reported: BTreeMap<String, String> = BTreeMap::new();
     loop {
         let is_late = Instant::now() > deadline;
         // A request may fail once: the deadline decides.
@@ -37,9 +37,9 @@ pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliEr
         let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await;
         for pod in list.iter().flat_map(|list| &list.items) {
             let state = if is_ready(pod) { "ready".to_owned() } else { state(&pods, pod).await };
-            if told.get(&pod.name_any()) != Some(&state) {
-                tell(format_args!("{}: {state}", pod.name_any()));
-                told.insert(pod.name_any(), state);
+            if reported.get(&pod.name_any()) != Some(&state) {
+                notify(format_args!("{}: {state}", pod.name_any()));
+                reported.insert(pod.name_any(), state);
             }
         }
         if is_late {
@@ -53,11 +53,11 @@ pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliEr
 
 /// Deletes the gateways' pods that are not ready, so that they are created anew.
 pub(super) async fn delete_unready(client: &Client) -> Result<(), CliError> {
-    let told = |error: kube::Error| failed("cannot replace the gateways' pods", &error);
+    let to_error = |error: kube::Error| failed("cannot replace the gateways' pods", &error);
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
-    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(told)?;
+    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_error)?;
     for pod in list.items.iter().filter(|pod| !is_ready(pod)) {
-        pods.delete_opt(&pod.name_any(), &DeleteParams::default()).await.map_err(told)?;
+        pods.delete_opt(&pod.name_any(), &DeleteParams::default()).await.map_err(to_error)?;
     }
     Ok(())
 }
@@ -71,7 +71,7 @@ pub(super) fn is_complete(set: &StatefulSet) -> bool {
     })
 }
 
-/// What a pod that is not ready waits for: what the cluster says of it, or the last line that it wrote.
+/// Returns why a pod is not ready: its status in the cluster, or its last log line.
 async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     let Some(status) = &pod.status else { return "it was not seen by the cluster yet".to_owned() };
     let conditions = status.conditions.as_deref().unwrap_or_default();

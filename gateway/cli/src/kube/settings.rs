@@ -93,7 +93,7 @@ struct Storage {
     backup_claim: String,
 }
 
-/// What the operator says, over the defaults.
+/// The operator's values, which override the defaults.
 #[derive(Default)]
 pub(super) struct Settings(Value);
 
@@ -116,7 +116,7 @@ impl Settings {
         serde_json::from_str(json).map(Self).map_err(|error| bad("the settings of the last installation", &error))
     }
 
-    /// These, and `over` where both say something.
+    /// Merges `over` into these settings; `over` takes precedence.
     pub(super) fn with(mut self, over: Self) -> Self {
         merge(&mut self.0, over.0);
         prune(&mut self.0);
@@ -150,7 +150,7 @@ impl Settings {
         merge(&mut self.0, nested);
     }
 
-    /// What the operator says of `path`.
+    /// Returns the operator's value at `path`.
     pub(super) fn get(&self, path: &str) -> Option<&Value> {
         path.split('.').try_fold(&self.0, |value, name| value.get(name))
     }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_counts() {
+    fn the_last_setting_wins() {
         let values = settings(&["replicas=3", "eastWest.type=NodePort", "config.dns.upstreams=[\"10.0.0.2\"]"]);
         let values = values.checked().expect("valid");
         assert_eq!(values["replicas"], 3);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_gateway_would_take_is_refused() {
+    fn invalid_settings_are_refused() {
         for (assignment, named) in [
             ("replica=3", "replica"),
             ("eastWest.type=ClusterIP", "ClusterIP"),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn helm_is_told_of_the_same_values() {
+    fn the_helm_schema_has_the_same_values() {
         let schema = include_str!("../../../../deploy/chart/values.schema.json");
         let schema: Value = serde_json::from_str(schema).expect("JSON");
         let values = settings(&[]).checked().expect("valid");

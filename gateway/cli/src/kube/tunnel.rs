@@ -1,7 +1,8 @@
 //! `--context`: the admin API of a gateway in a pod, through the Kubernetes API.
 //!
-//! `isthmus admin-relay` in the pod connects its standard input and output with the admin socket. Who may run commands in the gateways' pods
-//! may thus use it, and files that a command reads or writes are on the operator's machine.
+//! `isthmus admin-relay` in the pod connects its standard input and output to the admin socket. Anyone who may exec
+//! into the gateways' pods can therefore use it. The files that a command reads or writes are on the operator's
+//! machine.
 
 use std::io;
 use std::path::Path;
@@ -23,20 +24,20 @@ use crate::CliError;
 
 /// The command in the gateways' image.
 const RELAY: [&str; 4] = ["/usr/local/bin/isthmus", "admin-relay", "--config", "/etc/isthmus/gateway.yaml"];
-/// What is read ahead of an answer.
+/// The size of the read-ahead buffer for a response.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection to an admin socket.
 pub(crate) struct Tunnel {
     stream: Join<ReadHalf<SimplexStream>, WriteHalf<SimplexStream>>,
-    /// Ends with it.
+    /// The relay process, which ends with the tunnel.
     _relay: AttachedProcess,
 }
 
 /// Connects to the gateway in a pod of the cluster of `context`, or to any that is ready.
 pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel> {
     let client = client(Some(context)).await.map_err(io::Error::other)?;
-    let told = |error: kube::Error| {
+    let to_error = |error: kube::Error| {
         let is_refused = match &error {
             kube::Error::Api(status) => status.is_forbidden(),
             kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
@@ -47,7 +48,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel>
         io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
     };
     let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
-    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(told)?;
+    let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_error)?;
     let is_meant = |known: &&Pod| is_ready(known) && pod.is_none_or(|pod| known.name_any() == pod);
     let pod = list.items.iter().find(is_meant);
     let Some(pod) = pod else {
@@ -57,7 +58,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel>
     let buffer = Some(BUFFER_BYTES);
     let streams = AttachParams { stdin: true, stderr: false, ..AttachParams::default() };
     let streams = AttachParams { max_stdin_buf_size: buffer, max_stdout_buf_size: buffer, ..streams };
-    let mut relay = pods.exec(&pod.name_any(), RELAY, &streams).await.map_err(told)?;
+    let mut relay = pods.exec(&pod.name_any(), RELAY, &streams).await.map_err(to_error)?;
     let (Some(output), Some(input)) = (relay.stdout(), relay.stdin()) else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };

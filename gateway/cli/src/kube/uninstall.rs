@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::apply::{Applier, INSTALL};
 use super::{check_owner, client, failed, progress, running};
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{Asker, CliError, cluster, tell};
+use crate::{Asker, CliError, cluster, notify};
 
 pub(crate) const EXAMPLES: &str = "\
 The cluster leaves the federation first. The volumes of a federation's last cluster stay, with the registry, unless --purge is given.
@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// Also delete the gateways' volumes, the namespace, and its resource definitions that have no objects
     #[arg(long)]
     purge: bool,
-    /// Only take back what the gateways wrote: for Helm, which deletes the rest itself
+    /// Remove only the objects that the gateways wrote; for Helm, which deletes the rest itself
     #[arg(long, hide = true, conflicts_with_all = ["force", "purge"])]
     written: bool,
 }
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     check_sidecars(&client, args.force).await?;
     let has_left = match leave(context).await {
         Err(error) if args.force => {
-            tell(format_args!("the cluster did not leave the federation: {error}"));
+            notify(format_args!("the cluster did not leave the federation: {error}"));
             false
         }
         left => left?,
@@ -135,7 +135,7 @@ async fn leave(context: Option<&str>) -> Result<bool, CliError> {
     let asker = Asker::of(AdminClient::new(AdminAddress::Context(context, None)));
     let status = match asker.client.get("/v1/status").await {
         Err(CliError::Unreachable { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-            tell(
+            notify(
                 "no gateway runs: if the federation still lists the cluster, run `isthmus cluster leave` in another one",
             );
             return Ok(false);
@@ -153,12 +153,12 @@ async fn leave(context: Option<&str>) -> Result<bool, CliError> {
 
 /// Deletes the gateways' volumes, and the record of who founded the federation.
 async fn delete_membership(client: &Client) -> Result<(), CliError> {
-    let told = |error: Error| failed("cannot delete the gateways' volumes", &error);
+    let to_error = |error: Error| failed("cannot delete the gateways' volumes", &error);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
-    let all = claims.list_metadata(&ListParams::default()).await.map_err(told)?.items;
+    let all = claims.list_metadata(&ListParams::default()).await.map_err(to_error)?.items;
     for claim in all.iter().map(ResourceExt::name_any).filter(|name| name.starts_with(CLAIM_PREFIX)) {
-        claims.delete_opt(&claim, &DeleteParams::default()).await.map_err(told)?;
-        tell(format_args!("deleted PersistentVolumeClaim {claim}"));
+        claims.delete_opt(&claim, &DeleteParams::default()).await.map_err(to_error)?;
+        notify(format_args!("deleted PersistentVolumeClaim {claim}"));
     }
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), NAMESPACE);
     let deleted = maps.delete_opt(FOUNDER_MAP, &DeleteParams::default()).await;
@@ -172,13 +172,13 @@ async fn delete_webhook(client: &Client) -> Result<(), CliError> {
 }
 
 async fn end_gateways(client: &Client) -> Result<(), CliError> {
-    let told = |error: Error| failed("cannot end the gateways", &error);
+    let to_error = |error: Error| failed("cannot end the gateways", &error);
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
-    sets.delete_opt(progress::GATEWAYS, &DeleteParams::default()).await.map_err(told)?;
+    sets.delete_opt(progress::GATEWAYS, &DeleteParams::default()).await.map_err(to_error)?;
     let pods: Api<Pod> = Api::namespaced(client.clone(), NAMESPACE);
     let (gateways, deadline) = (ListParams::default().labels(GATEWAY_PODS), Instant::now() + END_WITHIN);
     loop {
-        let running = pods.list_metadata(&gateways).await.map_err(told)?.items;
+        let running = pods.list_metadata(&gateways).await.map_err(to_error)?.items;
         if running.is_empty() {
             return Ok(());
         }
@@ -189,7 +189,7 @@ async fn end_gateways(client: &Client) -> Result<(), CliError> {
         }
         for pod in running {
             // Nobody is served any more: no need to wait for clients.
-            pods.delete_opt(&pod.name_any(), &DeleteParams::default().grace_period(1)).await.map_err(told)?;
+            pods.delete_opt(&pod.name_any(), &DeleteParams::default().grace_period(1)).await.map_err(to_error)?;
         }
         sleep(LOOK_INTERVAL).await;
     }
@@ -207,21 +207,21 @@ async fn delete_owned(client: &Client) -> Result<(), CliError> {
         ("about.k8s.io", "v1alpha1", "ClusterProperty"),
     ];
     for (group, version, kind) in kinds {
-        let told = |error: Error| failed(format_args!("cannot delete the {kind}s of the gateways"), &error);
+        let to_error = |error: Error| failed(format_args!("cannot delete the {kind}s of the gateways"), &error);
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
         let owned = Api::<DynamicObject>::all_with(client.clone(), &resource)
             .list_metadata(&ListParams::default().labels(OWNED))
             .await;
         let owned = match owned {
             Err(Error::Api(answer)) if answer.is_not_found() => continue,
-            owned => owned.map_err(told)?.items,
+            owned => owned.map_err(to_error)?.items,
         };
         for object in owned {
             let api: Api<DynamicObject> = match object.metadata.namespace.as_deref() {
                 Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
                 None => Api::all_with(client.clone(), &resource),
             };
-            api.delete_opt(&object.name_any(), &DeleteParams::default()).await.map_err(told)?;
+            api.delete_opt(&object.name_any(), &DeleteParams::default()).await.map_err(to_error)?;
         }
     }
     Ok(())
@@ -230,12 +230,12 @@ async fn delete_owned(client: &Client) -> Result<(), CliError> {
 async fn purge(client: &Client) -> Result<(), CliError> {
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     for name in DEFINITIONS {
-        let told = |error: Error| failed(format_args!("cannot delete {name}"), &error);
-        let Some(definition) = definitions.get_opt(name).await.map_err(told)? else { continue };
+        let to_error = |error: Error| failed(format_args!("cannot delete {name}"), &error);
+        let Some(definition) = definitions.get_opt(name).await.map_err(to_error)? else { continue };
         let mut writers = definition.managed_fields().iter().filter_map(|fields| fields.manager.as_deref());
         // The API server notes that it serves it.
         if !writers.all(|writer| [INSTALL, "kube-apiserver"].contains(&writer)) {
-            tell(format_args!("kept CustomResourceDefinition {name}, which other software created"));
+            notify(format_args!("kept CustomResourceDefinition {name}, which other software created"));
             continue;
         }
         let (names, mut versions) = (&definition.spec.names, definition.spec.versions.iter());
@@ -245,11 +245,11 @@ async fn purge(client: &Client) -> Result<(), CliError> {
         let used = Api::<DynamicObject>::all_with(client.clone(), &resource)
             .list_metadata(&ListParams::default().limit(1))
             .await;
-        if used.map_err(told)?.items.is_empty() {
-            definitions.delete(name, &DeleteParams::default()).await.map_err(told)?;
-            tell(format_args!("deleted CustomResourceDefinition {name}"));
+        if used.map_err(to_error)?.items.is_empty() {
+            definitions.delete(name, &DeleteParams::default()).await.map_err(to_error)?;
+            notify(format_args!("deleted CustomResourceDefinition {name}"));
         } else {
-            tell(format_args!("kept CustomResourceDefinition {name}, which still has objects"));
+            notify(format_args!("kept CustomResourceDefinition {name}, which still has objects"));
         }
     }
     let namespaces: Api<Namespace> = Api::all(client.clone());
@@ -257,6 +257,6 @@ async fn purge(client: &Client) -> Result<(), CliError> {
         .delete_opt(NAMESPACE, &DeleteParams::default())
         .await
         .map_err(|error| failed("cannot delete the namespace", &error))?;
-    tell(format_args!("deleted Namespace {NAMESPACE}"));
+    notify(format_args!("deleted Namespace {NAMESPACE}"));
     Ok(())
 }

@@ -8,7 +8,7 @@ use isthmus_federation::member::{self, GatewayName, Remains, Restored};
 use isthmus_model::registry::Registry;
 use serde_json::json;
 
-use crate::{CliError, Output, print, tell};
+use crate::{CliError, Output, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 For when most of the gateways that vote are lost for good. This one goes on alone with the registry that
@@ -23,10 +23,10 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The configuration of the gateway that is left
+    /// The configuration of the surviving gateway
     #[arg(short, long, value_name = "FILE")]
     config: PathBuf,
-    /// Do it. There is no way back to the old registry
+    /// Perform the recovery; the old registry cannot be brought back
     #[arg(long)]
     force: bool,
 }
@@ -41,7 +41,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         return recovered(args, &name, &restored, output);
     }
     let remains = member::remains(&name, &data).map_err(|error| failed(&error))?;
-    print(&told(&name, &remains, output))?;
+    print(&format_survey(&name, &remains, output))?;
     Err(CliError::Failed("nothing was done: --force does it, and there is no way back".to_owned()))
 }
 
@@ -51,7 +51,7 @@ fn others(registry: &Registry, own: u64) -> Vec<String> {
     others.map(|(_, node)| format!("{}/{}", node.cluster, node.gateway)).collect()
 }
 
-fn told(name: &GatewayName, Remains { survey, node }: &Remains, output: Output) -> String {
+fn format_survey(name: &GatewayName, Remains { survey, node }: &Remains, output: Output) -> String {
     let voter = |id: &u64| match survey.registry.nodes().get(id) {
         Some(node) => format!("{}/{}", node.cluster, node.gateway),
         None => format!("node {id}"),
@@ -95,9 +95,9 @@ fn recovered(args: &Args, name: &GatewayName, restored: &Restored, output: Outpu
             name.cluster, name.gateway, name.federation
         ))?,
     }
-    tell(format_args!("isthmus: start it: isthmus gateway --config {config}"));
+    notify(format_args!("isthmus: start it: isthmus gateway --config {config}"));
     if !others.is_empty() {
-        tell(format_args!(
+        notify(format_args!(
             "isthmus: then on each of {} that is left: stop the gateway, run isthmus registry discard --config FILE, \
              start it; and take out those that are lost with `isthmus cluster fence`",
             others.join(", ")

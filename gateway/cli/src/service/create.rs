@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::namespace::Namespace;
-use crate::{Asker, CliError, Output, print, tell};
+use crate::{Asker, CliError, Output, print, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -130,7 +130,7 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
     fs::rename(&draft, &file).map_err(failed)?;
     let known = wait_until_read(asker, &service, &file.file_name().unwrap_or_default().to_string_lossy()).await?;
     if let Some(taken) = taken_address(asker, &known).await? {
-        tell(format_args!(
+        notify(format_args!(
             "from this machine, calls to the service reach another program, which has port {} of all addresses: let it listen on {own} only",
             taken.port()
         ));

@@ -13,7 +13,7 @@ use super::resolver::{self, Resolver};
 use super::units::{GATEWAY, GATEWAY_USER};
 use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
 use crate::gateway::TokenArgument;
-use crate::{CliError, tell};
+use crate::{CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -39,14 +39,14 @@ pub(crate) struct Args {
     /// Join a federation with this token, or with @FILE
     #[arg(long, value_name = "TOKEN", conflicts_with = "federation")]
     join: Option<TokenArgument>,
-    /// Where the cluster is: region or region/zone. By default, its name is its region's
+    /// The cluster's locality: region or region/zone. By default, a region named after the cluster
     #[arg(long, value_name = "REGION/ZONE")]
     locality: Option<Locality>,
     #[command(flatten)]
     common: Common,
 }
 
-/// What the gateway's configuration says.
+/// The values for the gateway's configuration file.
 struct Gateway {
     /// Whether the next start needs the token.
     joins: bool,
@@ -77,7 +77,7 @@ impl Gateway {
         )
     }
 
-    /// What the unit does beside: the machine accepts the addresses of services while the gateway runs.
+    /// Returns the unit's drop-in, which makes the machine accept service addresses while the gateway runs.
     fn drop_in(&self) -> String {
         let family = if self.vip_range.addr().is_ipv6() { "-6 " } else { "" };
         let route = |verb: &str| format!("ip {family}route {verb} local {} dev lo", self.vip_range);
@@ -133,12 +133,12 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         names.remove(directory.join(TOKEN));
         names.run(["systemctl", "daemon-reload"]);
     }
-    // Only now there is somebody to ask.
+    // DNS is configured last, because the gateway must be running to answer.
     let left = if args.common.no_dns { None } else { resolver.wire(&mut names, &[dns]) };
     if carry_out(&names, args.common.dry_run)? {
-        tell(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
-        left.into_iter().for_each(|left| tell(format_args!("DNS is left as it is: {left}")));
-        tell("next: `isthmus service create NAME --port PORT` offers a service of this machine");
+        notify(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
+        left.into_iter().for_each(|left| notify(format_args!("DNS is left as it is: {left}")));
+        notify("next: `isthmus service create NAME --port PORT` offers a service of this machine");
     }
     Ok(())
 }

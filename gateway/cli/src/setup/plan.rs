@@ -1,4 +1,4 @@
-//! What is to change on a machine: files, and commands after them.
+//! Planned changes to a machine: files, then commands.
 
 use std::fmt;
 use std::fs::{self, OpenOptions, Permissions};
@@ -7,7 +7,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::tell;
+use super::notify;
 
 const MODE: u32 = 0o644;
 /// Of files with a token, which only root and the gateway's or sidecar's user read.
@@ -70,15 +70,15 @@ impl Plan {
         self.0.is_empty()
     }
 
-    /// Makes the changes, one after the other, and tells of each.
+    /// Applies the changes in order, and prints each.
     pub(super) fn execute(&self) -> Result<(), String> {
         for change in &self.0 {
             change.make()?;
             match change {
-                Change::Write { path, .. } => tell(format_args!("wrote {}", path.display())),
-                Change::Remove(path) => tell(format_args!("removed {}", path.display())),
+                Change::Write { path, .. } => notify(format_args!("wrote {}", path.display())),
+                Change::Remove(path) => notify(format_args!("removed {}", path.display())),
                 Change::Create(_) | Change::RemoveEmpty(_) => {}
-                Change::Run(words) | Change::Try(words) => tell(format_args!("ran {}", words.join(" "))),
+                Change::Run(words) | Change::Try(words) => notify(format_args!("ran {}", words.join(" "))),
             }
         }
         Ok(())
@@ -94,7 +94,7 @@ impl Change {
             Self::Remove(path) if path.is_dir() => fs::remove_dir_all(path).map_err(|error| failed(path, error)),
             Self::Remove(path) => fs::remove_file(path).map_err(|error| failed(path, error)),
             Self::RemoveEmpty(path) => {
-                // It has other files, or is gone.
+                // The directory may have other files, or be gone.
                 let _ = fs::remove_dir(path);
                 Ok(())
             }
@@ -127,7 +127,8 @@ fn write(path: &Path, text: &str, reader: Option<&str>) -> io::Result<()> {
     if is_new { fs::set_permissions(path, Permissions::from_mode(MODE)) } else { Ok(()) }
 }
 
-/// Writes a file that only its owner and a group may read. Nobody else can open it before: who has a file open may read what is written later.
+/// Writes a file that only its owner and a group may read. It is private from its creation, because a process that
+/// opened it earlier could read later writes.
 fn write_secret(path: &Path, text: &str, group: u32) -> io::Result<()> {
     let draft = path.with_extension("draft");
     // One that was left by an attempt that broke off.

@@ -1,4 +1,4 @@
-//! How this machine finds names: by systemd-resolved, or by the servers in /etc/resolv.conf.
+//! This machine's name resolution: systemd-resolved, or the servers in /etc/resolv.conf.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -13,23 +13,23 @@ use super::{MARK, is_ok};
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The servers that systemd-resolved asks.
 const REAL_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
-/// What stands in /etc/resolv.conf if systemd-resolved answers.
+/// The name server in /etc/resolv.conf when systemd-resolved is in use.
 const STUB: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 53));
 /// systemd-resolved asks a server for the names of one domain only since this version of systemd.
 const DELEGATES_SINCE: u32 = 258;
 pub(super) const DELEGATE: &str = "/etc/systemd/dns-delegate.d/isthmus.dns-delegate";
 pub(super) const DROP_IN: &str = "/etc/systemd/resolved.conf.d/isthmus.conf";
-/// Between these lines stands what `setup` added to /etc/resolv.conf.
+/// The marker lines around the text that `setup` adds to /etc/resolv.conf.
 const BEGIN: &str = "# isthmus: begin\n";
 const END: &str = "# isthmus: end\n";
 /// The servers that the C library asks at most.
 const SERVERS_MAX: usize = 3;
 /// The port that /etc/resolv.conf means.
 pub(super) const PORT: u16 = 53;
-/// Where gateways answer if another program has that port.
+/// The gateways' DNS port if another program has port 53.
 pub(super) const GATEWAY_PORT: u16 = 15_053;
 
-/// How names are found here.
+/// The resolver that this machine uses.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Resolver {
     /// By systemd-resolved. Newer ones ask a server for one domain only.
@@ -59,8 +59,8 @@ impl Resolver {
         }
     }
 
-    /// Has names of the federation asked at these gateways, and others where they were asked before. Returns what the operator has to do if
-    /// that cannot be done here.
+    /// Directs queries for the federation's names to these gateways, and leaves other names as they were. Returns
+    /// instructions for the operator if that cannot be done here.
     pub(super) fn wire(&self, plan: &mut Plan, gateways: &[SocketAddr]) -> Option<&'static str> {
         let all = gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         match self {

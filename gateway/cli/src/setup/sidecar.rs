@@ -16,7 +16,7 @@ use super::resolver::{self, Resolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
 use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
 use crate::gateway::TokenArgument;
-use crate::{Asker, CliError, client, tell};
+use crate::{Asker, CliError, client, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Calls of the machine to services go through the sidecar, and calls to the named ports. Everything else, such as SSH, stays as it is.
@@ -65,7 +65,7 @@ fn config(workload: &WorkloadName, address: IpAddr, vip_range: IpNet) -> String 
     )
 }
 
-/// How the configuration of a workload's sidecar begins.
+/// Returns the first line of a sidecar's configuration.
 fn title(workload: &WorkloadName) -> String {
     format!("# The sidecar of {workload}.\n")
 }
@@ -113,10 +113,10 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     };
     if carry_out(&plan, args.common.dry_run)? {
         start(&unit, SocketAddr::new(address, METRICS_PORT))?;
-        tell(format_args!("the sidecar of {workload} runs at {address}"));
-        left.into_iter().for_each(|left| tell(format_args!("DNS is left as it is: {left}")));
+        notify(format_args!("the sidecar of {workload} runs at {address}"));
+        left.into_iter().for_each(|left| notify(format_args!("DNS is left as it is: {left}")));
         let port = args.port[0];
-        tell(format_args!(
+        notify(format_args!(
             "next, at a gateway: isthmus service create {workload} --port {port} --at {address} --sidecar"
         ));
         return Ok(());
@@ -124,7 +124,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     show_start(&unit)
 }
 
-/// What does not need the token.
+/// Plans the changes that do not need the token.
 fn plan(args: &Args, workload: &WorkloadName, address: IpAddr) -> Result<Plan, CliError> {
     let name = workload.service_account.as_str();
     let (mut plan, vip_range) = (Plan::default(), args.common.vip_range);
@@ -159,7 +159,7 @@ async fn own_token(asker: &Asker, workload: &WorkloadName) -> Result<BearerToken
     created.token.parse().map_err(|error| CliError::Failed(format!("the gateway's token: {error}")))
 }
 
-/// Where a gateway answers DNS queries.
+/// Returns the address at which a gateway answers DNS queries.
 fn dns_of(gateway: IpAddr) -> Option<SocketAddr> {
     // For the SOA record of clusterset.local.
     const QUERY: &[u8] = b"\x49\x73\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0aclusterset\x05local\x00\x00\x06\x00\x01";

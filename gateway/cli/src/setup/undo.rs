@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use isthmus_config::machine::SIDECARS;
 
 use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
-use crate::{CliError, tell};
+use crate::{CliError, notify};
 
 const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// With a directory for each sidecar.
@@ -29,11 +29,11 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<(), CliError> {
     let plan = plan(Path::new(DIRECTORY), Path::new(UNITS), args.data);
     if plan.is_empty() {
-        tell("nothing was set up here");
+        notify("nothing was set up here");
         return Ok(());
     }
     if carry_out(&plan, args.dry_run)? && !args.data {
-        tell(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
+        notify(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ fn stop(plan: &mut Plan, units: &Path, unit: &str) {
     plan.remove_empty(directory);
 }
 
-/// Removes those that exist.
+/// Removes the paths that exist.
 fn remove(plan: &mut Plan, paths: impl IntoIterator<Item = PathBuf>) {
     paths.into_iter().filter(|path| path.exists()).for_each(|path| plan.remove(path));
 }

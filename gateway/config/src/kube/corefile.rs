@@ -65,7 +65,7 @@ pub(super) fn has_custom_servers(corefile: &str) -> bool {
 /// A server block.
 #[derive(Default)]
 struct Server<'a> {
-    /// What stands before the opening brace: zones with their schemes and ports.
+    /// The words before the opening brace: zones with their schemes and ports.
     names: Vec<&'a str>,
     /// The addresses at which it listens, if not at all. Caches on the nodes have some.
     bind: Vec<&'a str>,

@@ -34,7 +34,7 @@ pub struct ClusterDns {
     client: Client,
 }
 
-/// What came of writing the zone.
+/// The result of writing the zone.
 #[derive(Default)]
 pub struct Configured {
     /// Whether an entry was changed.
@@ -145,11 +145,11 @@ impl ClusterDns {
         }
     }
 
-    /// What an operator has to do so that the cluster's DNS forwards the federation's names. `None` if its configuration says so, which it may
-    /// not have read.
+    /// Returns the steps an operator must take so that the cluster's DNS forwards the federation's names. `None` if the
+    /// configuration already does, though the server may not have read it.
     ///
     /// # Errors
-    /// Why the configuration cannot be read or changed.
+    /// When the configuration cannot be read or changed.
     pub async fn remedy(&self, context: &str, gateways_do: bool) -> Result<Option<String>, String> {
         let address = self.service_address().await?;
         let changes: Vec<Change> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
@@ -187,7 +187,7 @@ impl ClusterDns {
         }
         let map = self.map(KUBE_DNS_MAP).await?;
         if let Some(restored) = entry(map.as_ref(), STUB_DOMAINS).map(|domains| stub_domains::without_zone(domains)) {
-            // It may not have been there before.
+            // The entry may not have existed before.
             self.set(KUBE_DNS_MAP, map, STUB_DOMAINS, (restored != "{}").then_some(restored)).await?;
         }
         self.set(CUSTOM_MAP, self.map(CUSTOM_MAP).await?, CUSTOM_KEY, None).await.map(drop)

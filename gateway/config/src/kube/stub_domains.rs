@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::corefile::ZONE;
 
-/// What stands before and after the gateways' address.
+/// The text before and after the gateways' address.
 const BEGIN: &str = r#""clusterset.local" :[""#;
 const END: &str = r#""]"#;
 
@@ -49,7 +49,7 @@ pub(super) fn without_zone(domains: &str) -> String {
     }
 }
 
-/// What stands before and after the zone.
+/// Returns the text before and after the zone's entry.
 fn split(domains: &str) -> Option<(&str, &str)> {
     let (before, rest) = domains.split_once(BEGIN)?;
     Some((before, rest.split_once(END)?.1))
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_is_left_alone() {
+    fn foreign_entries_are_left_alone() {
         let taken = r#"{"clusterset.local":["10.1.1.1"]}"#;
         let by_hand = r#"{"clusterset.local":["10.0.0.9"]}"#;
         assert_eq!(with_zone(by_hand, GATEWAYS).as_deref(), Ok(by_hand));

@@ -1,4 +1,4 @@
-//! What a ServiceExport's status says (KEP-1645). Pure.
+//! The conditions in a ServiceExport's status (KEP-1645). Pure.
 
 use isthmus_model::import::{Subject, conflicts};
 use isthmus_model::name::ClusterName;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::kube::status::{Condition, written};
 
-/// What a ServiceExport exports.
+/// The target of a ServiceExport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exported {
     Service,
@@ -46,7 +46,7 @@ pub(super) fn status(
     written(&conditions, generation, known, now)
 }
 
-/// What clusters disagree about, and who differs from whom.
+/// Describes a conflict between exports: its subject, and the clusters that differ.
 fn conflict(offers: &Offers) -> Option<(String, String)> {
     let conflicts = conflicts(offers);
     let (oldest, _) = *offers.oldest_first().first()?;

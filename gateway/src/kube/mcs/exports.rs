@@ -15,7 +15,7 @@ use super::conditions::{Exported, status};
 use crate::kube::status::{Known, StatusWatch, now};
 use crate::kube::{InPod, LeaderInputs};
 
-/// How long the reason is taken as known why an export has no service.
+/// The time for which the reason that an export has no service is cached.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
 
 /// Exports without a service, since when that is known, and why.

@@ -81,7 +81,7 @@ pub(super) fn service(
     })
 }
 
-/// Where the cluster sends what comes to the address of a service.
+/// Returns the EndpointSlice that sends a service's traffic to the gateways.
 pub(super) fn gateway_slice(
     derived: &str,
     name: &str,
@@ -206,7 +206,7 @@ pub(super) fn slice_ports(ports: &[ServicePort], number: impl Fn(u16) -> u16) ->
     ports.iter().map(slice_port).collect()
 }
 
-/// What other software of the Multi-Cluster Services API reads of one cluster's export.
+/// Returns the EndpointSlice that describes one cluster's export to other Multi-Cluster Services software.
 pub(super) fn mcs_slice(
     name: &ServiceName,
     cluster: &ClusterName,

@@ -100,12 +100,12 @@ pub(super) struct Headless {
     pub(super) hidden: usize,
 }
 
-/// What the objects follow from.
+/// The inputs from which the objects are derived.
 #[derive(Clone, Copy)]
 pub(super) struct Known<'a> {
     pub(super) exports: &'a Exports,
     pub(super) imports: &'a Imports,
-    /// Those that take connections.
+    /// The gateways that accept connections.
     pub(super) gateways: &'a BTreeSet<IpAddr>,
     pub(super) headless: &'a BTreeMap<ServiceName, Headless>,
 }

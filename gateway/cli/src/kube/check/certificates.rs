@@ -18,7 +18,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use super::{Finding, broken, warning};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Holders of a root's key in the registry sign within seconds. So long waits only who needs help.
+/// Holders of a root's key in the registry sign within seconds. A request that waits this long needs an operator.
 const SIGNED_WITHIN: Duration = Duration::from_secs(60 * 60);
 /// A public certificate that ends so soon is not renewed automatically: ACME clients do that 30 days before its end.
 const PUBLIC_LEFT_MIN: Duration = DAY.saturating_mul(14);
@@ -92,11 +92,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_told_while_there_is_time() {
+    fn expiry_is_reported_in_time() {
         let now = SystemTime::UNIX_EPOCH + 1_000 * DAY;
         let millis = |days: u32| UnixMillis::from(SystemTime::UNIX_EPOCH + days * DAY).0;
         let zeros = "0".repeat(64);
-        let told = |root_ends, waits: Duration, gateway_ends| {
+        let reported = |root_ends, waits: Duration, gateway_ends| {
             let root = json!({ "key": zeros, "subject": "", "not_after": millis(root_ends), "signs": true, "custody": "offline", "keepers": [] });
             let ca = json!({ "roots": [root], "rotation": null, "outdated_tokens": 0 });
             let keys = json!({ "gateway_key": zeros, "gateway": "", "authority_key": zeros, "authority": "" });
@@ -110,11 +110,11 @@ mod tests {
             let findings = of_federation(&ca, &requests, now, |command| format!("isthmus {command}"));
             findings.iter().map(line).collect::<String>()
         };
-        assert_eq!(told(2_000, SIGNED_WITHIN, 1_001), "", "it was only just asked for");
-        let root = told(1_100, Duration::ZERO, 1_001);
+        assert_eq!(reported(2_000, SIGNED_WITHIN, 1_001), "", "it was only just asked for");
+        let root = reported(1_100, Duration::ZERO, 1_001);
         assert!(root.starts_with("warning: the federation's root certificate ends at 1973-01-05"), "{root}");
         assert!(root.ends_with("isthmus ca rotate\n"), "{root}");
-        assert!(told(2_000, DAY, 1_020).starts_with("warning: the first of 1 gateway certificates"));
-        assert!(told(2_000, DAY, 999).starts_with("error:"));
+        assert!(reported(2_000, DAY, 1_020).starts_with("warning: the first of 1 gateway certificates"));
+        assert!(reported(2_000, DAY, 999).starts_with("error:"));
     }
 }

@@ -32,7 +32,7 @@ const KINDS: [(&str, &str); 19] = [
     ("telemetry.istio.io", "Telemetry"),
     ("extensions.istio.io", "WasmPlugin"),
 ];
-/// Findings of one kind. Who has mended these sees the next.
+/// The most findings for one kind. Further ones appear once these are fixed.
 const FINDINGS_MAX: usize = 10;
 
 /// Conditions that are not met. Kinds that the user may not list are left out.
@@ -94,22 +94,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_conditions_that_are_ours_and_bad_are_told() {
+    fn only_conditions_that_are_ours_and_bad_are_reported() {
         let condition =
             |kind: &str, status: &str| json!({ "type": kind, "status": status, "reason": "R", "message": "M" });
-        let told = |kind, status: Value| {
+        let reported = |kind, status: Value| {
             troubles(kind, &json!({ "spec": { "gatewayClassName": "isthmus" }, "status": status }))
         };
         let export = json!({ "conditions": [condition("Valid", "True"), condition("Conflict", "True")] });
-        assert_eq!(told("ServiceExport", export), ["Conflict=True: M"]);
-        assert!(told("ServiceExport", json!({ "conditions": [condition("Conflict", "False")] })).is_empty());
+        assert_eq!(reported("ServiceExport", export), ["Conflict=True: M"]);
+        assert!(reported("ServiceExport", json!({ "conditions": [condition("Conflict", "False")] })).is_empty());
         let parent =
             |controller: &str| json!({ "controllerName": controller, "conditions": [condition("Accepted", "False")] });
         assert_eq!(
-            told("HTTPRoute", json!({ "parents": [parent(CONTROLLER), parent("other")] })),
+            reported("HTTPRoute", json!({ "parents": [parent(CONTROLLER), parent("other")] })),
             ["Accepted=False: M"]
         );
         let listener = json!({ "name": "https", "conditions": [condition("ResolvedRefs", "False")] });
-        assert_eq!(told("Gateway", json!({ "listeners": [listener] })), ["listener https: ResolvedRefs=False: M"]);
+        assert_eq!(reported("Gateway", json!({ "listeners": [listener] })), ["listener https: ResolvedRefs=False: M"]);
     }
 }

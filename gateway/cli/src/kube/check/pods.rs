@@ -16,7 +16,7 @@ use super::{Finding, Installation, broken, warning};
 use crate::client::{AdminAddress, AdminClient};
 use crate::kube::running;
 
-/// How strict a namespace is with its pods.
+/// The label with a namespace's Pod Security level.
 const SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
 const PODS_PER_PAGE: u32 = 500;
 /// Plaintext clients of a workload that are named.
@@ -26,7 +26,7 @@ const ISTIO_LABEL: &str = "istio-injection";
 const ISTIO_WEBHOOK: &str = "istio.inject.isthmus.dev";
 
 impl Installation {
-    /// What is wrong with the cluster's pods. `image` is the one that new sidecars have.
+    /// Checks the cluster's pods. `image` is the image of new sidecars.
     pub(super) async fn pods(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
         let mut findings = self.without_sidecar().await?;
         findings.extend(self.plaintext().await?);
@@ -34,7 +34,7 @@ impl Installation {
         Ok(findings)
     }
 
-    /// Has the pods of a namespace created anew.
+    /// Returns the command that restarts a namespace's workloads.
     fn restart(&self, namespace: &str) -> String {
         format!("kubectl --context {} -n {namespace} rollout restart deployment,statefulset,daemonset", self.context)
     }

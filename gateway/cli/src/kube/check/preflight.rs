@@ -1,4 +1,4 @@
-//! What would keep an installation from working: looked for before anything is installed.
+//! Preflight checks, which run before anything is installed.
 
 use http::{Request, header};
 use isthmus_api::time::CLOCKS_APART_MAX;

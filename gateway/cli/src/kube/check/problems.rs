@@ -1,4 +1,4 @@
-//! What a gateway reports as `isthmus problem list`.
+//! Findings from the problems that a gateway reports (`isthmus problem list`).
 
 use isthmus_api::{Problem, Problems};
 
@@ -8,7 +8,8 @@ use crate::table::printable;
 /// Problems that are listed one by one.
 const LISTED_MAX: usize = 10;
 
-/// Those of registry, clusters and sidecars one by one. Those of objects are in their status too: they are only counted. `command` lists them.
+/// Returns a finding for each problem of the registry, a cluster or a sidecar. Problems of objects are also in their
+/// status, so they are only counted. `command` lists them.
 pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
     let serious = problems.iter().filter(|problem| problem.severity != "notice");
     let (objects, others): (Vec<&Problem>, Vec<_>) = serious.partition(|problem| problem.object.is_some());
