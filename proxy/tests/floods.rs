@@ -42,7 +42,7 @@ const UNREAD_MAX: u64 = 320 << 20;
 /// Uploads to an application that reads none of them, and how long each is.
 const UPLOADS: usize = 450;
 const UPLOAD_LEN: u64 = 2 << 20;
-/// When all have been sent as far as they go.
+/// The time within which all uploads have stalled.
 const SENT_WITHIN: Duration = Duration::from_secs(5);
 /// How much the process may grow by them: it is both data planes on the way, and a sidecar has 256 MiB.
 const UPLOADS_MAX: u64 = 256 << 20;
@@ -62,7 +62,7 @@ async fn floods_cost_little_and_disturb_nobody() {
     for way in Way::all() {
         announced(&surfaces, way).await;
     }
-    // There the application would have to speak HTTP/2 too.
+    // With protocol detection, the application would have to speak HTTP/2 too.
     for way in Way::all().filter(|way| !way.detects()) {
         unread(&surfaces, way).await;
     }
@@ -72,7 +72,7 @@ async fn floods_cost_little_and_disturb_nobody() {
 /// Uploads of many clients over the sessions between two data planes, to an application that hangs.
 async fn stuck(surfaces: &Surfaces) {
     let address = surfaces.east.address;
-    // It has used a part of its window by the time that windows shrink.
+    // This tunnel has used part of its window by the time that windows shrink.
     let mut tunnel = connect_via_proxy(address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
     let mut echo = async |length: usize| {
         let ((mut from, mut to), sent, mut back) = (tunnel.split(), vec![7; length], vec![0; length]);
@@ -162,7 +162,7 @@ async fn announced(surfaces: &Surfaces, way: Way) {
 
 /// The status that a call with that message is answered with, or 0.
 async fn call(surfaces: &Surfaces, way: Way, message: &grpc::Message) -> u16 {
-    // There the application would have to speak HTTP/2 too.
+    // With protocol detection, the application would have to speak HTTP/2 too.
     if !way.detects() {
         let mut peer = surfaces.peer(way).await;
         peer.send(&message.in_http2("/", &authority())).await;
@@ -187,7 +187,7 @@ async fn unread(surfaces: &Surfaces, way: Way) {
         let mut peer = Peer::open_with(surfaces.open(way).await, &[0, 4, 0x7f, 0xff, 0xff, 0xff]).await;
         peer.send(&frame(WINDOW_UPDATE, 0, 0, &0x7000_0000_u32.to_be_bytes())).await;
         let block = request("GET", Recorder::LARGE_TARGET, &authority());
-        // There one source has as many requests as one connection, and the bystander is of the same.
+        // At the ingress a source may have as many requests as one connection, and the bystander shares this source.
         let others = u32::from(way.is_edge());
         for number in 0..STREAMS - others {
             peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, 2 * number + 1, &block)).await;

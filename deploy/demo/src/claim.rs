@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::layout::{Cluster, Layout};
 
-/// The host and port of each cluster's block that a demo holds as long as it runs. Nobody talks to it.
+/// The host and port of each cluster's block that a demo holds as long as it runs. Nothing connects to it.
 const MARK: (u8, u16) = (254, 15_000);
 
 /// Exclusive use of the addresses and the state directory until this is dropped. The kernel releases both locks however

@@ -55,7 +55,7 @@ async fn connect(outbound: SocketAddr, port: u16, said: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_request_is_judged_by_who_asks_for_what_as_it_is_said_now() {
+async fn each_request_is_authorized_by_the_current_policies() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     assert_eq!(status(&get(east, "/admin").await), "200", "nothing is said");
@@ -82,19 +82,19 @@ async fn each_request_is_judged_by_who_asks_for_what_as_it_is_said_now() {
         assert_eq!(status(&get(east, path).await), expected, "{path}");
     }
 
-    // Of the same name elsewhere.
+    // A workload of the same name in another cluster.
     say(&west.view, &selector, &[(Action::Allow, vec![principal("spiffe://us-west.acme.mesh/*")])]);
     assert_eq!(status(&get(east, "/public").await), "403");
     say(&west.view, &selector, &[(Action::Allow, vec![principal("spiffe://us-eastxacme.mesh.mesh/ns/shop/*")])]);
     assert_eq!(status(&get(east, "/public").await), "403");
-    // About another workload.
+    // A policy for another workload.
     say(&west.view, &Selector::Workload("shop/other".parse().expect("valid")), &[(Action::Allow, vec![])]);
     let response = get(east, "/a/..//public").await;
     assert!(response.contains("west|GET /a/..//public HTTP/1.1|"), "no rule is about its path: {response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_rule_opens_what_is_not_exported() {
+async fn no_rule_opens_an_unexported_service() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload_as("us-west", SERVICE, app("west").await, echo().await, false).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -104,7 +104,7 @@ async fn no_rule_opens_what_is_not_exported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_are_let_through_by_what_holds_for_bytes() {
+async fn tcp_is_authorized_by_the_rules_that_apply_to_tcp() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let page = (Action::Allow, vec![principal(CALLER)]);
@@ -122,7 +122,7 @@ async fn bytes_are_let_through_by_what_holds_for_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_judges_for_instances_without_a_sidecar() {
+async fn a_gateway_authorizes_for_instances_without_a_sidecar() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let tcp = echo().await;
     let open = endpoint("shop/open", app("open").await, tcp, None);

@@ -50,7 +50,7 @@ async fn answer(stream: TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Row 5 of what peers will throw at it.
+/// Row 5 of the hostile inputs.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_do_not_read_stall_nobody_else() {
     let federation = Federation::found(&["us-east", "us-west"]);
@@ -82,7 +82,7 @@ async fn a_client_of_http2_that_reads_nothing_is_given_up_within_half_a_minute_o
 
 /// The same limit applies on a port that does not declare HTTP/2.
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_given_up_as_soon_on_a_port_that_was_not_known_to_speak_http() {
+async fn a_client_that_reads_nothing_is_closed_on_an_undeclared_port_too() {
     let federation = Federation::found(&["us-east"]);
     let mut unsaid = reviews(vec![endpoint("shop/legacy", app().await, echo().await, None)], vec![]);
     unsaid.ports.iter_mut().for_each(|port| port.protocol = AppProtocol::Detect);

@@ -98,9 +98,9 @@ async fn http2_within_a_connect_is_requests_too() {
     assert!(body.starts_with("local|GET /h2 HTTP/1.1|") && body.contains(CALLER), "{body}");
 }
 
-/// Each is as good as a client's own connection, and may hold as much.
+/// Each tunnel can hold as many resources as a client's own connection.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_http2_clients_open_by_connect_counts_as_connections() {
+async fn http2_connect_tunnels_count_as_connections() {
     const TUNNELS: usize = 20;
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app("local").await, echo().await).await;
@@ -126,7 +126,7 @@ async fn what_http2_clients_open_by_connect_counts_as_connections() {
     wait_until(Duration::from_secs(10), "all of them to be given back", async || open.get() == 0).await;
 }
 
-/// Whatever the caller's side lets through: an old one, or one that is not ours.
+/// The caller's data plane may not check: it may be older, or another implementation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_landing_side_refuses_connect_to_a_port_that_speaks_http() {
     let federation = Federation::found(&["us-east", "us-west"]);
@@ -149,7 +149,7 @@ async fn a_landing_side_refuses_connect_to_a_port_that_speaks_http() {
     }
 }
 
-/// A session takes so many streams, and tunnels stay: one more must not wait on it for another to end.
+/// A session has a stream limit, and tunnels are long-lived: a new one must not wait for another to end.
 #[tokio::test(flavor = "multi_thread")]
 async fn more_tunnels_at_once_than_a_session_takes_are_all_opened() {
     const TUNNELS: usize = 400;

@@ -33,7 +33,7 @@ struct Way {
     _east: crate::federation::Outbound,
 }
 
-/// All ways to an application that is on both ports.
+/// All paths to an application that is on both ports.
 async fn ways(federation: &Federation, application: SocketAddr) -> Vec<Way> {
     let mut ways = Vec::new();
     for landing in ["a sidecar", "its gateway", "nobody's"] {
@@ -85,7 +85,7 @@ async fn requests_are_requests_and_their_claims_are_not_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_request_passes_as_it_is() {
+async fn non_http_data_passes_unchanged() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, echo().await).await {
         for sent in [&b"\x16\x03\x01\x00\x05hello"[..], b"PING\r\n", b"GET key\r\n", &[0; 100_000]] {
@@ -246,7 +246,7 @@ async fn handshaker(word: &'static str) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_word_without_a_line_is_heard_as_one() {
+async fn a_handshake_without_a_line_ending_is_forwarded() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (word, within) in [
         ("JDWP-Handshake", Duration::from_secs(3)),

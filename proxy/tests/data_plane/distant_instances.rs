@@ -102,7 +102,7 @@ fn assert_equal(shares: &BTreeMap<String, usize>, names: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn they_get_equal_shares_while_they_come_and_go() {
+async fn instances_get_equal_shares_while_they_come_and_go() {
     let clusters = Clusters::with(TrafficPolicy::default()).await;
     clusters.shares(REQUESTS).await;
     let before = clusters.sessions();
@@ -140,7 +140,7 @@ async fn many_callers_give_them_equal_shares() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_client_stays_with_one_of_them() {
+async fn each_client_stays_with_one_remote_instance() {
     let affinity = Some(Affinity::Header("user".to_owned()));
     let clusters = Clusters::with(TrafficPolicy { affinity, ..TrafficPolicy::default() }).await;
     let mut clients = BTreeMap::new();

@@ -72,7 +72,7 @@ async fn an_early_answer_to_an_upload_is_passed_on_and_held_against_nobody() {
 
 /// The proxy's own refusals come early too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_upload_is_told_so() {
+async fn a_refused_upload_gets_its_response() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app("local").await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;

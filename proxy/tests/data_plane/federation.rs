@@ -151,7 +151,7 @@ impl Federation {
         self.ingress_quiet(outbound, IDLE_TIMEOUT_DEFAULT)
     }
 
-    /// The same, where nothing may be quiet for longer.
+    /// Like `ingress`, with `quiet` as the idle timeout.
     pub(crate) fn ingress_quiet(&self, outbound: &Outbound, quiet: Duration) -> SocketAddr {
         self.edge(outbound, &[], quiet)
     }
@@ -222,7 +222,7 @@ impl Federation {
         self.terminating(cluster, service).await.address
     }
 
-    /// The same; what it sees can be changed.
+    /// Like `terminating_gateway`, with a view that can be changed.
     pub(crate) async fn terminating(&self, cluster: &str, service: Service) -> Outbound {
         let (view, watched) = watch::channel(Arc::new(self.view(cluster, service)));
         let plane = DataPlane::new(watched, None, self.identity(cluster, SERVICE), metrics());
@@ -247,7 +247,7 @@ impl Federation {
     }
 }
 
-/// A listener, and what its data plane sees.
+/// A listener and its data plane's view.
 pub(crate) struct Outbound {
     pub(crate) address: SocketAddr,
     pub(crate) view: watch::Sender<Arc<View>>,

@@ -57,7 +57,7 @@ async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept()
     for took in [get, connect, post] {
         assert!((3 * ROUND_TRIP..4 * ROUND_TRIP).contains(&took), "{took:?}");
     }
-    // And the server's first word before that.
+    // Plus the wait for the server's first frame.
     assert!(upload >= 4 * ROUND_TRIP, "{upload:?}");
 }
 
@@ -77,7 +77,7 @@ pub(crate) enum Turn {
 }
 
 impl Turn {
-    /// Whether the caller knows then that nobody has acted on its request.
+    /// Whether the caller can be sure that its request was not processed.
     fn is_refusal(self) -> bool {
         match self {
             Self::Unknown | Self::Away => true,
@@ -125,7 +125,7 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_met_a_refusal_is_answered_elsewhere_unless_it_may_have_been_read_and_must_not_be_twice() {
+async fn a_refused_request_fails_over_unless_repeating_it_is_unsafe() {
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let (north, begun) = counting_app("north").await;
     let north = federation.workload("us-north", north, echo().await).await;

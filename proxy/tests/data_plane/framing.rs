@@ -66,7 +66,7 @@ pub(crate) async fn ask(outbound: &Outbound, line: &str, rest: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_that_is_none_is_the_clients_fault_alone() {
+async fn a_malformed_upload_is_the_clients_fault_alone() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, _requests) = scripted(FINE).await;
     for east in ways(&federation, app).await {
@@ -87,7 +87,7 @@ async fn an_upload_that_is_none_is_the_clients_fault_alone() {
     }
 }
 
-/// Row 2 of what peers will throw at it: what follows was never meant to be a request.
+/// Row 2 of the hostile inputs: what follows was never meant to be a request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connect_that_is_refused_ends_the_connection() {
     let federation = Federation::found(&["us-east", "us-west"]);
@@ -109,7 +109,7 @@ async fn a_connect_that_is_refused_ends_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_application_must_not_answer_reaches_no_client() {
+async fn an_invalid_response_reaches_no_client() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (answer, expected, body) in [
         ("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n", "502", "not asked"),

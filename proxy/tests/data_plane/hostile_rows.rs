@@ -124,7 +124,7 @@ async fn replay_http1(surfaces: &Surfaces, way: Way, cases: &[http1::Case]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_http1_that_are_none() {
+async fn malformed_http1_messages() {
     let surfaces = Surfaces::start().await;
     let cases = http1::messages(&authority(), "/");
     for way in CLIENTS {
@@ -142,7 +142,7 @@ async fn messages_of_http1_that_are_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_of_http1_for_somebody_else() {
+async fn misdirected_http1_requests() {
     let surfaces = Surfaces::start().await;
     for way in CLIENTS {
         replay_http1(&surfaces, way, &http1::targets(&authority())).await;
@@ -151,7 +151,7 @@ async fn requests_of_http1_for_somebody_else() {
 
 /// A load balancer's PROXY header must come first, whole and once; other senders are not trusted with one.
 #[tokio::test(flavor = "multi_thread")]
-async fn whose_a_connection_is_a_load_balancer_has_to_say_and_nobody_else_may() {
+async fn only_load_balancers_may_and_must_send_a_proxy_header() {
     let surfaces = Surfaces::start().await;
     let mut bystanders = [surfaces.bystander(Way::Balanced).await, surfaces.bystander(Way::Ingress).await];
     let get =
@@ -211,7 +211,7 @@ enum Sent {
 struct Seen {
     outcome: Outcome,
     heard: Vec<Request>,
-    /// Whether somebody on another connection was served on.
+    /// Whether a client on another connection was still served.
     is_served: bool,
 }
 
@@ -264,7 +264,7 @@ async fn replay_http2(surfaces: &Surfaces, way: Way, cases: &[http2::Case], sent
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_http2_that_are_none_or_for_somebody_else() {
+async fn malformed_or_misdirected_http2_messages() {
     let surfaces = Surfaces::start().await;
     let cases = [http2::messages("GET", "/", &authority()), http2::targets(&authority())].concat();
     for way in Way::all() {
@@ -273,7 +273,7 @@ async fn messages_of_http2_that_are_none_or_for_somebody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bodies_of_http2_that_are_not_what_was_announced() {
+async fn http2_bodies_that_differ_from_their_announcement() {
     let surfaces = Surfaces::start().await;
     for way in Way::all() {
         for sent in [Sent::AtOnce, Sent::LastLater] {
@@ -293,7 +293,7 @@ async fn bodies_of_http2_that_are_not_what_was_announced() {
 
 /// Row 2: data sent before a tunnel opens is held, then forwarded if it opens and discarded if it does not.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_before_a_tunnel_is_open_is_held() {
+async fn data_sent_before_a_tunnel_opens_is_held() {
     let surfaces = Surfaces::start().await;
     let get = format!("GET / HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", authority());
     for way in [Way::Outbound, Way::Egress] {

@@ -27,7 +27,7 @@ async fn hints_reach_the_client_before_the_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_is_no_uri_arrives_as_one() {
+async fn an_invalid_target_arrives_as_a_valid_uri() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, mut requests) = scripted(FINE).await;
     for east in ways(&federation, app).await {
@@ -38,7 +38,7 @@ async fn a_target_that_is_no_uri_arrives_as_one() {
     }
 }
 
-/// Of an upload that is not kept for another attempt.
+/// The length of an upload that is too large to buffer for a retry.
 const LENGTH: usize = 100_000;
 
 /// An application that takes what is sent to `/taken` and refuses the rest by its head. It counts the bytes of bodies.

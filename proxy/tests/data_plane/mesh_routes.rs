@@ -141,7 +141,7 @@ pub(crate) fn answered(response: &str) -> (&str, &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_are_shared_out_by_weight_and_counted_for_who_got_them() {
+async fn requests_are_split_by_weight_and_counted_per_backend() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     route(&client, vec![rule(below("/"), to(&[(SERVICE, 3), (NEXT, 1)]))]);
@@ -162,7 +162,7 @@ async fn requests_are_shared_out_by_weight_and_counted_for_who_got_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_canary_gets_what_asks_for_it_and_a_change_holds_for_the_next_request() {
+async fn a_canary_gets_matching_requests_and_changes_apply_at_once() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let mut stream = TcpStream::connect(client.address).await.expect("connected");
@@ -317,7 +317,7 @@ async fn mistakes_of_a_route_are_told_apart_from_a_service_that_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_does_not_tell_of_a_backend_is_503() {
+async fn a_backend_that_the_gateway_does_not_send_is_503() {
     let federation = Federation::found(&["us-east"]);
     let service = reviews(vec![endpoint(SERVICE, mirror("now").await, echo().await, None)], vec![]);
     let mut partial = federation.view("us-east", routed(&service, vec![rule(below("/"), to(&[(NEXT, 1)]))]));
@@ -474,7 +474,7 @@ async fn grpc_app() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn what_is_said_in_pieces_is_matched_as_a_whole() {
+async fn a_field_sent_in_pieces_is_matched_as_a_whole() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let with = |headers: Vec<Condition>, query: Vec<Condition>| Match { headers, query, ..below("/") };
@@ -501,7 +501,7 @@ async fn what_is_said_in_pieces_is_matched_as_a_whole() {
 }
 
 #[tokio::test]
-async fn what_is_asked_about_the_server_goes_by_the_rules_for_everything() {
+async fn server_wide_requests_follow_the_catch_all_rules() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     route(&client, vec![rule(below("/sub"), to(&[(SERVICE, 1)])), rule(below("/"), to(&[(NEXT, 1)]))]);

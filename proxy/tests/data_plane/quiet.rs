@@ -19,7 +19,7 @@ const QUIET: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(10);
 /// More than any buffer on the way.
 const LARGE: usize = 16 << 20;
-/// The reason of a stream that is of no more use.
+/// The error code for a stream that is not needed any more.
 const CANCEL: u32 = 8;
 
 /// An application that answers what it gets, but for `/silent` nothing and for `/large` more than is read. It shows how many of
@@ -91,7 +91,7 @@ impl Edge {
         TcpStream::connect(self.address).await.expect("connected")
     }
 
-    /// Waits until nothing is held of the application any more.
+    /// Waits until all connections to the application are closed.
     async fn is_left(&mut self, what: &str) {
         let left = timeout(SOON, self.app.wait_for(|open| *open == 0)).await;
         assert!(matches!(left, Ok(Ok(_))), "{what}: the application is held yet");
@@ -99,7 +99,7 @@ impl Edge {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_http2_the_stream_ends_and_the_connection_stays() {
+async fn an_idle_http2_stream_ends_and_its_connection_stays() {
     let mut edge = edge().await;
     // A small body is buffered before it is sent.
     for (path, length, expected) in [("/", "1000000", 408), ("/", "1000", 408), ("/silent", "", 504)] {
@@ -130,7 +130,7 @@ async fn of_http2_the_stream_ends_and_the_connection_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_http1_the_connection_ends() {
+async fn an_idle_http1_request_ends_its_connection() {
     let mut edge = edge().await;
     for (head, sent, expected) in [
         ("POST / HTTP/1.1\r\nContent-Length: 1000000\r\n", "begun", "408"),
@@ -153,7 +153,7 @@ async fn of_http1_the_connection_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_moves_goes_on_however_slowly() {
+async fn slow_but_active_requests_continue() {
     let edge = edge().await;
     let mut client = edge.connect().await;
     client

@@ -115,7 +115,7 @@ impl Issuer {
     }
 }
 
-/// 2100.
+/// The year 2100, in Unix time.
 const LATER: u64 = 4_102_444_800;
 
 fn allow(rule: Rule) -> AccessRules {
@@ -140,7 +140,7 @@ async fn get(outbound: SocketAddr, path: &str, fields: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_admits_who_needs_one_and_an_invalid_one_nobody() {
+async fn a_valid_token_is_admitted_and_an_invalid_one_refused() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let issuer = Issuer::new();

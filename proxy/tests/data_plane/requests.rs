@@ -194,7 +194,7 @@ async fn a_quiet_session_is_not_taken_for_a_silent_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_exported_is_denied_and_a_withdrawal_reaches_open_sessions() {
+async fn unexported_services_are_denied_even_on_open_sessions() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -213,7 +213,7 @@ async fn what_is_not_exported_is_denied_and_a_withdrawal_reaches_open_sessions()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_may_not_answer_for_the_service_gets_no_request() {
+async fn a_server_with_the_wrong_identity_gets_no_request() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let impostor = federation.workload_as("us-west", "shop/impostor", app("west").await, echo().await, true).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(impostor.address).await);
@@ -241,7 +241,7 @@ async fn stumbling_app(broken: usize) -> (std::net::SocketAddr, Arc<AtomicUsize>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_only_instance_that_stumbles_is_asked_again_what_may_be_asked_twice() {
+async fn idempotent_requests_are_retried_on_the_only_instance() {
     let labels = metrics::ServiceLabels { service: "shop/reviews".to_owned() };
     let federation = Federation::found(&["us-east"]);
     for (method, broken, expected, asked) in [("GET", 1, "200", 2), ("GET", 2, "502", 2), ("POST", 1, "502", 1)] {

@@ -12,7 +12,7 @@ use isthmus_model::view::View;
 
 use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
 
-/// Has requests below each path treated so.
+/// Routes requests below each path to its action.
 fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {
     let below = |path: &str| vec![Match { path: PathMatch::Prefix(path.to_owned()), ..Match::default() }];
     let rules = rules.into_iter().map(|(path, action)| Rule::new(below(path), action));
@@ -35,7 +35,7 @@ fn forward(backends: &[(&str, u16, u32)]) -> Action {
 
 /// The Gateway API wants the mistakes of a route told apart from a service that is down.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_is_none_is_500_and_one_without_instances_503() {
+async fn an_invalid_backend_is_500_and_one_without_instances_503() {
     let federation = Federation::found(&["us-east"]);
     for (instances, expected) in
         [(vec![endpoint("shop/legacy", app("app").await, echo().await, None)], "200"), (vec![], "503")]

@@ -33,7 +33,7 @@ use crate::federation::{ANY_PORT, Federation, HOST, HTTP, echo, remote, reviews}
 /// How many requests the service may have under way.
 const UPLOADS: u32 = 2;
 const SOON: Duration = Duration::from_secs(10);
-/// When the data planes have noticed. Each of the two waits for every upload in turn, because the end of one makes room for the next.
+/// The time within which the data planes notice. Each of the two waits for every upload in turn, because the end of one makes room for the next.
 const NOTICED_WITHIN: Duration = STUCK_AFTER.saturating_mul(2 * UPLOADS + 1);
 const PIECE: usize = 64 << 10;
 
@@ -72,7 +72,7 @@ async fn http1(open: Open) -> SocketAddr {
     address
 }
 
-/// The same of HTTP/2.
+/// The HTTP/2 counterpart of `http1`.
 async fn http2_app(open: Open) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -157,7 +157,7 @@ async fn get(proxy: SocketAddr) -> StatusCode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn they_count_as_long_as_they_are_there_and_then_they_end() {
+async fn abandoned_uploads_count_against_the_limit_until_they_end() {
     for protocol in [AppProtocol::Http, AppProtocol::Http2] {
         let federation = Federation::found(&["us-east", "us-west"]);
         let (open, mut opened) = watch::channel(0);

@@ -16,7 +16,7 @@ use crate::federation::{
 
 const OTHER: &str = "shop/ratings";
 
-/// An application that is unwell.
+/// A failing application.
 async fn failing_app() -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");

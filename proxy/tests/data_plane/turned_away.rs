@@ -94,7 +94,7 @@ async fn all_are_answered(east: &Outbound, method: &str, body: &str) {
 const REQUESTS: [(&str, &str); 2] = [("GET", ""), ("POST", "body")];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_without_a_sidecar_is_sent_again_what_it_did_not_look_at() {
+async fn unprocessed_requests_are_retried_without_a_sidecar() {
     let federation = Federation::found(&["us-east"]);
     for turn in [Turn::GoAway, Turn::Refused] {
         for (method, body) in REQUESTS {
@@ -107,7 +107,7 @@ async fn an_application_without_a_sidecar_is_sent_again_what_it_did_not_look_at(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_application_beside_a_sidecar_is_sent_again_what_it_did_not_look_at() {
+async fn unprocessed_requests_are_retried_behind_a_sidecar() {
     let federation = Federation::found(&["us-east"]);
     for turn in [Turn::GoAway, Turn::Refused] {
         for (method, body) in REQUESTS {

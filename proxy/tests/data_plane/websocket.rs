@@ -135,7 +135,7 @@ async fn http2_clients_ask_by_extended_connect() {
     assert!(tail.contains("sec-websocket-key: ") && tail.ends_with("\r\n\r\nagain"), "{tail}");
 }
 
-/// Row 2 of what peers will throw at it.
+/// Row 2 of the hostile inputs.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_that_does_not_switch_opens_no_tunnel() {
     let federation = Federation::found(&["us-east", "us-west"]);

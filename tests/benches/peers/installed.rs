@@ -66,7 +66,7 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Looks for them.
+    /// Locates the programs.
     pub(crate) fn find() -> Self {
         let raw = env::var_os(ENVOY).map(PathBuf::from);
         let raw = raw.map(|path| if path.is_dir() { path.join("bin/envoy") } else { path });

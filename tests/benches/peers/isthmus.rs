@@ -158,7 +158,7 @@ impl Cluster {
                 return Ok(());
             }
             if Instant::now() > end {
-                let told = format!("{exports} exports were not agreed, but {}", status["services"]);
+                let problem = format!("{exports} exports were not agreed, but {}", status["services"]);
                 return Err(io::Error::other(format!("{problem}:\n{}", self.gateway.stderr())));
             }
             sleep(LOOK_EVERY).await;

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::peer::Peer;
 
-/// Turns of each.
+/// The number of turns per proxy.
 const ROUNDS: usize = 3;
 /// How long a turn is.
 pub(crate) const ROUND: Duration = Duration::from_secs(5);

@@ -15,7 +15,7 @@ pub(crate) struct Table {
     rows: Vec<Seen>,
 }
 
-/// All of them, in the order of measuring.
+/// All tables, in the order of measuring.
 #[derive(Default)]
 pub(crate) struct Tables(Vec<Table>);
 
@@ -72,13 +72,13 @@ impl fmt::Display for Table {
     }
 }
 
-/// Judges our processor time by the least of `others`.
+/// Compares our processor time with the lowest of `others`.
 pub(crate) fn judge_processor(report: &mut Report, what: &str, rows: &[Seen], others: &[&str], limit: f64) {
     let theirs = rows.iter().filter(|row| others.contains(&row.name.as_str())).map(|row| row.each).min();
     judge(report, what, rows.first().map(|row| row.each), theirs, limit);
 }
 
-/// Judges our slowest requests by theirs.
+/// Compares our p99 latency with that of `other`.
 pub(crate) fn judge_p99(report: &mut Report, what: &str, rows: &[Seen], other: &str, limit: f64) {
     let theirs = rows.iter().find(|row| row.name == other).and_then(|row| row.p99);
     judge(report, what, rows.first().and_then(|row| row.p99), theirs, limit);

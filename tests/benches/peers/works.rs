@@ -77,7 +77,7 @@ impl Work {
         }
     }
 
-    /// The work of that name.
+    /// Returns the benchmark of that name.
     ///
     /// # Errors
     /// When there is none.
@@ -99,7 +99,7 @@ impl Work {
         }
     }
 
-    /// Why it cannot be done here, if it cannot.
+    /// Returns the reason why it cannot run on this machine, if any.
     pub(crate) fn left_out(self, programs: &Programs) -> Option<String> {
         let missing = self.needs(programs).into_iter().filter(|program| program.found().is_none());
         let missing: Vec<&str> = missing.map(|program| program.name).collect();

@@ -62,7 +62,7 @@ impl Running {
 const PLAIN: (&str, &str) = ("accept", "*/*");
 
 #[tokio::test]
-async fn an_answer_tells_the_whole_way() {
+async fn a_response_shows_the_whole_call_tree() {
     let ratings = Running::start("ratings", None, Vec::new()).await;
     let reviews = Running::start("reviews", None, vec![ratings.call("ratings")]).await;
     let caller = "spiffe://us-west.acme.mesh/ns/shop/sa/productpage";
@@ -117,7 +117,7 @@ async fn services_that_call_each_other_in_a_circle_stop() {
 }
 
 #[tokio::test]
-async fn browsers_get_a_page_and_probes_a_word() {
+async fn browsers_get_a_page_and_health_checks_plain_text() {
     let page = Running::start("productpage", None, Vec::new()).await;
     let (parts, body) = page.get("/productpage", ("accept", "text/html")).await;
     assert_eq!(parts.headers["content-type"], "text/html; charset=utf-8");

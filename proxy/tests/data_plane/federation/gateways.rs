@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ANY_PORT, metrics};
 
-/// Pieces on the way at a time.
+/// The maximum number of chunks in flight.
 const IN_FLIGHT: usize = 1024;
 
 /// A gateway that freezes while its switch is on, and then resumes.
@@ -26,7 +26,7 @@ pub(crate) async fn gateway(workload: SocketAddr) -> (SocketAddr, watch::Sender<
     distant_gateway(workload, Duration::ZERO).await
 }
 
-/// The same, and all that it passes takes so long each way.
+/// Like `gateway`, with `delay` in each direction.
 pub(crate) async fn distant_gateway(workload: SocketAddr, delay: Duration) -> (SocketAddr, watch::Sender<bool>) {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
@@ -63,7 +63,7 @@ pub(crate) async fn mortal_gateway(workload: SocketAddr) -> (SocketAddr, Cancell
     (address, killed)
 }
 
-/// As a gateway does it: spliced.
+/// A gateway that splices, as the real one does.
 pub(crate) async fn splicing_gateway(workload: SocketAddr) -> SocketAddr {
     naming_gateway(vec![workload]).await
 }

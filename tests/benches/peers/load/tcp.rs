@@ -76,7 +76,7 @@ pub(crate) async fn open(name: &str, at: SocketAddr, port: u16) -> io::Result<Tc
     Ok(stream)
 }
 
-/// A message to and fro.
+/// Sends a message and reads its echo.
 ///
 /// # Errors
 /// When the connection is not opened or broken.
@@ -129,7 +129,7 @@ pub(crate) fn timed(took: Duration, each: Vec<Duration>) -> Done {
     Done { units, took, p50: Some(samples.percentile(50)), p99: Some(samples.percentile(99)) }
 }
 
-/// As many bytes as come.
+/// Measures bulk throughput.
 ///
 /// # Errors
 /// When a connection is not opened, or ends.

@@ -34,7 +34,7 @@ async fn open(at: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<TlsStrea
     TlsConnector::from(config.clone()).connect(name, stream).await
 }
 
-/// Whether a connection comes about.
+/// Checks that a connection can be established.
 ///
 /// # Errors
 /// When none does.

@@ -10,7 +10,7 @@ use super::{CLIENTS, time};
 use crate::peer::Peer;
 use crate::rounds::Done;
 
-/// What wrk says only of a run in which something failed.
+/// The messages that wrk prints only when something failed.
 const COMPLAINTS: [&str; 2] = ["Socket errors", "Non-2xx"];
 
 /// Sends GETs of `/` with this `Host` and further header `fields`. Every proxy gets the same requests.

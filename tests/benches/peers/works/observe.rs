@@ -11,7 +11,7 @@ use crate::isthmus::{Cluster, INBOUND, OUTBOUND, Service, host};
 use crate::peer::Peer;
 use crate::stage::{HTTP, Stage, hosts, open_to_http};
 
-/// How many times as many instructions a request may take.
+/// The maximum instructions per request, as a multiple of the baseline.
 const INSTRUCTIONS_MAX: f64 = 1.03;
 const SERVICE: &str = "echo";
 

@@ -23,7 +23,7 @@ use crate::table::Tables;
 const SERVICE: &str = "plain";
 /// The label of Isthmus's rows with a plug-in.
 const OURS_PLUGIN: &str = "Isthmus, plug-in";
-/// How much more of the processor than in Envoy the plug-in may take.
+/// The plug-in's maximum processor time, as a multiple of that in Envoy.
 const PROCESSOR_MAX: f64 = 1.0;
 /// As users write it.
 const OBJECT: &str = "apiVersion: extensions.istio.io/v1alpha1\nkind: WasmPlugin\nmetadata: {name: headers, namespace: shop}\n\

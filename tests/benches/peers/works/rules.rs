@@ -15,7 +15,7 @@ use crate::stage::{HTTP, Stage, hosts, open_to_http};
 
 const SERVICES: usize = 1_000;
 const RULES: usize = 10;
-/// How many times as many instructions a request may take.
+/// The maximum instructions per request, as a multiple of the baseline.
 const INSTRUCTIONS_MAX: f64 = 1.02;
 
 pub(crate) async fn measure(programs: &Programs, report: &mut Report) -> io::Result<()> {
