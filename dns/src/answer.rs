@@ -1,8 +1,9 @@
-//! What the federation says about a name. Pure: a view and a question in, an [`Answer`] out.
+//! Answers questions about the federation's names. Pure: takes a view and a question, returns an [`Answer`].
 //!
-//! The names are those of the multi-cluster DNS schema 1.0.0 (KEP-1645, specification.md). A name with names below it exists even when it
-//! has no records itself: NODATA, not NXDOMAIN (RFC 8020). So it is with `<cluster>.<service>.<namespace>.svc.clusterset.local`, below which
-//! headless services have their instances; below others it must not exist.
+//! The names follow the multi-cluster DNS schema 1.0.0 (KEP-1645, specification.md). A name with names below it exists
+//! even when it has no records itself: NODATA, not NXDOMAIN (RFC 8020). This applies to
+//! `<cluster>.<service>.<namespace>.svc.clusterset.local` of a headless service, whose instances are below it; for
+//! other services that name must not exist.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,8 @@ const HOST_LEN_MAX: usize = 253;
 /// The answer to a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Neither under `clusterset.local` nor the reverse name of a virtual address: someone else may know.
+    /// Neither under `clusterset.local` nor the reverse name of a virtual address: an upstream server may know the
+    /// name.
     NotOurs,
     /// A kind of question that is never answered: zone transfers and other query-only types.
     Refused,
@@ -25,16 +27,15 @@ pub enum Answer {
     NxDomain,
     /// The name exists, without records of this type.
     NoData,
-    /// The name exists or may exist, and its records are not known here: SERVFAIL. So it is with an exported
-    /// service for which the cluster's range of virtual addresses has no address left. NODATA would state
-    /// as a fact, to be cached, what is a fault of ours to be fixed; after SERVFAIL a client asks again, or asks
-    /// another gateway.
+    /// The name exists or may exist, but its records are unknown here: SERVFAIL. An example is an exported service for
+    /// which the cluster's range of virtual addresses is exhausted. NODATA would let clients cache our fault as a fact;
+    /// after SERVFAIL a client retries, or asks another gateway.
     Unavailable,
     /// Records.
     Records(Content),
 }
 
-/// What an answer's records say. Their owner is always the name that was asked for.
+/// The content of an answer's records. Their owner is always the queried name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// The zone's SOA record.
@@ -43,7 +44,8 @@ pub enum Content {
     Ns,
     /// The addresses of the name server: IPv4 or IPv6 ones.
     Server(AddressFamily),
-    /// That the name exists, in answer to ANY (RFC 8482 §4.2): all records would serve amplification more than anyone here.
+    /// The minimal answer to ANY (RFC 8482 §4.2): the name exists. Returning all records would mainly help
+    /// amplification attacks.
     Exists,
     /// The version of the DNS schema.
     SchemaVersion,
@@ -55,7 +57,7 @@ pub enum Content {
     Host(ServiceName),
 }
 
-/// Where SRV records lead.
+/// The target of SRV records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// The host name of a service or an instance.
@@ -75,8 +77,8 @@ pub enum AddressFamily {
     V6,
 }
 
-/// Answers a question. `has_namespace` tells whether any federated service lives in a namespace: that needs an
-/// index over all services, which its owner can keep from one question to the next.
+/// Answers a question. `has_namespace` returns whether a namespace has any federated service. That needs an index over
+/// all services, which the caller can keep between questions.
 #[must_use]
 pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &LowerName, kind: RecordType) -> Answer {
     if kind == RecordType::ANY {
@@ -195,7 +197,7 @@ fn instance_host(service: &Service, cluster: &ClusterName, instance: &NamedInsta
     InstanceName { hostname, cluster, service }.host()
 }
 
-/// Those of the kind that was asked for.
+/// Answers with the addresses of the queried family.
 fn addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Answer {
     let of_kind: Vec<IpAddr> = match kind {
         RecordType::A => all.filter(IpAddr::is_ipv4).collect(),
@@ -211,7 +213,7 @@ fn named<'a>(service: &'a Service, wanted: Option<&'a [u8]>) -> impl Iterator<It
     service.offered_ports().filter(move |port| port.name.as_ref().is_some_and(matches)).map(|port| port.port)
 }
 
-/// The reverse name of a virtual address. Every other reverse name belongs to someone else.
+/// Answers for the reverse name of a virtual address. Every other reverse name is [`Answer::NotOurs`].
 fn reverse(view: &View, name: &LowerName, kind: RecordType) -> Answer {
     if kind != RecordType::PTR || name.iter().next_back() != Some(b"arpa") {
         return Answer::NotOurs;

@@ -1,4 +1,4 @@
-//! Datagrams received and sent many at a time: a query costs its way into the kernel and out again more than its answer does.
+//! Receives and sends datagrams in batches: the system calls for a query cost more than answering it.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
@@ -14,14 +14,14 @@ use tracing::debug;
 
 use crate::tcp::REQUEST_LEN_MAX;
 
-/// Datagrams at a time. More save nothing that can be measured.
+/// Datagrams per batch. Larger batches bring no measurable gain.
 const AT_ONCE_MAX: usize = 16;
 
 type Headers = MultiHeaders<SockaddrStorage>;
 
 thread_local! {
-    /// Where the kernel writes the senders, one for IPv4 and one for IPv6: it leaves the length of the last address there, and would cut a longer
-    /// one to it.
+    /// The headers into which the kernel writes sender addresses, one set for IPv4 and one for IPv6: the kernel leaves
+    /// the length of the last address there, and would truncate a longer address to it.
     static SENDERS: [RefCell<Headers>; 2] = [headers(), headers()];
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Of this socket only.
+    /// Creates buffers for use with this socket only.
     pub(crate) fn of(socket: &UdpSocket) -> Self {
         Self {
             is_ipv6: socket.local_addr().is_ok_and(|address| address.is_ipv6()),
@@ -47,9 +47,9 @@ impl Incoming {
         }
     }
 
-    /// Waits for datagrams, which replace the last ones. Those that are longer than any query are cut.
+    /// Waits for datagrams, which replace the previous batch. Datagrams longer than any query are truncated.
     pub(crate) async fn receive(&mut self, socket: &UdpSocket) -> io::Result<()> {
-        // Other tasks run as often as if each had been received alone.
+        // Yield to other tasks as often as if each datagram had been received alone.
         for _ in self.arrived.drain(..) {
             consume_budget().await;
         }
@@ -63,7 +63,8 @@ impl Incoming {
         Ok(())
     }
 
-    /// Fails if there are no more, even if some arrived: tokio then waits for the next without asking the kernel again.
+    /// Fails once the socket is drained, even if some datagrams arrived: tokio then waits for the next without another
+    /// system call.
     fn try_receive(&mut self, socket: RawFd) -> io::Result<()> {
         let address = |sender: SockaddrStorage| {
             let v4 = sender.as_sockaddr_in().map(|sender| SocketAddr::from(*sender));
@@ -101,12 +102,12 @@ impl Outgoing {
         self.clients.push(client.into());
     }
 
-    /// Sends all. A client that cannot be reached is its own problem.
+    /// Sends all replies. An unreachable client does not affect the others.
     pub(crate) async fn send(&mut self, socket: &UdpSocket) {
         let mut first = 0;
         while first < self.clients.len() {
             let sent = socket.async_io(Interest::WRITABLE, || self.try_send(socket, first)).await;
-            // An error is about the first one that was left.
+            // An error refers to the first unsent reply.
             first += sent.unwrap_or_else(|error| {
                 debug!(%error, "cannot send a DNS response");
                 1
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_that_arrives_is_received_once_and_answered() {
+    async fn every_datagram_is_received_once_and_answered() {
         for local in ["127.0.0.1:0", "[::1]:0"] {
             let (server, client) =
                 (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));

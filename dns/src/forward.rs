@@ -1,9 +1,8 @@
-//! Forwarding to upstream servers: in order, each with its own time, all within one deadline.
+//! Forwarding to upstream servers: in order, each with its own timeout, all within one deadline.
 //!
-//! Clients that ask the same at the same time share one exchange. That keeps a crowd from becoming a flood, leaves
-//! an attacker no birthday to play on (many open questions for one name, RFC 5452 §5), and cuts
-//! loops: a question that comes back from the upstream server to which it was sent finds itself already asked, waits
-//! with the rest, and is not sent again.
+//! Concurrent identical questions share one exchange. This limits upstream load, prevents birthday attacks (many open
+//! questions for one name, RFC 5452 §5), and breaks loops: a question that comes back from the upstream server joins
+//! the pending exchange and is not sent again.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,10 +19,10 @@ use crate::metrics::Metrics;
 use crate::server::Limits;
 use crate::upstream::{Question, UpstreamError, ask};
 
-/// How often each upstream server is asked at most, when none answers.
+/// The most tries per upstream server, when none answers.
 const ROUNDS_MAX: usize = 2;
 
-/// What makes two questions the same.
+/// The fields that make two questions identical.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Key {
     name: LowerName,
@@ -34,7 +33,7 @@ struct Key {
 
 type Response = Option<Arc<Message>>;
 
-/// Asks upstream servers. Without any, there is nobody to ask.
+/// Forwards questions to the upstream servers, if any are configured.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     upstreams: Vec<SocketAddr>,
@@ -58,7 +57,7 @@ impl Forwarder {
         Self { upstreams, clients, limits, waiting, exchanges: Mutex::default(), metrics }
     }
 
-    /// Whether there is anyone to ask for this client.
+    /// Whether this client's queries are forwarded.
     pub(crate) fn serves(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         !self.upstreams.is_empty() && self.clients.iter().any(|network| network.contains(&client))
@@ -110,8 +109,8 @@ impl Forwarder {
         self.exchanges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks one upstream server after the other. One that cannot or will not answer gives way to the next; when
-    /// none does better, its response code is the answer.
+    /// Asks the upstream servers in order. If one fails or refuses, the next is tried; when none does better, that
+    /// response code is the answer.
     async fn ask_all(&self, question: &Question, deadline: Instant) -> Option<Message> {
         let mut inconclusive = None;
         for _ in 0..ROUNDS_MAX {

@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// What became of a query.
+/// The outcome of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// Answered with records from the view.
@@ -19,7 +19,7 @@ pub enum Outcome {
     Nxdomain,
     /// Answered by an upstream server.
     Forwarded,
-    /// Of a kind that is not answered, or not ours while there is no upstream server to ask.
+    /// An unsupported kind of query, or a name outside the zone with no upstream server to ask.
     Refused,
     /// Not a query, or not a valid one.
     Malformed,
@@ -62,7 +62,7 @@ struct OutcomeLabels {
 #[derive(Clone, Debug)]
 pub struct Metrics {
     queries: Family<OutcomeLabels, Counter>,
-    /// Those of the family, without looking them up.
+    /// The counters of `queries`, cached to avoid a lookup.
     by_outcome: [Counter; Outcome::ALL.len()],
     forward_seconds: Histogram,
     limited: Counter,
@@ -92,7 +92,7 @@ impl Metrics {
         registry.register("dns_responses_limited", help, self.limited.clone());
     }
 
-    /// How many queries had this outcome.
+    /// Returns the number of queries with this outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> u64 {
         self.by_outcome[outcome as usize].get()
@@ -102,7 +102,7 @@ impl Metrics {
         self.by_outcome[outcome as usize].inc();
     }
 
-    /// How many responses were truncated for their client's network.
+    /// Returns the number of responses that the rate limit truncated.
     #[must_use]
     pub fn limited(&self) -> u64 {
         self.limited.get()

@@ -1,6 +1,6 @@
-//! Which namespaces have a federated service. Built when first asked for and kept until the view changes,
-//! so that a flood of questions about namespaces costs one walk over the services per view, and a
-//! view about which nobody asks costs none.
+//! An index of the namespaces that have a federated service. Built on first use and kept until the view changes, so
+//! that a flood of questions about namespaces costs one scan of the services per view, and an unqueried view costs
+//! nothing.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -1,28 +1,28 @@
-//! Response rate limiting. The source of a UDP query can be forged, and an answer that is larger than its query then
-//! makes this server an amplifier against somebody else. What a network may be sent in such answers is bounded; beyond
-//! that it gets truncated ones, no larger than the query, and a real client asks again over TCP.
+//! Response rate limiting. The source of a UDP query can be forged, and an answer larger than its query then makes this
+//! server an amplifier against a third party. Each network has a byte budget for such answers; beyond it, answers are
+//! truncated to no more than the query's size, and a real client retries over TCP.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// An answer up to so many times as long as its query is not worth forging one. RFC 9000 §8.1 has the same factor for
-/// addresses that are not proven. Nearly all answers about services are below it.
+/// Answers up to this multiple of the query's length are not limited. RFC 9000 §8.1 uses the same factor for
+/// unvalidated addresses. Nearly all answers about services are below it.
 const FACTOR_MAX: usize = 3;
 /// Bytes a second in larger answers to one network. Ordinary answers have 100 to 200 bytes, so that a node with a hundred pods
 /// behind one address stays below it.
 const RATE: u64 = 64 << 10;
-/// Bytes at once, after a pause.
+/// The burst size, in bytes.
 const BURST: u64 = 4 * RATE;
-/// Networks that are told apart. Those that share a slot share its allowance, which costs them a question over TCP at worst.
+/// Hash slots for networks. Networks that share a slot share its allowance, which at worst costs them a retry over TCP.
 const SLOTS: usize = 4_096;
 
-/// What networks have been sent lately.
+/// The bytes recently sent to each network.
 #[derive(Debug)]
 pub(crate) struct ResponseRateLimit {
     began: Instant,
-    /// Seeded by chance, so that nobody can choose whose slot it shares.
+    /// Randomly seeded, so that an attacker cannot choose which network's slot to share.
     hasher: RandomState,
     slots: Mutex<Box<[Allowance]>>,
 }
@@ -66,7 +66,7 @@ impl Allowance {
     }
 }
 
-/// The network that is flooded with an address: a /24 or a /56, as other name servers count.
+/// Returns the network that an address is counted under: a /24 or a /56, as in other name servers.
 fn network(source: IpAddr) -> IpAddr {
     match source.to_canonical() {
         IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() & (u32::MAX << 8)).into(),

@@ -20,7 +20,7 @@ const EXPIRE: i32 = 604_800;
 /// The sections of a response after its question.
 #[derive(Debug, Default)]
 pub(crate) struct Sections {
-    /// What was asked for.
+    /// The answer section.
     pub(crate) answers: Vec<Record>,
     /// The zone's SOA record in a negative response.
     pub(crate) authorities: Vec<Record>,
@@ -32,7 +32,7 @@ pub(crate) struct Sections {
 #[derive(Debug)]
 pub(crate) struct Zone {
     apex: Name,
-    /// Where the name server is, which is called as the zone.
+    /// The addresses of the name server, whose name is the zone's apex.
     servers: Vec<IpAddr>,
     contact: Name,
     ttl_secs: u32,

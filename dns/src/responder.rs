@@ -1,7 +1,7 @@
-//! From a message's bytes to its response's bytes, whatever the transport.
+//! Turns a message's bytes into its response's bytes, for any transport.
 //!
-//! [`Responder::decide`] never waits: what the view can answer is answered at once, and only what must go
-//! upstream becomes a [`Pending`] query, which [`Responder::finish`] waits for.
+//! [`Responder::decide`] never waits: it answers from the view at once. Only a query that must go upstream becomes
+//! [`Pending`], and [`Responder::finish`] waits for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use crate::render::{Sections, Zone};
 use crate::screen::{HEADER_LEN, RCODE_FORMERR, RCODE_SERVFAIL, Screened, header_only, screen};
 use crate::upstream::Question;
 
-/// The largest UDP response, and the size that is offered to upstream servers: what passes unfragmented
-/// everywhere (DNS Flag Day 2020). Also bounds what a spoofed query can send to a victim.
+/// The largest UDP response, and the size advertised to upstream servers: it passes unfragmented everywhere (DNS Flag
+/// Day 2020). Also bounds the bytes that a spoofed query can direct at a victim.
 pub(crate) const UDP_PAYLOAD_MAX: u16 = 1_232;
 /// The largest UDP response to a client without EDNS (RFC 1035 §4.2.1), and the least that EDNS can ask for.
 const UDP_PAYLOAD_MIN: u16 = 512;
 
-/// What to do about a message.
+/// The action to take for a message.
 pub(crate) enum Step {
-    /// Nothing. Over TCP: close the connection.
+    /// Send nothing. Over TCP, close the connection.
     Silence,
     /// Send this.
     Reply(Vec<u8>),
-    /// Ask someone else first.
+    /// Ask an upstream server first.
     Forward(Box<Pending>),
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Responder {
     metrics: Arc<Metrics>,
 }
 
-/// A response's code, whether it has authority, and what is in it.
+/// A response's code, AA flag and sections.
 struct Response {
     code: ResponseCode,
     authoritative: bool,
@@ -140,7 +140,7 @@ impl Responder {
     }
 
     fn forward(&self, request: Request) -> Step {
-        // Without RD the client asks for what this server knows itself, which is nothing.
+        // Without RD the client wants only local data, and there is none for this name.
         if !request.metadata.recursion_desired || !self.forwarder.serves(request.src().ip()) {
             return self.reply(&request, &Response::error(ResponseCode::Refused), Outcome::Refused);
         }
@@ -167,9 +167,9 @@ impl Responder {
         self.encode(&request, &response)
     }
 
-    /// An upstream server's answer without what it has no say in: our own zone. Its AA and AD bits do not
-    /// travel either: this server has no authority there and validated nothing. A client that got its answer needs the other sections
-    /// only to validate it; they are most of a long response.
+    /// Returns an upstream server's answer without any records in our own zone. The AA and AD bits are dropped too:
+    /// this server is not authoritative there and validated nothing. A client that got its answer needs the other
+    /// sections only for validation; they are most of a long response.
     fn relayed(&self, message: &Message, dnssec_ok: bool) -> Response {
         let foreign = |records: &[Record]| -> Vec<Record> {
             records.iter().filter(|record| !self.zone.contains(&record.name)).cloned().collect()
@@ -188,8 +188,8 @@ impl Responder {
         self.encode(request, response).map_or(Step::Silence, Step::Reply)
     }
 
-    /// The bytes of a response, truncated with TC set where the transport or the client cannot take all, or its network was sent
-    /// too much.
+    /// Encodes a response. It is truncated, with TC set, if it is too large for the transport or the client, or if the
+    /// client's network is over its rate limit.
     fn encode(&self, request: &Request, response: &Response) -> Option<Vec<u8>> {
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = response.authoritative;

@@ -1,5 +1,5 @@
-//! What can be told from a message's header alone. Runs before anything is parsed or allocated, so that
-//! garbage costs as little as can be.
+//! Checks on a message's header alone. They run before anything is parsed or allocated, so that garbage costs as little
+//! as possible.
 
 /// Length of a DNS header (RFC 1035 §4.1.1).
 pub const HEADER_LEN: usize = 12;
@@ -15,12 +15,12 @@ pub const RCODE_FORMERR: u8 = 1;
 /// The response code of a server's own trouble.
 pub const RCODE_SERVFAIL: u8 = 2;
 
-/// What to do with a message.
+/// The action to take for a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Screened {
     /// Parse it.
     Query,
-    /// Say nothing: an answer could set two servers on each other, or there is nobody to answer.
+    /// Send nothing: a reply could start a loop between two servers, or the message is too short to answer.
     Silence,
     /// Send this header and nothing else: never more bytes than came in.
     Reply(Vec<u8>),
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_and_fragments_meet_silence() {
+    fn responses_and_fragments_get_no_reply() {
         assert_eq!(screen(&[]), Screened::Silence);
         assert_eq!(screen(&header(0, [1, 0, 0, 0])[..11]), Screened::Silence);
         assert_eq!(screen(&header(QR, [1, 0, 0, 0])), Screened::Silence);

@@ -19,8 +19,8 @@ use crate::responder::Responder;
 use crate::tcp::{Connections, TcpService};
 use crate::udp;
 
-/// How long clients may keep an answer, or its absence. An address is stable, so this is only about
-/// services that come and go: CoreDNS uses 5 seconds for Kubernetes services too.
+/// The time for which clients may cache an answer, positive or negative. Addresses are stable, so this matters only for
+/// services that come and go. CoreDNS uses 5 seconds for Kubernetes services too.
 pub const TTL_DEFAULT: Duration = Duration::from_secs(5);
 /// Queries that wait for an upstream server. Each may hold a socket, and 1,024 file descriptors is the least that
 /// a process is commonly given.
@@ -38,10 +38,10 @@ pub const TCP_CONNECTIONS_PER_SOURCE_MAX: usize = 64;
 pub const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upstream servers. A `resolv.conf` has at most three.
 pub const UPSTREAMS_MAX: usize = 8;
-/// How often to look for a port that is free for UDP and TCP alike, when any port will do.
+/// The most attempts to find a port that is free for UDP and TCP alike, when any port will do.
 const BIND_TRIES_MAX: usize = 16;
 
-/// What the server may use. The defaults are this module's constants.
+/// The server's resource limits. The defaults are this module's constants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Queries that wait for an upstream server; more get SERVFAIL.
@@ -71,7 +71,7 @@ impl Default for Limits {
     }
 }
 
-/// How to serve DNS.
+/// The DNS server's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsConfig {
     /// Addresses to listen on, UDP and TCP alike. Port 0 takes any port that is free for both. Where the machine has
@@ -83,11 +83,11 @@ pub struct DnsConfig {
     /// Recursive servers for every name that is not ours, in order of preference. Without any, such names are
     /// refused.
     pub upstreams: Vec<SocketAddr>,
-    /// Clients for whom these are asked. Others are refused: an open resolver is used against third parties.
+    /// The clients whose queries are forwarded. Others are refused: an open resolver gets abused against third parties.
     pub forward_for: Vec<IpNet>,
-    /// How long clients may keep answers and their absence; whole seconds count.
+    /// The time for which clients may cache positive and negative answers, rounded down to seconds.
     pub ttl: Duration,
-    /// What the server may use.
+    /// The resource limits.
     pub limits: Limits,
 }
 
@@ -131,7 +131,7 @@ pub enum DnsError {
         address: SocketAddr,
         /// `UDP` or `TCP`.
         transport: &'static str,
-        /// What the system said.
+        /// The system's error.
         source: std::io::Error,
     },
     /// Too many upstream servers.
@@ -145,7 +145,7 @@ pub enum DnsError {
     UpstreamIsSelf {
         /// The upstream server.
         upstream: SocketAddr,
-        /// The listening address that it is.
+        /// The listening address that it matches.
         listen: SocketAddr,
     },
 }
@@ -158,7 +158,7 @@ impl DnsServer {
     /// Binds every address. Queries queue in the kernel until [`Bound::serve`].
     ///
     /// # Errors
-    /// [`DnsError`], for an address that cannot be had or an upstream server that cannot be meant.
+    /// [`DnsError`], for an address that cannot be bound or an invalid upstream server.
     pub async fn bind(
         config: DnsConfig,
         view: watch::Receiver<Arc<View>>,
@@ -231,8 +231,8 @@ struct Sockets {
 }
 
 impl Sockets {
-    /// Binds both transports to one port. With port 0 the system picks one for TCP that may be taken for UDP: then
-    /// again.
+    /// Binds both transports to one port. With port 0 the system picks a TCP port that may be taken for UDP; binding is
+    /// then retried.
     async fn bind(address: SocketAddr) -> Result<Self, DnsError> {
         let mut tries_left = if address.port() == 0 { BIND_TRIES_MAX } else { 1 };
         loop {
@@ -257,8 +257,8 @@ fn check_upstreams(upstreams: &[SocketAddr]) -> Result<(), DnsError> {
     invalid.map_or(Ok(()), |upstream| Err(DnsError::UpstreamInvalid(*upstream)))
 }
 
-/// Whether a question to `upstream` would arrive at `listen`. A wildcard listens on every address of the
-/// machine, and one can only be bound if it is of the machine.
+/// Whether a question to `upstream` would arrive at `listen`. A wildcard listens on every local address, and an address
+/// is local if it can be bound.
 fn is_self(upstream: SocketAddr, listen: SocketAddr) -> bool {
     let is_of_machine = || StdUdpSocket::bind((upstream.ip(), 0)).is_ok();
     upstream.port() == listen.port()

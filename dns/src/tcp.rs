@@ -22,8 +22,8 @@ use crate::server::Limits;
 /// The longest query that is read. A name, its question and EDNS need 300 bytes; cookies and padding (RFC 8467: to
 /// multiples of 128) a few hundred more.
 pub(crate) const REQUEST_LEN_MAX: usize = 4_096;
-/// How long to wait after a failed accept or receive. What fails for want of file descriptors or memory goes on
-/// failing for a while, and must not keep a core busy.
+/// The pause after a failed accept or receive. A shortage of file descriptors or memory lasts a while, and must not
+/// keep a core busy.
 pub(crate) const ERROR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Counts connections by the address they come from.
@@ -62,7 +62,7 @@ impl Drop for Connection {
     }
 }
 
-/// What every connection needs.
+/// The state that all connections share.
 #[derive(Clone)]
 pub(crate) struct TcpService {
     pub(crate) responder: Arc<Responder>,

@@ -1,6 +1,6 @@
-//! DNS over UDP. What the view answers is sent before the next datagrams are read, so that a flood of those
-//! queues in the kernel and not here; what waits for an upstream server waits in a task of its own, of which
-//! there are at most [`Limits::forwards`](crate::Limits::forwards).
+//! DNS over UDP. Answers from the view are sent before the next datagrams are read, so that a flood queues in the
+//! kernel and not here. Each forwarded query waits in its own task, of which there are at most
+//! [`Limits::forwards`](crate::Limits::forwards).
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(crate) async fn serve(
 ) {
     let socket = Arc::new(socket);
     let (mut incoming, mut outgoing) = (Incoming::of(&socket), Outgoing::default());
-    // Asked here, too, because the branch below has no turn while there are always more datagrams.
+    // Checked here too, because the shutdown branch below is never polled while datagrams keep arriving.
     while !shutdown.is_cancelled() {
         let received = tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! One question to one upstream server: over UDP, and over TCP when the answer does not fit.
 //!
-//! Whoever is not on the path must guess the message id and the source port; both are random and each is used
-//! once. What does not match is ignored, and the wait for the true answer goes on.
+//! An off-path attacker must guess the message id and the source port; both are random and used once. A response that
+//! does not match is ignored, and the wait for the real one continues.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -15,7 +15,7 @@ use crate::responder::UDP_PAYLOAD_MAX;
 /// The longest datagram that is read whole. Servers that ignore the size in the question send up to this.
 const DATAGRAM_LEN_MAX: usize = 4_096;
 
-/// What is asked of an upstream server.
+/// A question for an upstream server.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
     /// Name, type and class.
@@ -37,7 +37,7 @@ pub(crate) enum UpstreamError {
     Truncated,
 }
 
-/// Asks `upstream`. Whoever calls bounds the time.
+/// Asks `upstream`. The caller must apply a timeout.
 pub(crate) async fn ask(upstream: SocketAddr, question: &Question) -> Result<Message, UpstreamError> {
     let request = request(question);
     let bytes = request.to_vec()?;

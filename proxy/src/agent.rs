@@ -46,7 +46,7 @@ use views::{Questions, Views};
 use crate::metrics::Metrics;
 use crate::rate_limit::federated::FederatedLimits;
 
-/// How long a request waits for a missing part of the view. The gateway answers from memory, so a longer
+/// The longest that a request waits for a missing part of the view. The gateway answers from memory, so a longer
 /// wait means that it is gone.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -59,17 +59,17 @@ pub const DEMAND_LEN: usize = 1024;
 pub struct AgentConfig {
     /// The trust domain of the cluster that the workload runs in.
     pub trust_domain: TrustDomain,
-    /// How the workload authenticates.
+    /// The workload's authentication method.
     pub introduction: Introduction,
     /// The workload's address in its cluster's endpoints.
     pub workload_address: IpAddr,
-    /// Where the identity is stored. Not used with [`Introduction::User`], which is valid after a restart too.
+    /// The file that stores the identity. Not used with [`Introduction::User`], which is valid after a restart too.
     pub identity_file: Option<PathBuf>,
-    /// Whether the view has to have the hosts outside the federation.
+    /// Whether the view must include the hosts outside the federation.
     pub external_hosts: bool,
 }
 
-/// How a workload authenticates before it has a certificate.
+/// The authentication method of a workload before it has a certificate.
 #[derive(Clone, Debug)]
 pub enum Introduction {
     /// By its token.
@@ -81,7 +81,7 @@ pub enum Introduction {
     },
     /// By a token of the pod's service account, which the Kubernetes API confirms to the gateway.
     ServiceAccount {
-        /// Where the kubelet keeps the current token.
+        /// The file in which the kubelet keeps the current token.
         token_file: PathBuf,
         /// Pins the gateway's root at the first contact: SHA-256 of its key.
         root: Digest,
@@ -111,7 +111,7 @@ impl Introduction {
 pub struct AgentState {
     /// The gateway that it is attached to.
     pub gateway: Option<ControlAddr>,
-    /// Since when that gateway is attached, or none.
+    /// The time of the last attach or detach.
     pub since: SystemTime,
     /// When a gateway last sent a message: shows how old the view may be without one.
     pub heard_at: Option<SystemTime>,
@@ -159,9 +159,9 @@ pub struct AgentHandle {
     pub state: watch::Receiver<AgentState>,
     /// Reports plaintext clients to the gateway.
     pub plaintext: PlaintextClients,
-    /// What is counted of limits for the whole federation, which the gateway divides.
+    /// The local counts for federation-wide limits, which the gateway divides.
     pub limits: FederatedLimits,
-    /// What the gateway asks to try.
+    /// The dry runs that the gateway requests.
     pub dry_runs: watch::Receiver<DryRunRequest>,
     /// Fetches the programs of plug-ins.
     pub modules: GatewayModules,
@@ -331,7 +331,7 @@ impl Agent {
         } else {
             warn!(%gateway, generation, view_age_secs = silence, "not attached to gateway: {error}");
         }
-        // The token is for the first contact. Afterwards, the certificate's error tells more.
+        // The token is for the first contact. Afterwards, the certificate's error is more informative.
         let problem = self.last_errors.get(&Proof::Certificate).cloned().unwrap_or(problem);
         self.state.send_modify(|state| {
             if state.gateway.take().is_some() {

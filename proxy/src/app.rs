@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sidecar_gets_ready_and_ends_when_told() {
+    async fn a_sidecar_gets_ready_and_stops_on_shutdown() {
         let federation = Federation::new("us-east");
         let (_facts, known) = watch::channel(federation.view());
         let gateway = FakeGateway::start(&federation, known, LIFETIME).await;

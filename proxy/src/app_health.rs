@@ -1,7 +1,8 @@
-//! The kubelet's probes of the application, made by the sidecar.
+//! Application health checks: the sidecar runs the kubelet's probes of the application.
 //!
-//! A redirected TCP probe would always succeed, because the sidecar accepts it, and a strict sidecar refuses all that is not mutual TLS. The
-//! kubelet therefore asks the sidecar's status port, which makes the original probe and passes on its status, and nothing else of the answer.
+//! A redirected TCP check would always succeed, because the sidecar accepts it, and a strict sidecar refuses everything
+//! but mutual TLS. The kubelet therefore calls the sidecar's status port, which runs the original check and returns
+//! only its status.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,15 +22,15 @@ use crate::http::replay::Replay;
 use crate::net::grpc;
 use crate::upstream::application::Pool;
 
-/// Where the status port has them: `/app-health/<container>/<kind>`.
+/// The path prefix on the status port: `/app-health/<container>/<kind>`.
 pub const PATH: &str = "/app-health/";
 
-/// A probe as the pod has it.
+/// A health check as the pod specifies it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AppHealthCheck {
     /// The application's port.
     pub port: u16,
-    /// What to get there over HTTP.
+    /// The path of an HTTP check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// The service that gRPC's health check is about; empty for the whole server. Without it and `path`, a connection is enough.
@@ -40,17 +41,17 @@ pub struct AppHealthCheck {
     pub headers: Vec<(String, String)>,
 }
 
-/// All of a pod, by container and kind.
+/// All health checks of a pod, by container and kind.
 #[derive(Clone, Debug, Default)]
 pub struct AppHealthChecks {
-    /// Where the application listens.
+    /// The application's address.
     pub application: Option<IpAddr>,
-    /// By `<container>/<kind>`.
+    /// The checks, by `<container>/<kind>`.
     pub by_name: BTreeMap<String, AppHealthCheck>,
 }
 
 impl AppHealthChecks {
-    /// The status of the probe at `path` of the status port. `None` if there is none.
+    /// Runs the check at `path` of the status port and returns its status. `None` if there is no such check.
     pub(crate) async fn run(&self, path: &str) -> Option<Result<StatusCode, String>> {
         let probe = self.by_name.get(path.strip_prefix(PATH)?)?;
         Some(probe.run(SocketAddr::new(self.application?, probe.port)).await)
@@ -58,17 +59,17 @@ impl AppHealthChecks {
 }
 
 impl AppHealthCheck {
-    /// Makes the probe. Returns the application's status, or 200 for a connection.
+    /// Runs the check. Returns the application's status, or 200 for a successful connection.
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// The reason why the application did not answer.
     pub async fn run(&self, application: SocketAddr) -> Result<StatusCode, String> {
-        let told = |error: &dyn std::fmt::Display| format!("{application}: {error}");
+        let describe = |error: &dyn std::fmt::Display| format!("{application}: {error}");
         if let Some(service) = &self.grpc {
-            return check_grpc(application, service).await.map_err(|error| told(&error));
+            return check_grpc(application, service).await.map_err(|error| describe(&error));
         }
         let Some(path) = &self.path else {
-            let connected = TcpStream::connect(application).await.map_err(|error| told(&error));
+            let connected = TcpStream::connect(application).await.map_err(|error| describe(&error));
             return connected.map(|_| StatusCode::OK);
         };
         let mut request = Request::get(path).header(header::USER_AGENT, "kube-probe/isthmus");
@@ -78,12 +79,12 @@ impl AppHealthCheck {
         if !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
             request = request.header(header::HOST, application.to_string());
         }
-        let head = request.body(()).map_err(|error| told(&error))?;
+        let head = request.body(()).map_err(|error| describe(&error))?;
         let request = || head.clone().map(|()| Body::empty());
         let body = Replay::Whole(Bytes::new(), None);
         // A pool of its own: the kubelet makes a new connection, too.
         let answer = Pool::default().send(application, false, None, &body, &request).await;
-        answer.map(|answer| answer.status()).map_err(|error| told(&error))
+        answer.map(|answer| answer.status()).map_err(|error| describe(&error))
     }
 }
 
@@ -141,7 +142,7 @@ mod tests {
         assert_eq!(probes.run("/app-health/web/liveness").await, None);
     }
 
-    /// Says that the service `shop` works, and no other.
+    /// Reports the service `shop` as serving, and no other.
     struct Shop;
 
     #[tonic::async_trait]

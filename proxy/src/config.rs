@@ -56,13 +56,13 @@ use crate::pipeline::identify::SETTING as SOURCES;
 pub const OUTBOUND_PORT: u16 = 15_001;
 /// Default port for tunnels.
 pub const INBOUND_PORT: u16 = 15_006;
-/// Where `/metrics` and `/readyz` are served by default. Gateways, which may share the address, use 15020 and 15021.
+/// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
 pub const METRICS_PORT: u16 = 15_022;
 const STRICT: &str = "strict";
 const PERMISSIVE: &str = "permissive";
 /// `outbound_policy`: redirected connections reach any external host.
 pub const ALLOW_ANY: &str = "allow_any";
-/// `outbound_policy`: they reach those that a ServiceEntry lists.
+/// `outbound_policy`: redirected connections reach only hosts that a ServiceEntry lists.
 pub const REGISTRY_ONLY: &str = "registry_only";
 /// Networks whose clients a sidecar serves. Each is compared with a new connection's source.
 const OUTBOUND_SOURCES_MAX: usize = 64;
@@ -77,13 +77,14 @@ pub struct SidecarConfig {
     pub outbound: SocketAddr,
     /// Clients on other machines served there.
     pub outbound_sources: Vec<IpNet>,
-    /// Where services have their addresses: connections there are closed if no gateway answers, and others pass in plaintext.
+    /// The address ranges of services. If no gateway answers, connections to them are closed, and others pass in
+    /// plaintext.
     pub service_cidrs: Vec<IpNet>,
     /// Which external hosts the workload may call.
     pub outbound_policy: OutboundPolicy,
-    /// Where the workload runs, for services that prefer near instances.
+    /// The workload's zone and node, for services that prefer near instances.
     pub place: Place,
-    /// What metrics call the workload.
+    /// The workload's names in metrics.
     pub about: Option<WorkloadNames>,
     /// The address for tunnels.
     pub inbound: SocketAddr,
@@ -97,9 +98,9 @@ pub struct SidecarConfig {
     pub metrics_optional: bool,
     /// Gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
-    /// The kubelet's probes of the application, by container and kind.
+    /// The application health checks, by container and kind.
     pub probes: BTreeMap<String, AppHealthCheck>,
-    /// How long requests may finish after a signal.
+    /// The time that requests have to finish after a signal.
     pub drain: Duration,
     /// The log filter.
     pub log: Targets,
@@ -153,7 +154,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let service_cidrs = networks("service_cidrs", usize::MAX);
     let outbound_policy = top.value("outbound_policy", |text| outbound_policy(text, own));
     let outbound_policy = outbound_policy.unwrap_or(OutboundPolicy::AllowAny);
-    // The kubelet writes an empty text for what it does not know.
+    // The kubelet writes an empty string for an unknown value.
     let mut name = |field| top.value(field, text).filter(|name| !name.is_empty()).map(Into::into);
     let place = Place { zone: name("zone"), node: name("node") };
     let about = top.value("about", str::parse);

@@ -54,7 +54,7 @@ impl EncodeLabelValue for Direction {
 /// Labels of a finished request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
-    /// Which side.
+    /// The listener's side.
     pub direction: Direction,
     /// The called service.
     pub service: CalledService,
@@ -107,21 +107,21 @@ pub struct ServiceLabels {
 /// Labels of a latency.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DirectionLabels {
-    /// Which side.
+    /// The listener's side.
     pub direction: Direction,
 }
 
 /// Labels of a refusal or failure.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReasonLabels {
-    /// Why.
+    /// The cause.
     pub reason: Reason,
 }
 
 /// Why a connection or handshake failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// It took longer than its bound.
+    /// A timeout expired.
     Timeout,
     /// The TLS handshake failed: wrong protocol or certificate.
     Tls,
@@ -216,7 +216,7 @@ impl Metrics {
         Self::with(registry, Pairs::new(PAIRS_OF_SIDECAR))
     }
 
-    /// Registers a gateway's metrics, which tell apart more calls.
+    /// Registers a gateway's metrics, which have room for more pairs.
     #[must_use]
     pub fn register_at_gateway(registry: &mut Registry) -> Self {
         Self::with(registry, Pairs::new(PAIRS_OF_GATEWAY))
@@ -279,7 +279,7 @@ impl Metrics {
         self.begin_service(String::new());
     }
 
-    /// The same for a service's first use.
+    /// Creates a service's series with 0, at its first use.
     pub fn begin_service(&self, service: String) {
         let labels = ServiceLabels { service };
         drop(self.retries.get_or_create(&labels));
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_to_watch_is_there_from_the_start_in_lower_snake_case() {
+    fn alerting_series_exist_from_the_start_in_lower_snake_case() {
         let mut registry = Registry::default();
         let metrics = Metrics::register(&mut registry);
         metrics.begin_service("shop/reviews".to_owned());

@@ -21,9 +21,9 @@ use pairs::{Called, End, Pair, PairKey, Pairs, Protocol, Reporter};
 use peer::WorkloadNames;
 use telemetry::Telemetry;
 
-/// What a data plane says about its calls.
+/// Records a data plane's calls.
 pub(crate) struct Observer {
-    /// What the operator calls the workload.
+    /// The workload's configured names.
     names: Option<WorkloadNames>,
     own: OnceLock<Own>,
     identity: LiveIdentity,
@@ -35,7 +35,7 @@ pub(crate) struct Observer {
 struct Own {
     end: End,
     /// The value of `x-isthmus-peer`.
-    told: Option<HeaderValue>,
+    peer_header: Option<HeaderValue>,
 }
 
 impl Observer {
@@ -57,20 +57,20 @@ impl Observer {
         self.own().map(|own| own.end.resource())
     }
 
-    /// `None` before it has an identity. A process has one for good.
+    /// `None` until the process has an identity, which then never changes.
     fn own(&self) -> Option<&Own> {
         if self.own.get().is_none() {
             let id = self.identity.id()?;
             let names = self.names.clone().or_else(|| WorkloadNames::of(&id));
-            let told = names.as_ref().map(WorkloadNames::to_header);
-            let _ = self.own.set(Own { end: End::of(id, names), told });
+            let peer_header = names.as_ref().map(WorkloadNames::to_header);
+            let _ = self.own.set(Own { end: End::of(id, names), peer_header });
         }
         self.own.get()
     }
 
     /// The value of `x-isthmus-peer` in messages to other data planes.
-    pub(crate) fn told(&self) -> Option<HeaderValue> {
-        self.own().and_then(|own| own.told.clone())
+    pub(crate) fn peer_header(&self) -> Option<HeaderValue> {
+        self.own().and_then(|own| own.peer_header.clone())
     }
 
     fn own_end(&self) -> End {
@@ -103,8 +103,8 @@ impl End {
         Self { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names }
     }
 
-    /// The other data plane of a session, by its certificate and what it says about itself.
-    pub(crate) fn of_peer(id: &SpiffeId, told: Option<&HeaderValue>) -> Self {
-        Self::of(id.clone(), told.and_then(|told| told.to_str().ok()?.parse().ok()))
+    /// The other data plane of a session, from its certificate and its `x-isthmus-peer` header.
+    pub(crate) fn of_peer(id: &SpiffeId, header: Option<&HeaderValue>) -> Self {
+        Self::of(id.clone(), header.and_then(|header| header.to_str().ok()?.parse().ok()))
     }
 }

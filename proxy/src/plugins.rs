@@ -1,8 +1,8 @@
-//! Plug-ins in WebAssembly. Each runs in a process of its own, `isthmus-wasm`, which runs only while the view has the plug-in. So the runtime takes
-//! no memory without plug-ins, and a crash does not end the data plane.
+//! Plug-ins in WebAssembly. Each runs in a process of its own, `isthmus-wasm`, which runs only while the view has the
+//! plug-in. So the runtime takes no memory without plug-ins, and a crash does not end the data plane.
 //!
-//! [`process`] keeps these programs running, [`link`] speaks with them, and `pipeline/extend.rs` shows them requests. A new version of a plug-in takes
-//! over when it is ready. Requests that are under way end with the one that they began with.
+//! [`process`] supervises these processes, [`link`] talks to them, and `pipeline/extend.rs` passes them requests. A new
+//! version of a plug-in takes over when it is ready. Requests in flight finish with the version that they began with.
 
 pub(crate) mod link;
 mod metrics;
@@ -31,14 +31,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::fair_queue::FairQueue;
 
-/// How long a request waits for a plug-in that is starting. After a failure, that takes a fraction.
+/// The longest that a request waits for a plug-in that is starting. After a failure, that takes a fraction.
 const READY_WITHIN: Duration = Duration::from_secs(2);
 /// Compiling takes a core, and many times the memory that a running plug-in needs.
 const STARTING: SharedLimit = SharedLimit { limit: 2, unit: "plug-ins that start" };
 /// Versions that were replaced and still have requests. Beyond it, they end at once.
 const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins" };
 
-/// Where the programs of plug-ins come from.
+/// The source of plug-ins' programs.
 pub trait Modules: Send + Sync + 'static {
     /// The program with this SHA-256.
     fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>>;
@@ -65,7 +65,7 @@ struct Shared {
     is_any: AtomicBool,
     /// In the order in which requests pass them.
     running: Mutex<Arc<[Arc<Running>]>>,
-    /// What each came to that the view has, for the operator.
+    /// The status of each plug-in in the view, for the operator.
     states: watch::Sender<BTreeMap<NamespacedName, PluginState>>,
     metrics: PluginMetrics,
     starting: FairQueue,
@@ -89,11 +89,11 @@ impl Default for Shared {
 /// The status of a plug-in, which the sidecar reports to its gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginState {
-    /// Where its program comes from.
+    /// The URL of its program.
     pub url: String,
     /// The SHA-256 of the program that runs.
     pub digest: Option<Digest>,
-    /// Why the one that it should have does not run.
+    /// The reason why the configured version does not run.
     pub problem: Option<String>,
     /// Whether it runs on a kernel without Landlock, where only seccomp restricts its process.
     pub lacks_landlock: bool,
@@ -106,7 +106,7 @@ pub(crate) struct Running {
     state: watch::Receiver<State>,
 }
 
-/// What a plug-in's process is doing.
+/// The state of a plug-in's process.
 #[derive(Clone)]
 enum State {
     Starting,
@@ -114,7 +114,7 @@ enum State {
         link: Arc<Link>,
         lacks_landlock: bool,
     },
-    /// It is started again after a while.
+    /// The process failed, and is restarted after a pause.
     Failed(String),
 }
 
@@ -134,7 +134,7 @@ impl Running {
     }
 }
 
-/// A plug-in whose process is kept. It ends after this is dropped, when its last request is over.
+/// A plug-in with a supervised process, which ends once this is dropped and its last request is over.
 struct Supervised {
     running: Arc<Running>,
     _wanted: DropGuard,
@@ -158,7 +158,7 @@ struct Versions {
 }
 
 impl Plugins {
-    /// The plug-ins that there are. Costs next to nothing if there are none.
+    /// Returns the current plug-ins. Nearly free if there are none.
     pub(crate) fn current(&self) -> Option<Arc<[Arc<Running>]>> {
         self.0.is_any.load(Ordering::Relaxed).then(|| lock(&self.0.running).clone())
     }
@@ -175,7 +175,7 @@ impl Plugins {
         &self.0.retiring
     }
 
-    /// What each came to, by name.
+    /// Watches the status of each plug-in, by name.
     #[must_use]
     pub fn states(&self) -> watch::Receiver<BTreeMap<NamespacedName, PluginState>> {
         self.0.states.subscribe()
@@ -207,7 +207,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Versions {
-    /// The one that is wanted.
+    /// Returns the newest version.
     fn latest(&self) -> &Running {
         &self.next.as_ref().or(self.present.as_ref()).expect("there is one").running
     }
@@ -225,7 +225,7 @@ impl Versions {
         PluginState { url, digest, problem, lacks_landlock }
     }
 
-    /// Has the next version take over, if it is ready. One that fails does only if there is no other.
+    /// Promotes the next version if it is ready. A failed version is promoted only if there is no other.
     fn turn(&mut self) {
         let is_new = self.present.is_none();
         let takes_over = |next: &mut Supervised| match next.running.state() {
@@ -295,7 +295,7 @@ impl Launcher {
                 }
             }
             is_known |= !current.roots.is_empty();
-            // From before they are looked at.
+            // Subscribe before reading the states, so that no change is missed.
             let mut changes: Vec<_> = kept.values().map(Versions::changed).collect();
             if self.plugins.current().is_some() || !kept.is_empty() {
                 kept.values_mut().for_each(Versions::turn);

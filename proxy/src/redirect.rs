@@ -64,7 +64,7 @@ Former spellings:
   --print   for --dry-run
   --remove  for --undo";
 
-/// A user as it can stand in a rule.
+/// Validates a user name or number for use in a rule.
 fn user(text: &str) -> Result<String, &'static str> {
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let is_user = !text.is_empty() && !text.starts_with('-') && text.bytes().all(is_name);
@@ -74,7 +74,7 @@ fn user(text: &str) -> Result<String, &'static str> {
 /// Writes the rules.
 ///
 /// # Errors
-/// What is missing, or what `nft` said.
+/// A missing argument or program, or the error of `nft`.
 pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     let rules = match args {
         RedirectArgs { undo: true, .. } => format!("table {TABLE}\ndelete table {TABLE}\n"),
@@ -132,7 +132,7 @@ fn rules(args: &RedirectArgs) -> String {
     } else {
         // On a gateway's machine, the addresses of services are local, too.
         into.extend(to_networks(&args.to, "return"));
-        // Others than the machine's own addresses are those of containers and virtual machines on it.
+        // Addresses that are not local belong to containers and virtual machines on this machine.
         let ports = to_ports(&args.port, &to_sidecar(INBOUND_PORT));
         into.extend(ports.map(|rule| format!("fib daddr type local {rule}")));
     }

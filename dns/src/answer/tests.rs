@@ -145,7 +145,7 @@ fn names_above_other_names_exist() {
 }
 
 #[test]
-fn what_is_not_federated_does_not_exist() {
+fn unfederated_names_do_not_exist() {
     for name in ["private.home", "unknown.shop", "us-east.reviews.shop", "pod.us-east.reviews.shop", "a\\.b.shop"] {
         for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {
             let name = format!("{name}.svc.clusterset.local.");
@@ -199,7 +199,7 @@ fn virtual_addresses_have_reverse_names() {
 }
 
 #[test]
-fn other_names_are_not_ours_and_query_only_types_are_nobodys() {
+fn other_names_are_not_ours_and_query_only_types_are_refused() {
     for name in [".", "local.", "example.com.", "xclusterset.local.", "clusterset.local.example.", "clusterset."] {
         assert_eq!(ask(name, RecordType::A), Answer::NotOurs, "{name}");
         for kind in [RecordType::AXFR, RecordType::IXFR, RecordType::TSIG, RecordType::OPT] {

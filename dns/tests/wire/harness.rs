@@ -133,7 +133,7 @@ pub(crate) async fn read_framed(stream: &mut TcpStream) -> Option<Vec<u8>> {
     timeout(PATIENCE, read).await.expect("in time")
 }
 
-/// How a question reached the upstream server.
+/// The transport over which a question reached the upstream server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Via {
     Udp,
@@ -183,7 +183,7 @@ impl Upstream {
         Self { address, asked, _stop: stop.drop_guard() }
     }
 
-    /// How many questions it has heard.
+    /// Returns the number of questions received.
     pub(crate) fn asked(&self) -> usize {
         self.asked.load(Ordering::SeqCst)
     }

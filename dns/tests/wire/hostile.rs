@@ -1,5 +1,5 @@
-//! What hostile clients send. Each packet meets silence or an error no larger than itself, and the next good query
-//! is answered.
+//! Packets from hostile clients. Each gets no reply or an error no larger than itself, and the next valid query is
+//! answered.
 
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ async fn the_same_packets_over_tcp_end_at_worst_their_own_connection() {
 async fn noise_of_every_length_is_survived() {
     let server = Server::start(DnsConfig::default()).await;
     let udp = server.udp().await;
-    // Every prefix of a good query, and every single byte of one turned over.
+    // Every prefix of a valid query, and the query with each single byte inverted.
     let whole = good();
     let prefixes = (0..whole.len()).map(|len| whole[..len].to_vec());
     let turned = (0..whole.len()).map(|at| spoilt(|bytes| bytes[at] ^= 0xff));
@@ -171,7 +171,7 @@ async fn connections_are_limited_and_make_room_when_they_end() {
 
         drop(held);
         loop {
-            // The server learns of the end of the others in its own time.
+            // The server notices the closed connections asynchronously.
             let mut stream = server.tcp().await;
             let framed = [&u16::try_from(good().len()).expect("fits").to_be_bytes()[..], &good()].concat();
             if stream.write_all(&framed).await.is_ok() && read_framed(&mut stream).await.is_some() {
@@ -193,14 +193,14 @@ async fn silent_slow_and_oversized_connections_are_closed() {
 }
 
 #[tokio::test]
-async fn whoever_is_named_as_the_source_of_many_queries_is_not_flooded_with_answers() {
+async fn answers_to_one_source_are_rate_limited() {
     let server = Server::start(DnsConfig::default()).await;
     let mut long = query("many.shop.svc.clusterset.local.", RecordType::SRV);
     long.set_edns(Edns::new());
     let bytes = long.to_vec().expect("encodes");
     let client = server.udp().await;
     let mut last = Vec::new();
-    // Half a megabyte in answers, which takes no second.
+    // Half a megabyte of answers, in less than a second.
     for _ in 0..1_000 {
         client.send(&bytes).await;
         last = client.receive().await;

@@ -232,7 +232,7 @@ async fn a_crowd_shares_one_exchange() {
 
 #[tokio::test]
 async fn a_question_that_comes_back_is_not_sent_again() {
-    // Two servers that name each other as upstream server. The second is here only the way back.
+    // Two servers that name each other as upstream. The second only reflects the question here.
     let mirror = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     let server = Server::start(forwarding([mirror.local_addr().expect("bound")])).await;
     let client = server.udp().await;

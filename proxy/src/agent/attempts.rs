@@ -15,12 +15,12 @@ pub const DELAY_MAX: Duration = super::ANSWER_WITHIN;
 /// Gateways that are tried: more than a cluster has.
 pub const GATEWAYS_MAX: usize = 32;
 
-/// Where a gateway serves sidecars.
+/// The address at which a gateway serves sidecars.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlAddr {
     /// Its control port.
     Port(SocketAddr),
-    /// The same by a name, which is looked up for each attempt.
+    /// Its control port by host name, which is resolved for each attempt.
     Host(String),
     /// Its control socket, on this machine.
     Socket(PathBuf),
@@ -36,7 +36,7 @@ impl fmt::Display for ControlAddr {
     }
 }
 
-/// How a sidecar authenticates.
+/// The authentication method of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proof {
     /// By its workload token; the gateway's root is checked against the token's pin. For the first
@@ -45,7 +45,7 @@ pub enum Proof {
     /// By its certificate, even if that has expired; the gateway is verified against the known roots. The usual way,
     /// because certificates and roots are renewed and tokens and their pins are not.
     Certificate,
-    /// Not at all: the kernel tells the gateway the user at the other end of its socket.
+    /// By peer credentials: the kernel reports the user at the other end of the socket to the gateway.
     User,
 }
 
@@ -54,7 +54,7 @@ pub enum Proof {
 #[derive(Debug)]
 pub struct Attempts {
     gateways: Vec<ControlAddr>,
-    /// How many of them are configured; the others were learnt.
+    /// The number of configured gateways; the others were learnt.
     configured: usize,
     next: usize,
     /// Attempts since the last success.
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_learnt_of_gateways_comes_after_what_is_configured_and_goes_again() {
+    fn learnt_gateways_follow_configured_ones_and_are_replaced() {
         let port = |number: u16| SocketAddr::from(([127, 0, 0, 1], number));
         let mut attempts = Attempts::new(vec![gateway(1)]);
         attempts.next(true);

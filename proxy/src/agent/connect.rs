@@ -32,7 +32,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Interval of pings to a silent gateway, so that a frozen one is detected within this and
 /// [`PONG_WITHIN`]; traffic does not wait for it.
 const PING_EVERY: Duration = Duration::from_secs(5);
-/// How long a gateway may take to answer a ping.
+/// The time limit for a gateway to answer a ping.
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
 /// Connects to `gateway`, which must prove that it is one of the own cluster's before anything is sent.
@@ -197,11 +197,11 @@ pub enum SessionError {
     Greeting(#[from] NameError),
     /// Another trust domain's gateway.
     #[error(
-        "the gateway would make this workload {told}, which is not in {expected}; check the token and `gateways`, or `federation` and `cluster`"
+        "the gateway would make this workload {assigned}, which is not in {expected}; check the token and `gateways`, or `federation` and `cluster`"
     )]
     OtherIdentity {
         /// The identity received.
-        told: SpiffeId,
+        assigned: SpiffeId,
         /// The configured trust domain.
         expected: String,
     },

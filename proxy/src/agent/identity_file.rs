@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 
 use super::{AgentConfig, Introduction};
 
-/// Where to keep the identity. One of a user of this machine is not kept: the control socket gives another one.
+/// Returns the path of the identity file. An identity based on the local user is not stored: the control socket issues
+/// a new one.
 pub(super) fn path(config: &AgentConfig) -> Option<&Path> {
     match config.introduction {
         Introduction::Token { .. } | Introduction::ServiceAccount { .. } => config.identity_file.as_deref(),

@@ -14,12 +14,12 @@ use tonic::transport::Channel;
 
 use crate::plugins::Modules;
 
-/// How long fetching a program may take.
+/// The time limit for fetching a program.
 const FETCH_WITHIN: Duration = Duration::from_secs(60);
 /// The longest program.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 
-/// The connection to the gateway, and what the gateway knows the sidecar by.
+/// The connection to the gateway, and the ticket that identifies the sidecar to it.
 pub(super) type Attachment = Option<(ControlClient<Channel>, Vec<u8>)>;
 
 /// Fetches programs from whichever gateway the sidecar is attached to.

@@ -1,4 +1,4 @@
-//! What the sidecar reports about its traffic, and what it is to log and to try: a second stream beside that of the session.
+//! A second stream beside the session's: the sidecar reports its traffic, and receives taps and dry runs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,14 +17,14 @@ use tonic::transport::Channel;
 use crate::metrics::Metrics;
 use crate::plugins::PluginState;
 
-/// How often to report, unless the gateway says otherwise.
+/// The report interval, unless the gateway says otherwise.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The most often.
+/// The shortest report interval.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The pause after a stream that broke.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The last probe that the gateway asked for, and who takes the answer.
+/// The last dry run that the gateway requested, and the channel for its result.
 pub type DryRunRequest = Option<(DryRun, mpsc::Sender<DryRunResult>)>;
 
 /// Reports over streams of the connection of `client` until this is dropped with it.
@@ -66,7 +66,7 @@ async fn report(
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
     let first = Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: clock(), ..Report::default() };
-    // There is room for one.
+    // The channel has room for one message.
     let _ = outbox.send(first).await;
     let mut instructions = client.observe(ReceiverStream::new(reports)).await?.into_inner();
     let (mut interval, mut reported) = (REPORT_INTERVAL, Instant::now());

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-/// How often the same client is reported to the gateway.
+/// The interval between reports of the same client to the gateway.
 const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 /// Clients whose last report is known. Others are not reported.
 const CLIENTS_MAX: usize = 256;
 /// Reports that may wait for the gateway.
 pub(super) const WAITING_MAX: usize = 16;
 
-/// Reports clients. Clones share the memory of who was reported.
+/// Reports plaintext clients. Clones share the record of reported clients.
 #[derive(Clone, Debug)]
 pub struct PlaintextClients {
     reported: Arc<Mutex<HashMap<IpAddr, Instant>>>,
@@ -22,7 +22,7 @@ pub struct PlaintextClients {
 }
 
 impl PlaintextClients {
-    /// Reports go to the second of the two.
+    /// Returns the reporter and the receiver of its reports.
     pub(super) fn new() -> (Self, mpsc::Receiver<IpAddr>) {
         let (reports, waiting) = mpsc::channel(WAITING_MAX);
         (Self { reported: Arc::default(), reports }, waiting)

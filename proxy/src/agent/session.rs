@@ -31,7 +31,7 @@ use super::{Agent, Introduction, observe, plaintext};
 const GREETING_WITHIN: Duration = Duration::from_secs(5);
 /// Time limit of a certificate. The gateway has the key itself.
 const CERTIFICATE_WITHIN: Duration = Duration::from_secs(10);
-/// How long the first view of a stream is held back for answers to earlier questions. After that it is
+/// The longest that the first view of a stream is held back for answers to earlier questions. After that it is
 /// published as it is; requests for the rest ask again.
 const HOLD_BACK_MAX: Duration = Duration::from_secs(5);
 /// Messages handed to HTTP/2 ahead of its flow control.
@@ -56,7 +56,7 @@ struct Session<'a> {
     takes_limit_usages: bool,
 }
 
-/// What the session waits for.
+/// An event that the session waits for.
 enum Event {
     Gateway(Box<FromGateway>),
     Room(mpsc::OwnedPermit<FromSidecar>),
@@ -142,7 +142,7 @@ fn greeted(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionErr
     let federation: FederationDomain = welcome.federation.parse()?;
     let cluster: ClusterName = welcome.cluster.parse()?;
     if identity.trust_domain != own || federation.trust_domain(&cluster) != own || identity.is_gateway() {
-        return Err(SessionError::OtherIdentity { told: identity, expected: own.to_string() });
+        return Err(SessionError::OtherIdentity { assigned: identity, expected: own.to_string() });
     }
     if welcome.rules_form < agent.rules_form() {
         return Err(SessionError::EarlierGateway);
@@ -230,7 +230,7 @@ impl Session<'_> {
     }
 
     fn update(&mut self, update: control::Update) -> Result<(), SessionError> {
-        let told = update.generation;
+        let update_generation = update.generation;
         if let Some(trust) = self.agent.views.take(update)? {
             self.agent.identity.set_trust(trust);
             self.agent.changed.notify_one();
@@ -246,7 +246,7 @@ impl Session<'_> {
         if matches!(self.waiting.back(), Some(from_sidecar::Message::Acknowledged(_))) {
             self.waiting.pop_back();
         }
-        self.waiting.push_back(from_sidecar::Message::Acknowledged(told));
+        self.waiting.push_back(from_sidecar::Message::Acknowledged(update_generation));
         Ok(())
     }
 

@@ -129,19 +129,19 @@ async fn a_lost_gateway_is_replaced_without_the_data_plane_noticing() {
     handle.ready().await;
     assert!(matches!(find(handle, "shop/reviews").await, Lookup::Service(..)));
 
-    // From here on every published view must know what was known.
+    // From here on, every published view must keep the services already known.
     let mut views = handle.view.clone();
     let mut generation = views.borrow_and_update().generation;
     first.stop().await;
     facts.send_modify(|facts| facts.agreement.leader = Some(federation.site().cluster));
-    let mut told_by_second = false;
-    while !told_by_second {
+    let mut from_second = false;
+    while !from_second {
         tokio::time::timeout(PATIENCE, views.changed()).await.expect("in time").expect("the agent lives");
         let view = views.borrow_and_update().clone();
         assert!(matches!(view.find_service(&name("shop/reviews"), 80), Lookup::Service(..)));
         assert!(view.generation > generation, "generations grow over gateways");
         generation = view.generation;
-        told_by_second = view.agreement.leader.is_some();
+        from_second = view.agreement.leader.is_some();
     }
     let seen = eventually(&second.seen, |seen| seen.asked.contains("shop/reviews")).await;
     assert!(seen.hellos.iter().all(|hello| hello.token_secret.is_empty()), "the certificate is proof enough");
@@ -263,7 +263,7 @@ async fn roots_and_denials_that_make_no_sense_are_refused_and_the_old_ones_kept(
 }
 
 #[tokio::test]
-async fn who_knows_of_policies_does_not_attach_to_a_gateway_that_would_leave_them_out() {
+async fn a_sidecar_with_policies_refuses_a_gateway_that_would_omit_them() {
     let federation = Federation::new("us-east");
     let nobody = AccessRules { action: Action::Allow, rules: Vec::new() };
     let policy = AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };

@@ -67,9 +67,9 @@ impl Views {
 
     /// Applies an update. Returns the new trust bundle, if it changed.
     pub(super) fn take(&mut self, update: control::Update) -> Result<Option<TrustBundle>, SessionError> {
-        let told = update.roots.is_some();
+        let has_roots = update.roots.is_some();
         let mut next = view::apply(&self.current, update)?;
-        let news = if told { self.judge(&mut next)? } else { None };
+        let news = if has_roots { self.judge(&mut next)? } else { None };
         self.current = Arc::new(next);
         Ok(news)
     }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn impatience_publishes_what_there_is() {
+    fn an_incomplete_view_is_published_after_the_time_limit() {
         let (mut views, mut questions) = (Views::new(site()), Questions::default());
         questions.add(LookupKey::Service("shop/reviews".parse().expect("valid")));
         views.take(roots(1)).expect("valid");
@@ -245,34 +245,34 @@ mod tests {
         assert!(!views.holding());
     }
 
-    /// Roots with so many denied keys, of that state.
-    fn told(denied: u8, restored_at: u64, revision: u64) -> control::Update {
+    /// An update with the roots, `denied` denied keys and the given registry state.
+    fn denials(denied: u8, restored_at: u64, revision: u64) -> control::Update {
         let denied = (0..denied).map(|key| vec![key; 32]).collect();
         let roots = Some(control::Roots { der: vec![root()], denied, restored_at, revision });
         control::Update { roots, ..control::Update::default() }
     }
 
     #[test]
-    fn what_was_denied_is_not_trusted_again_because_a_gateway_lags_behind() {
+    fn a_lagging_gateway_does_not_restore_denied_keys() {
         let (mut views, questions) = (Views::new(site()), Questions::default());
-        assert!(views.take(told(2, 0, 9)).expect("valid").is_some());
+        assert!(views.take(denials(2, 0, 9)).expect("valid").is_some());
         // The next gateway has not heard of the second denial.
         views.begin(site());
-        assert!(views.take(told(1, 0, 8)).expect("valid").is_none());
+        assert!(views.take(denials(1, 0, 8)).expect("valid").is_none());
         let view = views.publish(&questions, false).expect("with the roots that are known");
         assert_eq!((view.denied.len(), view.roots.to_vec()), (2, vec![root()]));
         assert_eq!(views.known(), Epoch { revision: 9, ..Epoch::default() }, "it tells the gateway so");
         // The gateway catches up; a key may be trusted again then.
-        assert!(views.take(told(1, 0, 10)).expect("valid").is_some());
+        assert!(views.take(denials(1, 0, 10)).expect("valid").is_some());
         // A restored registry is later than the lost one, whatever its revision.
         views.begin(site());
-        assert!(views.take(told(0, 1, 3)).expect("valid").is_some());
-        assert!(views.take(told(1, 0, 11)).expect("valid").is_none());
+        assert!(views.take(denials(0, 1, 3)).expect("valid").is_some());
+        assert!(views.take(denials(1, 0, 11)).expect("valid").is_none());
         // Malformed data is refused, however late.
-        let mut malformed = told(0, 2, 0);
+        let mut malformed = denials(0, 2, 0);
         malformed.roots.as_mut().expect("told").der = vec![vec![0; 16]];
         views.take(malformed).expect_err("no certificate");
-        assert!(views.take(told(1, 1, 4)).expect("valid").is_some());
+        assert!(views.take(denials(1, 1, 4)).expect("valid").is_some());
     }
 
     fn question(number: usize) -> LookupKey {

@@ -18,7 +18,7 @@ use crate::net::unix::PATH_BYTES_MAX;
 const GATEWAYS_MAX: usize = 16;
 /// The fields that introduce the workload.
 const WAYS: [&str; 4] = ["token", "token_file", "gateway_socket", "service_account"];
-/// The fields that a token says already.
+/// The fields that a token already contains.
 const NAMES: [&str; 2] = ["federation", "cluster"];
 
 /// The token's source.
@@ -30,7 +30,7 @@ pub enum TokenSource {
     File(PathBuf),
 }
 
-/// Who the workload is, and which gateways it asks.
+/// The workload's identity and its gateways.
 pub(super) struct Introduced {
     pub(super) trust_domain: TrustDomain,
     pub(super) introduction: Introduction,

@@ -1,7 +1,7 @@
 //! Reads a configuration file field by field.
 //!
-//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a [`Section`] is emptied field by
-//! field. What nobody took is unknown.
+//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a [`Section`]
+//! is consumed field by field, and any field left over is reported as unknown.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -15,7 +15,7 @@ use super::tree::{Located, Problem, Value, normalize, parse};
 /// The size of a configuration file. The longest have under 100 lines; anything near this is not a configuration.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
-/// What is wrong with a file. Prints one `file:line: message` a line.
+/// The problems of a file. Prints one `file:line: message` per line.
 #[derive(Debug, thiserror::Error)]
 pub struct ConfigError {
     /// The file.
@@ -34,10 +34,10 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// The text of a file, if it is of a size that a configuration can have.
+/// Reads a file, unless it is too large to be a configuration.
 ///
 /// # Errors
-/// Why it cannot be read.
+/// The reason why the file cannot be read.
 pub fn read_text(file: &Path) -> Result<String, Problem> {
     let problem = |message: String| Problem { line: 1, message };
     let mut text = String::new();
@@ -50,10 +50,10 @@ pub fn read_text(file: &Path) -> Result<String, Problem> {
     }
 }
 
-/// What a file has always allowed.
+/// The YAML rules that a kind of file follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// Scalars without quotes are what YAML takes them for. A field without a value is a mistake.
+    /// Unquoted scalars are interpreted as YAML does. A field without a value is an error.
     Gateway,
     /// Scalars are as they are written. A field without a value counts as absent.
     Sidecar,
@@ -69,7 +69,7 @@ pub fn read<T>(
     prepare: impl FnOnce(&mut Value),
     read: impl FnOnce(&mut Section<'_>) -> Option<T>,
 ) -> Result<T, Vec<Problem>> {
-    // White space that YAML does not know can cause all other problems, so that these are not told.
+    // Invalid white space can cause all other problems, so it is reported instead of them.
     read_tree(dialect, text, prepare, read)
         .map_err(|problems| white_space(text).map_or(problems, |problem| vec![problem]))
 }
@@ -89,7 +89,7 @@ fn read_tree<T>(
     found.filter(|_| problems.is_empty()).ok_or(problems)
 }
 
-/// Adds fields that a file leaves open, as if they stood on its first line.
+/// Adds the fields that the file does not set, located at its first line.
 pub fn add_missing(root: &mut Value, fields: impl IntoIterator<Item = (&'static str, String)>) {
     let Value::Map(known) = root else { return };
     for (name, value) in fields {
@@ -100,8 +100,8 @@ pub fn add_missing(root: &mut Value, fields: impl IntoIterator<Item = (&'static 
     }
 }
 
-/// The first line with white space that YAML does not take for such: a tab that indents, or a no-break space where a name or value begins. Within
-/// brackets tabs are allowed, so that this is to be asked only of a text with problems, and not of JSON.
+/// Finds the first line with white space that YAML does not accept: an indenting tab, or a no-break space where a name
+/// or value begins. Tabs are allowed within brackets, so call this only for a text with problems. JSON is skipped.
 fn white_space(text: &str) -> Option<Problem> {
     if text.trim_start().starts_with(['{', '[']) {
         return None;
@@ -122,29 +122,29 @@ fn white_space(text: &str) -> Option<Problem> {
     })
 }
 
-/// Takes a number, for the methods of [`Section`].
+/// Parses a number, for the methods of [`Section`].
 ///
 /// # Errors
-/// When it is none, or too large.
+/// When the text is not a number, or is out of range.
 pub fn number<T: FromStr>(text: &str) -> Result<T, T::Err> {
     normalize(text).parse()
 }
 
-/// Takes any text, for the methods of [`Section`].
+/// Accepts any text, for the methods of [`Section`].
 ///
 /// # Errors
-/// None.
+/// Never.
 pub fn text(text: &str) -> Result<String, Infallible> {
     Ok(text.to_owned())
 }
 
-/// The field that somebody who writes `key` most likely means: one letter may be wrong, and two in longer names.
+/// Returns the known field that `key` most likely misspells: one letter may be wrong, or two in longer names.
 fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
     let slips = |known: &&str| strsim::damerau_levenshtein(known, key);
     known.iter().copied().min_by_key(slips).filter(|nearest| slips(nearest) <= (nearest.len() / 4).clamp(1, 2))
 }
 
-/// A mapping whose fields are taken one by one; what is wrong gathers in `problems`.
+/// A mapping whose fields are taken one by one; errors accumulate in `problems`.
 pub struct Section<'p> {
     dialect: Dialect,
     /// `listen.` within `listen`; empty at the top.
@@ -171,7 +171,7 @@ fn read_section<R>(
         Value::Scalar(_) | Value::List(_) => {
             let place = if section.prefix.is_empty() { "here" } else { section.place() };
             section.report(line, format!("expected fields in {place}, one `name: value` a line"));
-            // That they are missing is no problem of its own.
+            // Do not report the missing fields as further problems.
             return read(&mut Section { problems: &mut Vec::new(), ..section });
         }
     }
@@ -192,7 +192,7 @@ impl Section<'_> {
         self.problems.push(Problem { line, message });
     }
 
-    /// The line on which the section starts, for problems of something that is not there.
+    /// The line on which the section starts, for reporting missing fields.
     pub fn line(&self) -> u64 {
         self.line
     }
@@ -281,7 +281,7 @@ impl Section<'_> {
         self.parsed(name, node, &parse)
     }
 
-    /// The same without its line.
+    /// Like [`Self::scalar`], without the line.
     pub fn value<T, E: fmt::Display>(&mut self, name: &'static str, parse: impl Fn(&str) -> Result<T, E>) -> Option<T> {
         self.scalar(name, parse).map(|found| found.value)
     }

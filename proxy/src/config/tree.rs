@@ -5,9 +5,10 @@ use std::collections::{HashMap, HashSet};
 use granit_parser::{Event, Marker, Parser, ScalarStyle, StrInput, options};
 use serde::Serialize;
 
-/// How much aliases may repeat in one file, in values and pieces of text: a few lines could otherwise stand for millions.
+/// The most that aliases may repeat in one file, in values and pieces of text: a few lines could otherwise expand to
+/// millions.
 const REPEATED_MAX: usize = 10_000;
-/// The text that counts as much as a value.
+/// The length of text, in bytes, that counts as one value.
 const PIECE_LEN: usize = 64;
 /// The key that adds the fields of other mappings.
 const MERGE: &str = "<<";
@@ -15,18 +16,18 @@ const MERGE: &str = "<<";
 /// A problem at a line of the file, counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Problem {
-    /// Where.
+    /// The line number.
     pub line: u64,
-    /// What is wrong and what to do.
+    /// The problem and its remedy.
     pub message: String,
 }
 
-/// Something with the line that it stands on.
+/// A value with its line in the file.
 #[derive(Clone, Debug)]
 pub struct Located<T> {
-    /// Where.
+    /// The line number.
     pub line: u64,
-    /// What.
+    /// The value.
     pub value: T,
 }
 
@@ -44,7 +45,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// How many values and pieces of text it consists of.
+    /// Counts its values and pieces of text.
     fn count(&self) -> usize {
         1 + match self {
             Self::Null => 0,
@@ -55,7 +56,7 @@ impl Value {
     }
 }
 
-/// What a value without quotes is.
+/// Interprets an unquoted scalar.
 type Plain = fn(&str) -> String;
 
 /// Reads a text as a tree.
@@ -64,7 +65,7 @@ pub(super) fn parse(text: &str, plain: Plain) -> Result<Located<Value>, Problem>
     Composer { events, plain, anchors: HashMap::new(), repeated: 0 }.document()
 }
 
-/// What YAML takes a scalar for, written in the usual way: `yes` is `true`, and both `0x10` and `1_6` are `16`.
+/// Returns the canonical form of a YAML scalar: `yes` is `true`, and both `0x10` and `1_6` are `16`.
 pub(super) fn normalize(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_told_with_their_lines() {
+    fn problems_are_reported_with_their_lines() {
         let bomb = (1..30).fold("a0: &a0 [x, x]\n".to_owned(), |text, level| {
             format!("{text}a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1)
         });

@@ -21,9 +21,9 @@ use crate::observe::pairs::{Called, Distribution, End, Exemplar, LENGTH_BOUNDS, 
 use crate::observe::peer::GATEWAY_NAMESPACE;
 
 const OPENMETRICS: &str = "application/openmetrics-text";
-/// What is not known has a text, because Prometheus drops empty labels, and Kiali passes over series that lack one.
+/// The label value for unknown data: Prometheus drops empty labels, and Kiali skips series that lack one.
 const UNKNOWN: &str = "unknown";
-/// What Istio calls everything outside that no ServiceEntry names.
+/// Istio's name for external destinations that no ServiceEntry lists.
 const PASSTHROUGH: &str = "PassthroughCluster";
 
 type Label<'a> = (&'static str, Cow<'a, str>);
@@ -40,7 +40,7 @@ pub fn expose(registry: &Registry, metrics: &Metrics, asked: &HeaderMap) -> Resu
     let is_open = !asked.contains_key(header::ACCEPT) || is_asked_for;
     let mut text = String::new();
     encode_registry(&mut text, registry)?;
-    // Those tools know no exemplars.
+    // Such tools do not support exemplars.
     pairs(metrics, is_asked_for, &mut text)?;
     metrics.plugins.metrics().write(&mut text)?;
     if is_open {
@@ -111,8 +111,8 @@ impl<'a, V: AddAssign> Series<'a, V> {
         self.series.push((labels, value));
     }
 
-    /// Writes them; `line` writes one, by the metric's name and its labels. Those with the same labels are one, because scrapers refuse metrics
-    /// that have one twice.
+    /// Writes the series; `line` writes one, given the metric's name and its labels. Series with equal labels are
+    /// merged, because scrapers reject duplicates.
     fn write(
         self,
         help: &str,
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn openmetrics_is_for_those_who_ask_or_say_nothing() {
+    fn openmetrics_is_served_on_request_or_without_accept() {
         for accept in [Some("application/openmetrics-text;version=1.0.0,text/plain;q=0.5"), None] {
             let text = text(&metrics(), accept);
             assert!(text.contains("# TYPE isthmus_pairs_unlisted counter\n") && text.ends_with("# EOF\n"), "{text}");

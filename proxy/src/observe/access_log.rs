@@ -20,15 +20,15 @@ use super::telemetry::{Details, Ended};
 
 /// Lines that wait to be written, in bytes.
 const BUFFER_MAX: usize = 256 * 1024;
-/// How often they are written, unless many come.
+/// The interval between writes, unless many lines arrive.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the thread stays without a line.
+/// The number of idle intervals after which the thread exits.
 const IDLE_WRITES_MAX: u32 = 60;
-/// Its stack. It only writes.
+/// The thread's stack size, in bytes. The thread only writes.
 const STACK_LEN: usize = 64 * 1024;
 /// Lines in a second about failed requests, unless a filter asks for more.
 const ERRORS_PER_SECOND: u32 = 10;
-/// How long the last lines may take when the process ends.
+/// The time limit for writing the last lines when the process ends.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
 /// The log. Clones share it.
@@ -61,7 +61,8 @@ struct Failures {
 }
 
 thread_local! {
-    /// Where a line is written before the lock is taken, so that threads do not wait for each other's formatting.
+    /// The buffer in which a line is formatted before the lock is taken, so that threads do not wait for each other's
+    /// formatting.
     static LINE: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -117,7 +118,7 @@ impl AccessLog {
         lines.is_thread_running = writing.spawn(move || log.write(&mut std::io::stdout())).is_ok();
     }
 
-    /// Writes what comes, until nothing came for a while.
+    /// Writes lines as they arrive, until the log has been idle for a while.
     fn write(&self, out: &mut dyn Write) {
         let (mut lines, mut idle) = (self.lines(), 0);
         let mut writing = Vec::new();
@@ -165,7 +166,7 @@ impl Lines {
         failures.count <= ERRORS_PER_SECOND
     }
 
-    /// Says how many failed requests got no line in the last second, once that is over.
+    /// Logs how many failed requests got no line in the last second, once that second is over.
     fn end_second(&mut self) {
         let is_over = |failures: &mut Failures| failures.begun.elapsed() >= Duration::from_secs(1);
         let Some(Failures { count, format, .. }) = self.failures.take_if(is_over) else { return };
@@ -294,10 +295,10 @@ mod tests {
         assert!(taken(&log).is_empty(), "it did not fail");
         log.note(&settings, &details, &ended);
         let line: serde_json::Value = serde_json::from_str(&taken(&log)[0]).expect("JSON");
-        let told = ["method", "path", "bytes_received", "bytes_sent", "downstream_remote_address", "upstream_cluster"];
+        let keys = ["method", "path", "bytes_received", "bytes_sent", "downstream_remote_address", "upstream_cluster"];
         let cluster = "outbound|5432||db.shop.svc.cluster.local";
         let expected = serde_json::json!([null, null, 5, 70, "10.0.0.9", cluster]);
-        assert_eq!(serde_json::Value::from(told.map(|key| line[key].clone()).to_vec()), expected);
+        assert_eq!(serde_json::Value::from(keys.map(|key| line[key].clone()).to_vec()), expected);
         log.note(&Settings { format: LogFormat::Text, ..settings }, &details, &ended);
         assert!(taken(&log)[0][25..].starts_with("] \"- - -\" 0 - via_upstream - \"-\" 5 70 3000 "));
     }

@@ -1,4 +1,4 @@
-//! What is counted of one request or connection, from its begin to its last byte.
+//! Measures one request or connection, from its start to its last byte.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use super::telemetry::{Details, Ended, Telemetry};
 pub(crate) const NONE: &str = "-";
 /// Envoy's flag for a client that left before the end of the response.
 pub(crate) const CLIENT_LEFT: &str = "DC";
-/// Its flag for a response that broke off, or that did not come.
+/// Envoy's flag for a response that broke off or never came.
 pub(crate) const BROKEN: &str = "UC";
-/// Its flag for one that took too long.
+/// Envoy's flag for a response that timed out.
 pub(crate) const TIMED_OUT: &str = "UT";
 /// The gRPC status of a call whose client has left.
 pub(crate) const GRPC_CANCELLED: u8 = 1;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// What gRPC's clients make of a response without a status: `UNKNOWN`.
+/// The status that gRPC clients assume for a response without one: `UNKNOWN`.
 const GRPC_UNKNOWN: u8 = 2;
 
 /// The length of a request's body.
 #[derive(Clone)]
 pub(crate) enum Length {
-    /// As announced.
+    /// The announced length.
     Known(u64),
-    /// As it passes.
+    /// The bytes counted as they pass.
     Counted(Arc<AtomicU64>),
 }
 
@@ -94,7 +94,7 @@ impl Drop for RequestFlow {
     }
 }
 
-/// A connection of which only bytes are known: how it is counted, and what its line in the access log says.
+/// The ends of an opaque connection, for its metrics and its line in the access log.
 pub(crate) struct ConnectionEnds {
     pub(crate) pair: Arc<Pair>,
     pub(crate) telemetry: Telemetry,
@@ -115,7 +115,7 @@ impl ConnectionEnds {
         ConnectionFlow { pair, started: Instant::now(), flag: NONE, bytes: Default::default(), details }
     }
 
-    /// It could not be served.
+    /// Records a connection that could not be served.
     pub(crate) fn fail(self, flag: &'static str) {
         self.begin().flag = flag;
     }
@@ -132,7 +132,7 @@ pub(crate) struct ConnectionFlow {
 }
 
 impl ConnectionFlow {
-    /// Where to count bytes from the client, and to it.
+    /// Returns the counters for bytes from the client, and to it.
     pub(crate) fn bytes(&self) -> [&[AtomicU64; 2]; 2] {
         [&self.pair.bytes, &self.bytes]
     }

@@ -1,4 +1,4 @@
-//! The table of pairs, and what is counted of each.
+//! The table of workload pairs and their counts.
 //!
 //! A peer chooses the names in it only for its own service account, and no foreign cluster fills more than a quarter.
 
@@ -21,20 +21,20 @@ use super::peer::WorkloadNames;
 pub(crate) const PAIRS_OF_SIDECAR: usize = 1_000;
 /// Pairs of a gateway.
 pub(crate) const PAIRS_OF_GATEWAY: usize = 20_000;
-/// The part of them that one foreign cluster may take.
+/// One foreign cluster may take the table's size divided by this.
 const FOREIGN_PART: usize = 4;
 /// Workloads of one service account.
 const WORKLOADS_MAX: usize = 16;
-/// Different outcomes of a pair. Further ones are counted by the hundred of their code.
+/// Distinct outcomes per pair. Further ones are counted by status class.
 const OUTCOMES_MAX: usize = 16;
-/// How long a slow request is a pair's exemplar while faster ones follow: as long as scrapes are usually apart.
+/// The time for which a slow request stays a pair's exemplar while faster ones follow: a usual scrape interval.
 const EXEMPLAR_LASTS: Duration = Duration::from_secs(60);
-/// How long a pair is kept without traffic.
+/// The time for which a pair is kept without traffic.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 /// Upper bounds of the lengths of bodies, in bytes.
 pub(crate) const LENGTH_BOUNDS: [f64; 5] = [1e3, 1e4, 1e5, 1e6, 1e7];
 
-/// Which end counts.
+/// The end that reports a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Reporter {
     Source,
@@ -52,7 +52,7 @@ pub(crate) enum Protocol {
 /// The service that a client called.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Called {
-    /// None that is known.
+    /// No known service.
     #[default]
     Unknown,
     Service(ServiceName),
@@ -62,7 +62,7 @@ pub(crate) enum Called {
     Passthrough,
 }
 
-/// One end of a call. What is not known is `None`.
+/// One end of a call. Unknown parts are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct End {
     pub(crate) cluster: Option<ClusterName>,
@@ -71,7 +71,7 @@ pub(crate) struct End {
     pub(crate) names: Option<WorkloadNames>,
 }
 
-/// What a pair's series have in common.
+/// The labels that a pair's series share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PairKey {
     pub(crate) reporter: Reporter,
@@ -105,7 +105,7 @@ impl PairKey {
         self.source.id.is_some() && self.destination.id.is_some()
     }
 
-    /// Whether it is the one for all pairs that are not listed.
+    /// Whether this is the overflow key, shared by all pairs that are not listed.
     pub(crate) fn is_unlisted(&self) -> bool {
         self.source == End::default() && self.destination == End::default()
     }
@@ -116,7 +116,7 @@ impl PairKey {
     }
 }
 
-/// What became of a request or connection.
+/// The outcome of a request or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     /// The HTTP status; 0 if no response began, and for connections.
@@ -127,14 +127,14 @@ pub(crate) struct Outcome {
     pub(crate) flag: &'static str,
 }
 
-/// What is counted of a pair.
+/// A pair of workloads and its counts.
 #[derive(Debug)]
 pub(crate) struct Pair {
     pub(crate) key: PairKey,
     counts: Mutex<Counts>,
     /// Bytes of connections, from the client and to it.
     pub(crate) bytes: [AtomicU64; 2],
-    /// What lines of the access log say of it, once there is one, and the port that was called then.
+    /// The pair's cached access log fields, set by its first line, and the port of that call.
     pub(crate) line: OnceLock<(u16, Box<str>)>,
 }
 
@@ -147,7 +147,7 @@ pub(crate) struct Counts {
     pub(crate) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
     /// Lengths of bodies, of requests and of responses.
     pub(crate) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
-    /// What the gateway was told.
+    /// The counts already reported to the gateway.
     pub(crate) reported: Tally,
     last: Instant,
 }
@@ -174,7 +174,7 @@ impl<const BOUNDS: usize> AddAssign for Distribution<BOUNDS> {
         self.within.iter_mut().zip(other.within).for_each(|(sum, more)| *sum += more);
         self.above += other.above;
         self.sum += other.sum;
-        // Scrapers drop one that is older than the last.
+        // Scrapers drop an exemplar that is older than the previous one.
         self.exemplar = [self.exemplar.take(), other.exemplar].into_iter().flatten().max_by_key(|exemplar| exemplar.at);
     }
 }
@@ -223,7 +223,8 @@ impl Pair {
         }
     }
 
-    /// Notes the trace of a request that is counted, so that people get from a slow bucket to a trace: the slowest one counts for a while.
+    /// Records a counted request's trace as the exemplar, which links a slow bucket to a trace. The slowest is kept for
+    /// [`EXEMPLAR_LASTS`].
     pub(crate) fn note_trace(&self, trace: u128, took: Duration) {
         let new = Exemplar { trace, value: took.as_secs_f64() * 1e3, at: SystemTime::now() };
         let mut counts = self.counts();
@@ -267,7 +268,7 @@ impl Counts {
 pub(crate) struct LastPair(Mutex<Option<Arc<Pair>>>);
 
 impl LastPair {
-    /// The pair of a call; `find` looks up another one than the last.
+    /// Returns the pair of a call; `find` looks it up if it differs from the last one.
     pub(crate) fn get(
         &self,
         protocol: Protocol,
@@ -312,24 +313,24 @@ impl Eq for Listed {}
 pub(crate) struct Pairs {
     max: usize,
     table: RwLock<Table>,
-    /// How often a pair was looked up that the table had no room for.
+    /// The number of lookups of pairs that the table had no room for.
     pub(crate) unlisted: Counter,
-    /// When the gateway was last told what is counted.
-    pub(crate) told: Mutex<Instant>,
+    /// The time of the last report to the gateway.
+    pub(crate) last_report: Mutex<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     pairs: HashSet<Listed>,
-    /// What the workloads of each service account say that they are.
+    /// The names that the workloads of each service account claim.
     names: HashMap<SpiffeId, Vec<WorkloadNames>>,
-    /// How many pairs have an end in a foreign cluster.
+    /// The number of pairs with an end in each foreign cluster.
     foreign: HashMap<ClusterName, usize>,
 }
 
 impl Pairs {
     pub(crate) fn new(max: usize) -> Self {
-        Self { max, table: RwLock::default(), unlisted: Counter::default(), told: Mutex::new(Instant::now()) }
+        Self { max, table: RwLock::default(), unlisted: Counter::default(), last_report: Mutex::new(Instant::now()) }
     }
 
     /// The pair for `key`, or the one for all that are not listed.
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn many_codes_are_counted_by_their_hundred() {
+    fn excess_codes_are_counted_by_status_class() {
         let pair = Pair::new(call(End::default()));
         let outcome = |code| Outcome { code, grpc_status: None, flag: super::super::flow::NONE };
         for code in (400..450).chain([404]) {

@@ -1,4 +1,5 @@
-//! How data planes tell each other their workload: a certificate has its service account, but not its name, app and version.
+//! The exchange of workload names between data planes: a certificate has the service account, but not the workload's
+//! name, app and version.
 
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -14,9 +15,9 @@ use super::pairs::{Pair, Protocol};
 const NAME_LEN_MAX: usize = 63;
 /// The version of a workload that names none, as Istio has it.
 const NO_VERSION: &str = "latest";
-/// The workload that gateways are, in [`GATEWAY_NAMESPACE`].
+/// The workload name of gateways, in [`GATEWAY_NAMESPACE`].
 const GATEWAY: &str = "isthmus";
-/// Where gateways run on Kubernetes.
+/// The namespace of gateways on Kubernetes.
 pub(crate) const GATEWAY_NAMESPACE: &str = "isthmus-system";
 
 /// A workload, and the app and version that it belongs to: `reviews-v1/reviews/v1`.
@@ -40,7 +41,7 @@ impl FromStr for WorkloadNames {
 }
 
 impl WorkloadNames {
-    /// The names of a workload. What is too long is cut; `None` if one has characters that are not allowed.
+    /// Builds a workload's names, truncating long ones. `None` if one has invalid characters.
     #[must_use]
     pub fn new(workload: &str, app: &str, version: Option<&str>) -> Option<Self> {
         let [workload, app, version] = [workload, app, version.unwrap_or(NO_VERSION)]
@@ -71,50 +72,51 @@ impl std::fmt::Display for WorkloadNames {
 }
 
 /// The first messages of a session name the workload: several, because concurrent messages can arrive in another order.
-const TOLD_IN: u8 = 16;
+const NAMED_MESSAGES: u8 = 16;
 
 /// The pair in which a session's last exchange was counted. Most sessions lead to one pod, so that it is looked up once.
 #[derive(Default)]
 pub(crate) struct SessionPair {
     last: Mutex<Last>,
     /// Messages that named the own workload.
-    told: AtomicU8,
+    named: AtomicU8,
 }
 
 #[derive(Default)]
 struct Last {
-    /// What the other end said about itself.
-    told: Option<HeaderValue>,
+    /// The other end's last `x-isthmus-peer` header.
+    peer_header: Option<HeaderValue>,
     pair: Option<(Protocol, Arc<Pair>)>,
 }
 
 impl SessionPair {
-    /// What the next message says about the own workload.
+    /// Returns the `x-isthmus-peer` header for the next message, if it needs one.
     pub(crate) fn tell(&self, observer: &Observer) -> Option<HeaderValue> {
-        if self.told.load(Ordering::Relaxed) >= TOLD_IN {
+        if self.named.load(Ordering::Relaxed) >= NAMED_MESSAGES {
             return None;
         }
-        self.told.fetch_add(1, Ordering::Relaxed);
-        observer.told()
+        self.named.fetch_add(1, Ordering::Relaxed);
+        observer.peer_header()
     }
 
-    /// The pair of an exchange; `find` looks up another one than the last. `told` is what the other end says about itself in this message.
+    /// Returns the pair of an exchange; `find` looks it up if it differs from the last one. `peer_header` is this
+    /// message's `x-isthmus-peer`.
     pub(crate) fn get(
         &self,
-        told: Option<HeaderValue>,
+        peer_header: Option<HeaderValue>,
         protocol: Protocol,
         find: impl FnOnce(Option<&HeaderValue>) -> Arc<Pair>,
     ) -> Arc<Pair> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = told.is_none() || told == last.told;
+        let is_same = peer_header.is_none() || peer_header == last.peer_header;
         if is_same
             && let Some((known, pair)) = &last.pair
             && *known == protocol
         {
             return pair.clone();
         }
-        last.told = told.or(last.told.take());
-        let pair = find(last.told.as_ref());
+        last.peer_header = peer_header.or(last.peer_header.take());
+        let pair = find(last.peer_header.as_ref());
         last.pair = Some((protocol, pair.clone()));
         pair
     }

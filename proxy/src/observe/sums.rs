@@ -16,12 +16,13 @@ impl Pairs {
     /// Returns the calls since the last report, and the time that they cover. The caller's data plane reports a call; that of the application does
     /// if the caller has no sidecar. Calls that found the table full are left out.
     pub(crate) fn take_calls(&self) -> (Duration, Vec<(Edge, Tally)>) {
-        let before = std::mem::replace(&mut *self.told.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let before =
+            std::mem::replace(&mut *self.last_report.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         let pairs = self.current();
-        let is_told = |pair: &&Arc<Pair>| {
+        let is_reported = |pair: &&Arc<Pair>| {
             (pair.key.reporter == Reporter::Source || pair.key.source.id.is_none()) && !pair.key.is_unlisted()
         };
-        let calls = pairs.iter().filter(is_told).filter_map(|pair| {
+        let calls = pairs.iter().filter(is_reported).filter_map(|pair| {
             let tally = pair.take_tally()?;
             Some((pair.edge(), tally))
         });
@@ -46,7 +47,7 @@ impl Pair {
         }
     }
 
-    /// What was counted since this was last asked. `None` if that is nothing.
+    /// Returns the counts since the last call, or `None` if there are none.
     fn take_tally(&self) -> Option<Tally> {
         let mut counts = self.counts();
         let now = counts.tally(self.key.protocol);
@@ -62,7 +63,7 @@ impl Pair {
 }
 
 impl Counts {
-    /// All that was counted. The numbers wrap, as only their differences are told.
+    /// Returns the total counts. They may wrap, as only their differences are reported.
     #[expect(clippy::cast_possible_truncation, reason = "the numbers wrap")]
     fn tally(&self, protocol: Protocol) -> Tally {
         let ended = |wanted: fn(&Outcome) -> bool| {
@@ -75,7 +76,7 @@ impl Counts {
         let buckets = self.milliseconds.within.iter().chain([&self.milliseconds.above]);
         let mut tally =
             Tally { count: ended(|_| true) as u32, failed: ended(Outcome::is_failure) as u32, ..Tally::default() };
-        tally.durations.iter_mut().zip(buckets).for_each(|(told, count)| *told = *count as u32);
+        tally.durations.iter_mut().zip(buckets).for_each(|(slot, count)| *slot = *count as u32);
         tally
     }
 }
@@ -100,7 +101,7 @@ impl End {
         [app, namespace, version, cluster].map(str::to_owned)
     }
 
-    /// `namespace/app`, or nothing if nobody vouches for it.
+    /// `namespace/app`, or empty for an end without an identity.
     fn app(&self) -> String {
         let Some(id) = &self.id else { return String::new() };
         let namespace = id.as_workload().map_or(GATEWAY_NAMESPACE, |workload| workload.namespace.as_str());
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_told_once_and_by_one_side() {
+    fn calls_are_reported_once_and_by_one_side() {
         let pairs = Pairs::new(10);
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/web".parse().expect("valid");
         let web = End { id: Some(id), names: "web-1/web/v1".parse().ok(), cluster: "us-east".parse().ok() };

@@ -23,7 +23,7 @@ const WAITING_BYTES_MAX: usize = 256 * 1024;
 /// The taps of one data plane.
 #[derive(Debug, Default)]
 pub(crate) struct Taps {
-    /// What most requests have to know.
+    /// Whether there is a tap, so that most requests need no lock.
     is_on: AtomicBool,
     taps: RwLock<Arc<[Arc<Tap>]>>,
     /// When the present second began, and its records.
@@ -73,7 +73,7 @@ impl Taps {
         *self.taps.write().unwrap_or_else(PoisonError::into_inner) = taps;
     }
 
-    /// What was seen since this was last asked, with an entry for each tap.
+    /// Takes the records since the last call, with an entry for each tap.
     pub(crate) fn take(&self) -> Vec<Tapped> {
         let taken = |tap: &Arc<Tap>| {
             let Seen { records, requests } = std::mem::take(&mut *tap.seen());
@@ -119,7 +119,7 @@ impl Tap {
     }
 }
 
-/// Whether a caller is meant by `namespace/name`.
+/// Whether a caller matches `namespace/name`.
 fn is_from(wanted: &str, caller: &End) -> bool {
     let Some((namespace, name)) = wanted.split_once('/') else { return wanted.is_empty() };
     let Some(workload) = caller.id.as_ref().and_then(SpiffeId::as_workload) else { return false };
@@ -150,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn taps_come_and_go_and_what_they_saw_stays() {
+    fn a_tap_keeps_its_counts_when_other_taps_change() {
         let tap = |id, filter: &str| observe::Tap { id, filter: filter.to_owned(), ..observe::Tap::default() };
         let taps = Taps::default();
         taps.follow(observe::Taps { taps: vec![tap(1, "all"), tap(2, "a later language")] });
         taps.taps()[0].seen().requests = 7;
         taps.follow(observe::Taps { taps: vec![tap(3, "errors"), tap(1, "all")] });
-        let told: Vec<_> = taps.take().iter().map(|tapped| (tapped.id, tapped.seen)).collect();
-        assert_eq!(told, [(3, 0), (1, 7)]);
+        let counts: Vec<_> = taps.take().iter().map(|tapped| (tapped.id, tapped.seen)).collect();
+        assert_eq!(counts, [(3, 0), (1, 7)]);
         taps.follow(observe::Taps::default());
         assert!(!taps.is_on() && taps.take().is_empty());
     }

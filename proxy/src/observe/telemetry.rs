@@ -1,4 +1,4 @@
-//! What is logged and traced of requests, by settings that change while they are served.
+//! Logging and tracing of requests, with settings that can change while serving.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub struct Telemetry(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     settings: RwLock<Arc<Settings>>,
-    /// What most requests have to know of the settings, so that they need no lock.
+    /// A copy from the settings, so that most requests need no lock.
     is_tracing: AtomicBool,
     /// Whether each side, caller's and application's, can log requests, and whether it can log those that did not fail.
     logs: PerSide<[AtomicBool; 2]>,
@@ -33,7 +33,7 @@ struct Shared {
     taps: Taps,
 }
 
-/// What logs and spans say of a request beside what is counted of it.
+/// The details of a request that logs and spans need beyond its metrics.
 pub(crate) struct Details {
     pub(crate) telemetry: Telemetry,
     pub(crate) method: Method,
@@ -55,7 +55,7 @@ pub(crate) struct Details {
 }
 
 impl Details {
-    /// Those of a connection of which only bytes are known.
+    /// Returns the details of an opaque connection.
     pub(super) fn of_connection(
         telemetry: Telemetry,
         client: Option<IpAddr>,
@@ -202,7 +202,7 @@ impl Telemetry {
         });
     }
 
-    /// Has a span sent to the collector, unless the settings say otherwise.
+    /// Queues a span for the collector, unless the settings disable that.
     pub(crate) fn add_span(&self, finished: &Finished<'_>) {
         let settings = self.settings();
         let Some(Tracing { reports, tags, .. }) = &settings.tracing else { return };

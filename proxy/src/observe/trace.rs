@@ -22,12 +22,12 @@ use tokio::time::{Instant, sleep_until};
 const BUFFER_MAX: usize = 512 * 1024;
 /// The most spans in one message.
 const BATCH_MAX: usize = 512;
-/// How long the first of them waits at most.
+/// The longest that a batch's first span waits.
 const BATCH_WITHIN: Duration = Duration::from_secs(5);
 
 const TRACE_STATE: HeaderName = HeaderName::from_static("tracestate");
 
-/// The number of a span. Never 0.
+/// The ID of a span. Never 0.
 pub(crate) type SpanId = u64;
 
 /// A request that is traced.
@@ -60,20 +60,20 @@ impl Trace {
         position: Position,
         random: impl Fn() -> u64,
     ) -> Option<Self> {
-        let told = Context::read(headers);
+        let sent = Context::read(headers);
         let PerSide { client, server } = tracing.sample;
         let draw = || random() % u64::from(SHARE_MAX) < u64::from(if position.is_client { client } else { server });
-        let is_sampled = told.is_sampled.filter(|_| position.trusts_sampling).unwrap_or_else(draw);
-        let id = told.trace.unwrap_or_else(|| u128::from(random()) << 64 | u128::from(random()));
-        let (span, formats) = (random().max(1), told.formats);
-        if !told.has_w3c {
+        let is_sampled = sent.is_sampled.filter(|_| position.trusts_sampling).unwrap_or_else(draw);
+        let id = sent.trace.unwrap_or_else(|| u128::from(random()) << 64 | u128::from(random()));
+        let (span, formats) = (random().max(1), sent.formats);
+        if !sent.has_w3c {
             headers.remove(TRACE_STATE);
         }
-        if is_sampled || !position.trusts_sampling || told.trace.is_none() || told.is_sampled != Some(false) {
+        if is_sampled || !position.trusts_sampling || sent.trace.is_none() || sent.is_sampled != Some(false) {
             // The next data planes follow this decision.
-            formats.write(headers, id, if is_sampled { span } else { told.span.unwrap_or(span) }, is_sampled);
+            formats.write(headers, id, if is_sampled { span } else { sent.span.unwrap_or(span) }, is_sampled);
         }
-        is_sampled.then(|| Self { id, parent: told.span, span, began: SystemTime::now(), formats })
+        is_sampled.then(|| Self { id, parent: sent.span, span, began: SystemTime::now(), formats })
     }
 
     /// Writes another span into the headers of a further attempt.
@@ -81,7 +81,7 @@ impl Trace {
         self.formats.write(headers, self.id, span, true);
     }
 
-    /// Its number as people write it.
+    /// Returns the trace ID in hexadecimal.
     pub(super) fn text(&self) -> String {
         format!("{:032x}", self.id)
     }
@@ -151,7 +151,7 @@ impl Spans {
         self.0.dropped.inc_by(count as u64);
     }
 
-    /// What is there for one message.
+    /// Takes the waiting spans, up to one message's worth.
     pub(crate) fn take(&self) -> Vec<Bytes> {
         let mut ended = self.ended();
         let count = ended.spans.len().min(BATCH_MAX);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_a_trace_decides_and_the_others_follow() {
+    fn the_first_hop_decides_sampling_and_the_others_follow() {
         let (trace, headers) = begin(&[("traceparent", PARENT)], 0, true);
         let trace = trace.expect("sampled by the client");
         assert_eq!(

@@ -24,12 +24,12 @@ pub(crate) trait Properties: Send + Sync {
     fn property(&self, path: &[u8]) -> Option<Bytes>;
 }
 
-/// What precedes each message.
+/// The size of the length prefix of each message, in bytes.
 const LENGTH_LEN: usize = 4;
 /// The longest message of a plug-in: a body in its memory.
 const MESSAGE_LEN_MAX: usize = 40 * 1024 * 1024;
 const READ_LEN: usize = 64 * 1024;
-/// For how long a plug-in that was replaced has to be without requests.
+/// The time for which a replaced plug-in must be without requests.
 const UNUSED_FOR: Duration = Duration::from_secs(3);
 
 /// Messages about one side of a request. There are never more than a few: the plug-in answers, and then waits.
@@ -37,9 +37,9 @@ pub(crate) type Inbox = UnboundedReceiver<FromPlugin>;
 
 /// A request as the plug-in can ask about it, and its response.
 struct Stream {
-    /// Who waits for messages about each side. `None` if the process has ended.
+    /// The channels for messages about each side. `None` if the process has ended.
     waiting: Option<[UnboundedSender<FromPlugin>; 2]>,
-    /// What has come of each body and not gone on.
+    /// The bytes of each body that were received but not yet forwarded.
     held: [Vec<Bytes>; 2],
     connection: Arc<dyn Properties>,
 }
@@ -55,7 +55,7 @@ struct Streams {
 pub(crate) struct Link {
     socket: UnixStream,
     output: Mutex<BytesMut>,
-    /// Tells that there is output.
+    /// Notified when there is output.
     has_output: Notify,
     streams: Mutex<Streams>,
     next: AtomicU32,
@@ -74,7 +74,7 @@ impl Link {
     /// Begins a request: its number, and the messages about it and about its response.
     pub(crate) fn begin(&self, connection: Arc<dyn Properties>) -> (u32, [Inbox; 2]) {
         let ((request, of_request), (response, of_response)) = (unbounded_channel(), unbounded_channel());
-        // Numbers come back after hours, and 0 is none.
+        // Numbers repeat only after hours, and 0 means no request.
         let number = self.next.fetch_add(1, Ordering::Relaxed) % (1 << 30) + 1;
         let mut streams = lock(&self.streams);
         let waiting = (!streams.is_closed).then_some([request, response]);
@@ -82,7 +82,7 @@ impl Link {
         (number, [of_request, of_response])
     }
 
-    /// Keeps a piece of a body until the plug-in lets it go on. Returns how much is kept then.
+    /// Holds a piece of a body until the plug-in releases it. Returns the number of bytes held.
     pub(crate) fn hold(&self, number: u32, is_response: bool, piece: Bytes) -> usize {
         let mut streams = lock(&self.streams);
         let Some(stream) = streams.by_number.get_mut(&number) else { return 0 };
@@ -91,7 +91,7 @@ impl Link {
         held.iter().map(Bytes::len).sum()
     }
 
-    /// The first `length` bytes of what was kept.
+    /// Takes the first `length` held bytes.
     pub(crate) fn release(&self, number: u32, is_response: bool, length: usize) -> Vec<Bytes> {
         let mut streams = lock(&self.streams);
         let Some(stream) = streams.by_number.get_mut(&number) else { return Vec::new() };
@@ -101,7 +101,7 @@ impl Link {
     /// Ends a request. The plug-in learns it unless it has seen the end itself.
     pub(crate) fn end(&self, number: u32, is_over: bool) {
         let ended = lock(&self.streams).by_number.remove(&number);
-        // Not while it is locked: it may be the last reference to a connection.
+        // Dropped outside the lock: it may be the last reference to a connection.
         drop(ended);
         if !is_over {
             self.send(number, ToPlugin::Gone(Gone {}));
@@ -120,7 +120,8 @@ impl Link {
         self.has_output.notify_one();
     }
 
-    /// Sends messages in a task of its own, so that what other tasks say before it runs takes one system call and wakes the process once.
+    /// Sends messages in a task of its own, so that all messages queued before it runs take one system call and wake
+    /// the process once.
     pub(super) async fn flush(&self) {
         loop {
             self.has_output.notified().await;
@@ -139,14 +140,14 @@ impl Link {
                 Err(_) => output.clear(),
             }
         }
-        // The first message has the whole program. Its room is given back.
+        // The first message holds the whole program. Free that memory.
         if output.try_reclaim(READ_LEN + 1) {
             *output = BytesMut::new();
         }
         true
     }
 
-    /// Receives messages until the process ends. `other` gets those that are about no request, and calls.
+    /// Receives messages until the process ends. `other` gets calls and the messages that concern no request.
     pub(super) async fn receive(&self, mut other: impl FnMut(u32, FromPlugin)) -> io::Result<()> {
         let mut input = BytesMut::new();
         loop {
@@ -161,8 +162,8 @@ impl Link {
                 input.advance(LENGTH_LEN);
                 let message = isthmus_wire::plugin::FromPlugin::decode(input.split_to(length).freeze());
                 let message = message.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-                if let Some(told) = message.message {
-                    self.deliver(message.stream, told, &mut other);
+                if let Some(payload) = message.message {
+                    self.deliver(message.stream, payload, &mut other);
                 }
             }
             self.socket.readable().await?;
@@ -180,7 +181,7 @@ impl Link {
             FromPlugin::Wanted(wanted) => {
                 let value = self.wanted(number, wanted);
                 self.send(number, ToPlugin::Given(Given { value }));
-                // The plug-in does nothing else until it has it.
+                // The plug-in blocks until it has the answer.
                 self.write();
                 return;
             }
@@ -196,7 +197,7 @@ impl Link {
             // Both sides end.
             let _ = waiting[1].send(message.clone());
         }
-        // Nobody may be left who wants to know.
+        // The receiver may be gone.
         let _ = waiting[side].send(message);
     }
 
@@ -257,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_plugin_has_not_seen_stays() {
+    fn bytes_that_the_plugin_has_not_seen_stay_held() {
         let pieces = || ["ab", "c", "def"].map(|piece| Bytes::from_static(piece.as_bytes())).to_vec();
         for length in 0..=6 {
             let mut left = pieces();

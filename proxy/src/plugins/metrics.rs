@@ -10,7 +10,7 @@ use isthmus_wire::plugin::{Metric, MetricType};
 /// Upper bounds of histograms: Envoy's.
 const BOUNDS: [f64; 19] =
     [0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5, 1.8e6, 3.6e6];
-/// Names that begin so are the data plane's. A scraper refuses everything if a metric is there twice.
+/// Prefixes reserved for the data plane. A scraper rejects the whole response if a metric occurs twice.
 const OWN_PREFIXES: [&str; 2] = ["isthmus_", "istio_"];
 
 /// The metrics of all plug-ins.
@@ -27,14 +27,14 @@ struct Known {
 
 #[derive(Clone, Debug, Default)]
 struct Value {
-    /// That of a counter or gauge; the sum of what a histogram recorded.
+    /// The value of a counter or gauge, or the sum of a histogram.
     total: u64,
     /// The number of records in each bucket. The last one has no bound.
     buckets: [u64; BOUNDS.len() + 1],
 }
 
 impl PluginMetrics {
-    /// Takes what a plug-in says about one of its metrics.
+    /// Applies a plug-in's update to one of its metrics.
     pub(super) fn take(&self, plugin: &NamespacedName, metric: Metric) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Known { metrics, names } = &mut *known;
@@ -59,7 +59,7 @@ impl PluginMetrics {
         }
     }
 
-    /// Forgets those of a plug-in that is gone.
+    /// Removes the metrics of a plug-in that is gone.
     pub(super) fn forget(&self, plugin: &NamespacedName) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.names.retain(|(of, _), _| of != plugin);

@@ -1,4 +1,4 @@
-//! The process of one plug-in: it is started, spoken with, and started again when it ends.
+//! Starts the process of one plug-in, talks to it, and restarts it when it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,14 @@ use super::spawn::spawn;
 use super::{Launcher, Modules, READY_WITHIN, Running, State};
 use crate::fair_queue::Ticket;
 
-/// Pauses before the process is started again, the first and the longest. One that ran for longer than that has the first again.
+/// The first and the longest pause before a restart. The pause is reset after a process that ran for longer than the
+/// longest.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LAST: Duration = Duration::from_secs(30);
-/// How long a process may take to compile and start its plug-in. The largest ones take half a minute.
+/// The time limit for a process to compile and start its plug-in. The largest ones take half a minute.
 const STARTS_WITHIN: Duration = Duration::from_secs(180);
 
-/// Keeps a plug-in's process running until it is `retired`, and says in `state` what it is doing.
+/// Keeps a plug-in's process running until it is `retired`, and publishes its state in `state`.
 pub(super) async fn keep(
     launcher: Launcher,
     running: Arc<Running>,
@@ -81,9 +82,9 @@ async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String
 
 /// Why a process ended that has no problem to report.
 enum End {
-    /// It had served, or was retired.
+    /// The process had served, or was retired.
     Over,
-    /// It was starting, and another namespace needed its turn.
+    /// The process was starting, and another namespace needed its turn.
     Displaced,
 }
 

@@ -144,7 +144,7 @@ fn uri(domain: &TrustDomain) -> String {
 
 /// The certificates with which a SPIFFE client verifies identities of `domain`; `None` if there are none.
 ///
-/// Those are the roots of the federation, for each of its trust domains. Our own verifier also requires that the
+/// These are the roots of the federation, for each of its trust domains. Our own verifier also requires that the
 /// intermediate was signed for that trust domain. SPIFFE clients do not know that rule: for them, the clusters
 /// of one federation vouch for each other.
 fn authorities(domain: &TrustDomain, trust: &TrustBundle) -> Option<Vec<u8>> {

@@ -102,10 +102,10 @@ impl SpiffeWorkloadApi for Service {
         _request: Request<X509BundlesRequest>,
     ) -> Result<Response<Self::FetchX509BundlesStream>, Status> {
         let materials = self.served(|material| bundles_response(material).is_some())?;
-        // A new certificate is no change here.
-        let mut told: Option<Arc<Bundles>> = None;
+        // A new certificate does not change the bundles.
+        let mut last_sent: Option<Arc<Bundles>> = None;
         let news = move |material: &Material| {
-            material.stopping || std::mem::replace(&mut told, material.bundles.clone()) != material.bundles
+            material.stopping || std::mem::replace(&mut last_sent, material.bundles.clone()) != material.bundles
         };
         let materials = materials.filter(news);
         Ok(Response::new(Box::pin(

@@ -95,7 +95,7 @@ impl Served {
         (served, gateway)
     }
 
-    /// As `SPIFFE_ENDPOINT_SOCKET` has it.
+    /// Returns the socket's address in the form of `SPIFFE_ENDPOINT_SOCKET`.
     fn endpoint(&self) -> String {
         format!("unix://{}", self.socket.display())
     }

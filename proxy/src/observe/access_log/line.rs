@@ -13,9 +13,9 @@ use crate::observe::flow::NONE;
 use crate::observe::pairs::{Called, End, PairKey, Reporter};
 use crate::observe::telemetry::{Details, Ended};
 
-/// What most lines have, in bytes.
+/// The typical length of a line, in bytes.
 const LINE_LEN_USUAL: usize = 1_024;
-/// The longest text of a client's in a line.
+/// The longest client-supplied text in a line.
 const TEXT_LEN_MAX: usize = 2_048;
 
 /// The request headers that lines have.
@@ -35,9 +35,9 @@ struct Last {
     client: Option<(IpAddr, String)>,
 }
 
-/// How a line in JSON begins.
+/// The beginning of a JSON line.
 const START: &[u8; 39] = b"{\"start_time\":\"1970-01-01T00:00:00.000Z";
-/// Where the time stands in it.
+/// The offset of the time in [`START`].
 const TIME: usize = 15;
 
 /// Writes the line about a request, in the format that the settings say.
@@ -66,7 +66,7 @@ pub(in crate::observe) fn json_line(details: &Details, ended: &Ended<'_>, header
     text
 }
 
-/// What all lines about calls of one pair and port say, in JSON.
+/// Returns the JSON fields that all lines of one pair and port share.
 fn of_pair(key: &PairKey, port: u16) -> Box<str> {
     let reporter = if key.reporter == Reporter::Source { "source" } else { "destination" };
     let mut text = format!(
@@ -83,7 +83,7 @@ fn of_pair(key: &PairKey, port: u16) -> Box<str> {
     text.into()
 }
 
-/// What Istio calls a cluster: a service as one side sees it.
+/// Returns Istio's cluster name: a service as one side sees it.
 fn upstream_cluster(key: &PairKey, port: u16) -> String {
     match &key.service {
         _ if key.reporter == Reporter::Destination => format!("inbound|{port}||"),
@@ -96,7 +96,7 @@ fn upstream_cluster(key: &PairKey, port: u16) -> String {
     }
 }
 
-/// How a line begins, with the second since the Unix epoch.
+/// Returns the beginning of a line for `second`, counted from the Unix epoch.
 fn start(second: i64) -> [u8; START.len()] {
     let began = OffsetDateTime::from_unix_timestamp(second).unwrap_or(OffsetDateTime::UNIX_EPOCH);
     let (year, month, day) = began.to_calendar_date();
@@ -117,7 +117,7 @@ fn write_number(digits: &mut [u8], mut number: u32) {
     }
 }
 
-/// The values of the headers that lines have. One look at all headers costs less than to hash four names.
+/// Returns the values of the logged headers. One pass over all headers is cheaper than hashing four names.
 fn shown(headers: &HeaderMap) -> [Option<&[u8]>; 4] {
     let mut shown = [None; 4];
     for (name, value) in headers {
@@ -128,7 +128,7 @@ fn shown(headers: &HeaderMap) -> [Option<&[u8]>; 4] {
     shown
 }
 
-/// Writes one line. In few pieces and without `format!`, which would take longer than all that is counted of a request.
+/// Writes one line, in few pieces and without `format!`, which would take longer than all of a request's metrics.
 struct Line<'a> {
     text: &'a mut Vec<u8>,
     details: &'a Details,
@@ -145,7 +145,7 @@ impl Line<'_> {
         self.add(itoa::Buffer::new().format(number));
     }
 
-    /// As Istio's JSON log has it. Keys that have no value here are there, too, because parsers may expect them.
+    /// Writes the line in Istio's JSON format. Keys without a value are included, because parsers may expect them.
     fn json(&mut self, headers: &[HeaderName]) {
         let Details { client, upstream, audited, trace, port, .. } = self.details;
         self.start(0);
@@ -192,7 +192,7 @@ impl Line<'_> {
         self.add("}\n");
     }
 
-    /// What was asked for, in JSON.
+    /// Writes the request's fields in JSON.
     fn request(&mut self) {
         if self.ended.is_connection() {
             return self.add("\",\"method\":null,\"path\":null,\"protocol\":null,\"response_code\":");
@@ -208,12 +208,12 @@ impl Line<'_> {
         });
     }
 
-    /// What became of it, in JSON.
+    /// Writes the outcome's fields in JSON.
     fn response(&mut self) {
         let (Details { attempts, reason, .. }, Ended { outcome, lengths, .. }) = (self.details, self.ended);
         self.number(outcome.code.into());
         if outcome.flag == NONE && reason.is_none() && *attempts > 0 {
-            // As most lines have it.
+            // The common case.
             self.add(",\"response_flags\":\"-\",\"response_code_details\":\"via_upstream\",\"bytes_received\":");
         } else {
             self.add(",\"response_flags\":\"");
@@ -234,7 +234,7 @@ impl Line<'_> {
         self.number((*attempts).into());
     }
 
-    /// As Istio's default format.
+    /// Writes the line in Istio's default format.
     fn text(&mut self) {
         let (Details { client, upstream, reason, port, .. }, Ended { outcome, lengths, .. }) =
             (self.details, self.ended);
@@ -279,12 +279,12 @@ impl Line<'_> {
         self.add(" - -\n");
     }
 
-    /// Where the response comes from, as Envoy says it.
+    /// Returns the response's origin, in Envoy's terms.
     fn origin(&self) -> &'static str {
         if self.details.attempts > 0 { "via_upstream" } else { "direct_response" }
     }
 
-    /// How it begins, from this place on: with the time in RFC 3339, with milliseconds.
+    /// Writes the beginning of the line from offset `from`, with the time in RFC 3339 with milliseconds.
     fn start(&mut self, from: usize) {
         let began = SystemTime::now().checked_sub(self.ended.took).unwrap_or(SystemTime::UNIX_EPOCH);
         let began = began.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -318,7 +318,7 @@ impl Line<'_> {
         }
     }
 
-    /// An address after what opens it, or what stands for none. `last` is the one before, with its text.
+    /// Writes `with` and the address, or `without` if there is none. `last` caches the previous address and its text.
     fn address<A: Copy + PartialEq + ToString>(
         &mut self,
         address: &Option<A>,
@@ -333,10 +333,10 @@ impl Line<'_> {
         self.add("\"");
     }
 
-    /// A text as it can stand between quotes, of both formats.
+    /// Writes a text escaped for use between quotes, in both formats.
     fn escaped(&mut self, text: &[u8]) {
         let is_plain = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\');
-        // Without an early end, many bytes are compared at once.
+        // Without an early exit, many bytes are compared at once.
         if text.len() <= TEXT_LEN_MAX && text.iter().fold(true, |so_far, byte| so_far & is_plain(*byte)) {
             return self.text.extend_from_slice(text);
         }

@@ -14,7 +14,7 @@ const B3_PARENT: HeaderName = HeaderName::from_static("x-b3-parentspanid");
 const B3_SAMPLED: HeaderName = HeaderName::from_static("x-b3-sampled");
 const B3_FLAGS: HeaderName = HeaderName::from_static("x-b3-flags");
 
-/// What a request says about its trace.
+/// A request's trace context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Context {
     pub(super) trace: Option<u128>,
@@ -35,7 +35,7 @@ pub(super) struct Formats {
 }
 
 impl Context {
-    /// Reads the first format that there is: W3C's, a single `b3`, or several `x-b3-*`. What is malformed is not there.
+    /// Reads the first format present: W3C's, a single `b3`, or several `x-b3-*`. A malformed one counts as absent.
     pub(super) fn read(headers: &HeaderMap) -> Self {
         let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let (single, several) = (text(&B3), text(&B3_TRACE).or(text(&B3_SAMPLED)).or(text(&B3_FLAGS)));
@@ -105,7 +105,7 @@ fn parse_b3(text: &str) -> Option<Context> {
     Some(Context { trace: Some(trace_id(trace)?), span: Some(span), is_sampled, ..Context::default() })
 }
 
-/// Those of 64 bits are the lower half of one with 128.
+/// Parses a trace ID. A 64-bit ID is the lower half of a 128-bit one.
 fn trace_id(text: &str) -> Option<u128> {
     hex::<32>(text).or_else(|| hex::<16>(text))
 }
@@ -114,7 +114,7 @@ fn span_id(text: &str) -> Option<SpanId> {
     hex::<16>(text)?.try_into().ok()
 }
 
-/// `d` and `true` are of earlier versions and of debugging.
+/// Parses a sampling decision. `d` means debug, and `true` comes from earlier versions of B3.
 fn sampling(text: &str) -> Option<bool> {
     match text {
         "1" | "d" | "true" => Some(true),

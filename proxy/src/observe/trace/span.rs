@@ -34,7 +34,7 @@ const GRPC_STATUSES: [&str; 17] = [
     "DATA_LOSS",
     "UNAUTHENTICATED",
 ];
-/// The longest text of a client's in an attribute.
+/// The longest client-supplied text in an attribute.
 const TEXT_LEN_MAX: usize = 1_024;
 
 /// A span that has ended.
@@ -47,7 +47,7 @@ pub(crate) struct Finished<'a> {
     pub(crate) method: &'a str,
     pub(crate) uri: &'a Uri,
     pub(crate) headers: &'a HeaderMap,
-    /// That of the client, at the side of the application.
+    /// The client's HTTP version, in server spans.
     pub(crate) version: Option<Version>,
     /// 0 without a response.
     pub(crate) code: u16,
@@ -56,7 +56,7 @@ pub(crate) struct Finished<'a> {
     pub(crate) reason: Option<&'a str>,
     pub(crate) upstream: Option<SocketAddr>,
     pub(crate) client: Option<IpAddr>,
-    /// How often the request was sent before.
+    /// The number of earlier attempts.
     pub(crate) resent: u8,
 }
 
@@ -69,8 +69,8 @@ impl Finished<'_> {
         let is_failure = self.is_failure();
         let mut attributes = self.attributes(is_failure);
         attributes.extend(tags.iter().map(|Tag { name, header, value }| {
-            let told = header.as_ref().and_then(|header| self.text(header));
-            text_of(name, told.unwrap_or(value))
+            let from_header = header.as_ref().and_then(|header| self.text(header));
+            text_of(name, from_header.unwrap_or(value))
         }));
         let span = Span {
             trace_id: self.trace.id.to_be_bytes().to_vec(),

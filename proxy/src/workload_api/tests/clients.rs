@@ -1,4 +1,4 @@
-//! What an unmodified SPIFFE client sees.
+//! The Workload API as an unmodified SPIFFE client sees it.
 
 use std::time::SystemTime;
 

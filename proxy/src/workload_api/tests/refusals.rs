@@ -47,7 +47,7 @@ async fn a_call_without_the_security_header_is_refused() {
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     let refused = soon(client.fetch_x509_bundles(X509BundlesRequest {})).await.expect_err("refused");
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-    // The same connection serves what is well-formed.
+    // The same connection still serves well-formed calls.
     soon(client.fetch_x509svid(marked(X509svidRequest {}))).await.expect("served");
 }
 
@@ -79,7 +79,7 @@ async fn users_get_what_they_are_listed_for() {
 }
 
 #[tokio::test]
-async fn before_there_is_an_identity_clients_are_told_to_come_again() {
+async fn before_there_is_an_identity_clients_are_asked_to_retry() {
     let federation = Federation::new("us-east");
     let served = Served::start(&federation, nowhere(), Callers::Owner);
     soon(served.agent.state.clone().wait_for(|state| state.problem.is_some())).await.expect("the agent lives");
