@@ -20,14 +20,14 @@ fn told(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// A recipient's key in the cluster's directory, and the recipient.
+/// Generates a recipient's key in the cluster's directory. Returns its path and the recipient.
 pub(crate) async fn keygen(cluster: &Cluster, name: &str) -> (PathBuf, String) {
     let key = cluster.path(name);
     let answer = cluster.ask(["backup", "keygen", "--out", shown(&key)]).await;
     (key, text(&answer["recipient"]))
 }
 
-/// A backup that the cluster's gateway makes, as soon as the root's key is sealed to it.
+/// Creates a backup on the cluster's gateway, as soon as the root's key is sealed to that gateway.
 pub(crate) async fn backup(cluster: &Cluster, recipient: &str) -> PathBuf {
     let file = cluster.path("federation.backup");
     let what = format!("{} to make a backup", cluster.name);
@@ -77,7 +77,7 @@ fn is_private_and_sealed(key: &Path, file: &Path) {
     }
 }
 
-/// Nothing is made of a backup that was altered or is for another key.
+/// Checks that a backup is refused if it was altered or is sealed to another key.
 async fn refuses_what_is_not_as_it_was_written(cluster: &Cluster, file: &Path, key: &Path) {
     let (other, _) = keygen(cluster, "other.key").await;
     let refused = restore(cluster, file, &other).await;
@@ -125,7 +125,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     })
     .await;
 
-    // The backup: its owner's alone, and without a word that can be read.
+    // Only its owner can read the backup, and it contains no plaintext.
     let (key, recipient) = keygen(&west, "backup.key").await;
     let file = backup(&west, &recipient).await;
     is_private_and_sealed(&key, &file);
@@ -137,7 +137,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     assert!(!west.cli(["backup", "keygen", "--out", shown(&key)]).await.status.success());
     assert!(!west.cli(["backup", "create", shown(&file), "--recipient", &recipient]).await.status.success());
 
-    // Everything stops. A registry that is there is not replaced.
+    // All gateways stop. A restore does not replace an existing registry.
     for cluster in [&mut east, &mut west, &mut eu] {
         cluster.crash().await;
     }
@@ -146,8 +146,8 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     lose_registry(&west);
     refuses_what_is_not_as_it_was_written(&west, &file, &key).await;
 
-    // West starts the federation again: same members, exports and tokens; a join token that may have been used since
-    // the backup is worth nothing.
+    // West restores the federation with the same members, exports and tokens. Join tokens are invalid, because they may
+    // have been used since the backup.
     let restored = restore(&west, &file, &key).await;
     assert!(restored.status.success(), "{}", told(&restored));
     let answer: Value = serde_json::from_slice(&restored.stdout).expect("JSON");
@@ -170,7 +170,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
         cluster.crash().await;
     }
 
-    // Without it, both come back with the identities that they had.
+    // After discarding the old registry, both return with their identities.
     for cluster in [&mut east, &mut eu] {
         cluster.discard_registry().await;
         cluster.start(None);
@@ -180,7 +180,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     }
     wait_until(SOON, "eu to hear of the export", async || knows_export(&eu, "shop/ledger", "us-east").await).await;
 
-    // The root signs: a fourth joins.
+    // The restored root can sign: a fourth cluster joins.
     let token = west.join_token("ap-south").await;
     let mut south = Cluster::new("ap-south", "");
     south.start(Some(&token));
@@ -209,7 +209,7 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     east.crash().await;
     west.crash().await;
     fs::remove_dir_all(east.path("data")).expect("removed");
-    // A gateway that the backup does not know is told which ones it knows.
+    // If the backup does not know the gateway, the error lists the known ones.
     let stranger = Cluster::new("ap-south", "");
     let refused = restore(&stranger, &file, &key).await;
     assert!(told(&refused).contains("us-east/") && told(&refused).contains("us-west/"), "{}", told(&refused));
@@ -220,7 +220,7 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     assert_eq!(answer["kept_identity"], false);
     east.start(None);
     east.ready().await;
-    // One that had a registry does not begin with none, unless an operator says so.
+    // A gateway that lost its registry does not start with an empty one, unless an operator allows it.
     lose_registry(&west);
     west.start(None);
     assert!(!west.process().wait(SOON).await.success());

@@ -1,4 +1,4 @@
-//! Calls by every way in, to every kind of place, over HTTP and TCP; and what cannot be called.
+//! HTTP and TCP calls through every entry point to every kind of destination, and calls that must fail.
 
 mod dashboard;
 mod explain;
@@ -17,11 +17,11 @@ use tokio::net::TcpStream;
 use crate::federation::{Cluster, SOON, host, metric, port, start};
 use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, answers_from, call, call_vip, converse, manifests};
 
-/// Tunnel sessions that a data plane keeps to one place at most.
+/// The most tunnel sessions that a data plane keeps to one destination.
 const SESSIONS_MAX: f64 = 4.0;
 
-/// Two clusters with a service for every case: `reviews` in both, `details` far away only, `ratings` far away
-/// without a sidecar, `ledger` far away and not exported, `local` here and without a sidecar.
+/// Two clusters with a service for every case: `reviews` in both, `details` remote only, `ratings` remote without a
+/// sidecar, `ledger` remote and not exported, `local` local and without a sidecar.
 struct Shop {
     east: Cluster,
     west: Cluster,
@@ -71,7 +71,7 @@ async fn every_way_leads_to_every_place_and_the_caller_is_known_there() {
             assert_eq!(story["caller"], caller, "{service} by {way}: {story}");
         }
 
-        // TCP, by CONNECT and directly. The server speaks first: no way may wait for the client's bytes.
+        // TCP, by CONNECT and directly. The server speaks first, so no proxy may wait for the client's bytes.
         let authority = format!("{}:{TCP}", host(service));
         let expected = format!("hello from {cluster}/{service}");
         for proxy in [client.outbound(), egress] {
@@ -82,11 +82,11 @@ async fn every_way_leads_to_every_place_and_the_caller_is_known_there() {
         assert_eq!(converse(stream).await.expect("a greeting and an echo"), expected);
     }
 
-    // Nearest first: the other cluster's instance gets nothing while the own one is well.
+    // Nearest first: the remote instance gets no calls while the local one is healthy.
     for _ in 0..20 {
         assert_eq!(call(client.outbound(), "reviews").await.expect("an answer")["cluster"], "us-east");
     }
-    // Without a sidecar on either side, the own gateway is all there is; nobody is known then.
+    // Without a sidecar on either side only the local gateway is involved, and the caller is unknown.
     let story = call(egress, "local").await.expect("an answer");
     assert_eq!(story["cluster"], "us-east");
     private_services_stay_private(east, west, client).await;
@@ -94,7 +94,7 @@ async fn every_way_leads_to_every_place_and_the_caller_is_known_there() {
     many_requests_share_a_tunnel(client).await;
 }
 
-/// What is not exported does not exist elsewhere, by any way.
+/// Checks that other clusters cannot reach an unexported service through any entry point.
 async fn private_services_stay_private(east: &Cluster, west: &Cluster, client: &Client) {
     assert!(west.ask(["services"]).await.to_string().contains("shop/ledger"));
     assert_eq!(east.dig(&host("ledger"), RecordType::A).await.code, 3);

@@ -1,4 +1,4 @@
-//! From a manifest to DNS in every cluster, and back; and what DNS says about everything else.
+//! Exports in manifests appear in, and disappear from, the DNS of every cluster. Also DNS answers for other names.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,7 +32,7 @@ pub(crate) async fn problem(cluster: &Cluster, file: &str) -> Value {
     .await
 }
 
-/// `isthmus service create` by an operator, whose check says whether the application gets requests.
+/// An operator runs `isthmus service create`; its health check decides whether the application gets requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     let [east] = start(["us-east"]).await;
@@ -65,7 +65,7 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let everywhere = [&east, &west, &eu];
 
-    // A service that is not exported is nobody's name; its export alone makes it everybody's.
+    // An unexported service resolves in no cluster; the export alone makes it resolve in all.
     west.write("reviews.yaml", &manifests("reviews", &[west.host(20)], Mesh::None, Offer::Private));
     let services =
         async || west.admin("/v1/services").await.is_some_and(|all| all.to_string().contains("shop/reviews"));
@@ -95,13 +95,13 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
         resolves(cluster, "reviews", false).await;
     }
 
-    // Offered again, it gets its old address: clients that remember it reach nothing else.
+    // Exported again, the service gets its old address, so clients that cached it reach no other service.
     eu.write("reviews.yaml", &manifests("reviews", &[eu.host(20)], Mesh::None, Offer::Exported));
     resolves(&east, "reviews", true).await;
     assert_eq!(east.vip("reviews").await, address);
 }
 
-/// The forms of question about one exported service, over UDP and TCP.
+/// Checks each form of DNS query for one exported service, over UDP and TCP.
 async fn names_and_records(east: &Cluster, west: &Cluster) {
     let name = host("reviews");
     let address = east.vip("reviews").await;
@@ -160,7 +160,7 @@ async fn a_broken_manifest_is_told_with_its_line_and_the_last_good_state_stays()
         assert_eq!(problem["severity"], "error");
         assert!(text(&problem["reason"]).len() > 10, "{problem}");
 
-        // Told in three places; and nothing that was good is lost.
+        // The problem is reported in three places, and the last valid state stays.
         let gauge = metric(east.at(port::METRICS), "isthmus_manifest_problems", "").await;
         assert!(gauge.is_some_and(|problems| problems >= 1.0), "{gauge:?}");
         assert!(east.status().await["problems"].as_u64() >= Some(1));
@@ -171,7 +171,7 @@ async fn a_broken_manifest_is_told_with_its_line_and_the_last_good_state_stays()
     let log = east.gateway.as_ref().expect("it runs").stderr();
     assert!(log.contains("reviews.yaml:"), "the log names file and line: {log}");
 
-    // Mended, it is forgotten.
+    // Fixing the file clears the problem.
     east.write("reviews.yaml", &good);
     wait_until(SOON, "the problem to be gone", async || east.status().await["problems"] == 0).await;
     resolves(&east, "reviews", true).await;

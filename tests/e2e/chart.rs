@@ -1,4 +1,4 @@
-//! The chart means the same to Helm and to `isthmus install`.
+//! Helm and `isthmus install` render the chart identically.
 
 use std::collections::BTreeMap;
 use std::fs::write;
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::interop::installed;
 
-/// Helm renders for the version of Kubernetes that is as old as itself, unless told.
+/// The Kubernetes version to render for. Helm's default is the version of its own release date.
 const VERSION: &str = "1.33.0";
 
-/// Values as users have them, the second with every switch the other way round.
+/// Typical values; the second set inverts every switch.
 const VALUES: [&str; 3] = [
     "config: {federation: acme.mesh, cluster: us-west, locality: us-west-2}",
     r#"

@@ -14,7 +14,7 @@ use crate::federation::{Cluster, port, start};
 use crate::workload::{HTTP, Mesh, Offer, Workload, call, manifests};
 
 const CLAIMED: u8 = 20;
-/// The one instance behind them takes so long for each request, one after the other.
+/// The time that the single real instance takes per request. It serves requests one at a time.
 const TAKES: Duration = Duration::from_millis(50);
 const CALLS: usize = 60;
 
@@ -48,7 +48,7 @@ async fn offer(cluster: &Cluster, count: u8) {
     cluster.write("details.yaml", &manifests("details", &addresses, Mesh::None, Offer::Exported));
 }
 
-/// How many calls of that many clients, each with one after the other, go to us-west.
+/// Returns how many calls go to us-west when each of `clients` clients calls sequentially.
 async fn by_west(caller: &Cluster, clients: usize) -> usize {
     let proxy = caller.at(port::EGRESS);
     let client = || async move {
@@ -71,7 +71,7 @@ async fn slow_instances_get_few_calls_however_many_are_claimed() {
     eu.sees("details", "us-west", CLAIMED.into()).await;
     for clients in [4, 16, 64] {
         let (by_west, all) = (by_west(&eu, clients).await, clients * CALLS);
-        // By their number, its instances would get 20 of 21.
+        // By instance count, us-west would get 20 of 21 calls.
         assert!(10 * by_west < all, "{by_west} of {all} calls of {clients} clients");
     }
 }

@@ -1,4 +1,4 @@
-//! Containment: what a stolen signing key of one cluster is good for beyond that cluster, which is nothing.
+//! Containment: a cluster's stolen signing key grants nothing outside that cluster.
 //!
 //! The thief has `cluster.key` and `cluster.crt` of us-west, taken from its data directory, and everything public.
 
@@ -38,11 +38,11 @@ const EAST_GATEWAY: &str = "spiffe://us-east.acme.mesh/gateway/gw-1";
 const WEST_GATEWAY: &str = "spiffe://us-west.acme.mesh/gateway/gw-1";
 const EAST_WORKLOAD: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const WEST_WORKLOAD: &str = "spiffe://us-west.acme.mesh/ns/shop/sa/productpage";
-/// Of a cluster that does not exist.
+/// An identity in a cluster that does not exist.
 const FURTHER_WORKLOAD: &str = "spiffe://eu-central.acme.mesh/ns/shop/sa/productpage";
 const FURTHER_GATEWAY: &str = "spiffe://eu-central.acme.mesh/gateway/gw-1";
 
-/// Who stole a cluster's signing key.
+/// An attacker with a cluster's signing key.
 struct Thief {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
@@ -84,21 +84,21 @@ impl Thief {
         TrustBundle::new(DOMAIN.parse().expect("valid"), self.roots.clone()).expect("a bundle")
     }
 
-    /// Trusts the federation and shows nothing.
+    /// Returns a client that trusts the federation and presents no certificate.
     fn nobody(&self) -> Arc<ClientConfig> {
         let identity = LiveIdentity::new();
         identity.set_trust(self.bundle());
         identity.client_config(Arc::new(|_: &SpiffeId| true), &[b"h2"])
     }
 
-    /// Whatever it wants to be, signed by the stolen key.
+    /// Signs a certificate for any identity with the stolen key.
     fn forge(&self, id: &str) -> Forged {
         let key = KeyPair::generate().expect("a key");
         let leaf = leaf_params(id).signed_by(&key, &self.issuer).expect("signed").der().clone();
         (vec![leaf, self.certificate.clone()], key)
     }
 
-    /// A cluster of its own below the stolen one.
+    /// Forges a cluster CA below the stolen one, and a certificate from it.
     fn forge_below(&self, cluster: &str, id: &str) -> Forged {
         let (key, own) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
         let mut params = chain_params(&format!("spiffe://{cluster}.{DOMAIN}"));
@@ -111,7 +111,7 @@ impl Thief {
         (vec![leaf, below, self.certificate.clone()], key)
     }
 
-    /// A client that shows it, where an honest one would refuse to.
+    /// Returns a client that presents the forged chain, which an honest client would refuse to do.
     fn client(&self, (chain, key): &Forged) -> Arc<ClientConfig> {
         let mut config = ClientConfig::clone(&self.nobody());
         let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
@@ -146,7 +146,7 @@ fn set_export() -> Command {
     Command::SetExport { service: "shop/details".parse().expect("valid"), export: export() }
 }
 
-/// As the last release says it of itself.
+/// The protocol versions and capabilities that the last release announces.
 fn spoken() -> Option<Spoken> {
     Some(Spoken { earliest: 2, latest: 3, capabilities: 1, software: "0.1.0".to_owned() })
 }
@@ -181,7 +181,7 @@ fn of_term(message: RaftMessage, term: u64) -> RaftMessage {
     RaftMessage { body: body.into_bytes(), ..message }
 }
 
-/// What comes of each call that is for gateways.
+/// Makes each call that is reserved for gateways, and returns its status code.
 async fn calls(channel: Channel) -> [(&'static str, Code); 7] {
     let mut raft = RaftClient::new(channel.clone());
     let code = |result: Result<(), tonic::Status>| result.map_or_else(|status| status.code(), |()| Code::Ok);
@@ -213,19 +213,20 @@ async fn a_stolen_cluster_key_is_worth_that_clusters_workloads_and_nothing_else(
     let reviews = (west_reviews.at(INBOUND), "reviews.shop.svc.us-west.acme.mesh");
     let before = (east.revision().await, west.revision().await);
 
-    // What it is good for: the workloads of us-west. This also shows that what follows is refused for its reason.
+    // The key can impersonate workloads of us-west. This also shows that the refusals below are not caused by the
+    // setup.
     let workload = thief.client(&thief.forge(WEST_WORKLOAD));
     for (address, name) in [details, reviews] {
         assert!(takes_session(address, workload.clone(), name).await, "{name}");
     }
-    // No workload may call what is for gateways: votes, replication, writes, health.
+    // No workload may make the calls reserved for gateways: votes, replication, writes, health.
     for cluster in [&east, &west] {
         for (what, code) in calls(gateway_of(cluster, workload.clone())).await {
             assert_eq!(code, Code::PermissionDenied, "{what} at {}", cluster.name);
         }
     }
 
-    // Nothing else that it signs is taken by anyone, as a client or as a server.
+    // No peer accepts any other certificate that the key signs, from a client or a server.
     for (what, forged) in thief.forgeries() {
         let client = thief.client(&forged);
         for (address, name) in [details, reviews] {
@@ -246,12 +247,12 @@ async fn a_stolen_cluster_key_is_worth_that_clusters_workloads_and_nothing_else(
         assert!(refused, "{what}: {served:?}");
     }
 
-    // It opens no door for a further cluster: a token is not signed for, and this one was never minted.
+    // The key admits no further cluster: tokens are not signed, and this one was never minted.
     for config in [thief.nobody(), workload] {
         let refusal = redeem(&east, config).await;
         assert_eq!(refusal, Refusal::TokenUnknown);
     }
-    // Nor the envelope of the root: the key that opens it is another, and of another kind.
+    // Nor does it open the sealed root key, which needs a key of another type.
     assert!(OpeningKey::load(&west.path("data/identity/cluster.key")).is_err());
     assert_eq!((east.revision().await, west.revision().await), before, "nothing was written");
     answers_from(client.outbound(), "details", "us-east").await;
@@ -290,8 +291,7 @@ async fn propose(channel: &Channel, command: &Command) -> Result<(), Refusal> {
     }
 }
 
-/// A whole gateway of us-west in the wrong hands, with its own certificate: it changes what is us-west's, and nothing
-/// of us-east.
+/// A compromised gateway of us-west, with its own certificate, can change the state of us-west but not that of us-east.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
     let [east, west, _central] = start(["us-east", "us-west", "eu-central"]).await;
@@ -300,14 +300,14 @@ async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
     let channel = as_gateway_of(&west, &east);
     let own = west.status().await["registry"]["node"].as_u64().expect("a number");
 
-    // It may send Raft messages as the node that it is, which votes, and as no other.
+    // The gateway may send Raft messages as its own node, which is a voter, and as no other.
     let mut raft = RaftClient::new(channel.clone());
     raft.vote(vote(own)).await.expect("heard");
     let status = raft.vote(vote(1)).await.expect_err("node 1 is us-east's");
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     assert!(status.message().contains("node 1 is gateway"), "{status}");
 
-    // Neither the terms' end, nor a snapshot that fills the memory with nothing, moves the others.
+    // Neither a term near the maximum nor a bogus snapshot that would fill the memory affects the others.
     let term = east.status().await["registry"]["term"].clone();
     for beyond in [u64::MAX, u64::MAX - 1, 1 << 40] {
         let status = raft.vote(of_term(vote(own), beyond)).await.expect_err("no term of this registry");
@@ -345,7 +345,7 @@ async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
     west.sees("details", "us-east", 1).await;
 }
 
-/// The connection to `to` of somebody who has the keys of a gateway of `robbed`.
+/// Connects to `to` with the stolen keys of a gateway of `robbed`.
 fn as_gateway_of(robbed: &Cluster, to: &Cluster) -> Channel {
     let credentials = GatewayCredentials::load(&robbed.path("data/identity")).expect("a gateway's");
     let identity = LiveIdentity::new();
@@ -354,7 +354,7 @@ fn as_gateway_of(robbed: &Cluster, to: &Cluster) -> Channel {
     gateway_of(to, identity.client_config(Arc::new(|_: &SpiffeId| true), &[b"h2"]))
 }
 
-/// Of two clusters, one votes. The other one's gateway cannot take the lead, not even as a replica that nobody knows.
+/// Of two clusters, one votes. The other's gateway cannot become leader, not even as an unknown replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_that_does_not_vote_leads_nobody() {
     let [east, west] = start(["us-east", "us-west"]).await;
@@ -378,7 +378,7 @@ async fn a_gateway_that_does_not_vote_leads_nobody() {
     assert_eq!((&after["term"], &after["role"]), (&before["term"], &before["role"]), "{after}");
 }
 
-/// A cluster that was invited, and votes, is not to be able to act as the others.
+/// An invited cluster must not be able to impersonate the others, even if it votes.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_clusters_that_were_named_can_open_the_roots_key() {
     let [east, west, _central] = start(["us-east", "us-west", "eu-central"]).await;

@@ -19,7 +19,8 @@ fn can_trace() -> bool {
     traced.is_ok_and(|status| status.success())
 }
 
-/// Runs `isthmus` until a thread of it comes to its `syncs`-th sync, or until it ends or is ready. Returns whether it was killed.
+/// Runs `isthmus` until one of its threads reaches its `syncs`-th sync, or until it exits or is ready. Returns whether
+/// it was killed.
 async fn dies_at(cluster: &Cluster, syncs: usize, args: &[&str]) -> bool {
     let inject = format!("inject=fsync,fdatasync:signal=KILL:when={syncs}");
     let tracer = ["strace", "-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", &inject];
@@ -109,11 +110,11 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
             }
             let killed = dies_at(&cluster, syncs, args).await;
             let mut again = cluster.spawn("again", args.iter().copied());
-            // It may fail if the first run got to the end.
+            // The second run may fail if the first one completed.
             let _ = again.wait(SOON).await;
             cluster.start(None);
             if args == discard {
-                // It waits for another gateway's registry.
+                // The gateway waits for another gateway's registry.
                 wait_until(SOON, "it to run", async || cluster.admin("/v1/status").await.is_some()).await;
             } else {
                 cluster.ready().await;

@@ -1,4 +1,4 @@
-//! The edges of the federation: clients from outside by HTTPRoutes, and hosts outside that may be called. With curl and openssl.
+//! Ingress through HTTPRoutes and egress to listed external hosts, tested with curl and openssl.
 
 mod over_tls;
 
@@ -21,18 +21,18 @@ const CLEAR: u16 = 8080;
 /// The host of a load balancer.
 const BALANCER: u8 = 60;
 
-/// Runs a tool of the operator's, if it is there.
+/// Runs an external tool; `None` if it is not installed.
 pub(crate) async fn run(program: &str, args: &[&str]) -> Option<Output> {
     tokio::process::Command::new(program).args(args).kill_on_drop(true).output().await.ok()
 }
 
-/// The files `tls/NAME.key` and `tls/NAME.crt` of a cluster.
+/// Writes `tls/NAME.key` and `tls/NAME.crt` in a cluster's directory.
 pub(crate) async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) -> Option<()> {
     let file = |ending: &str| cluster.path(&format!("tls/{name}.{ending}")).display().to_string();
     certify(&file("key"), &file("crt"), hosts).await
 }
 
-/// Writes a key, and a certificate for some names that is signed by itself. `None` without openssl.
+/// Writes a key and a self-signed certificate for `hosts`. `None` without openssl.
 pub(crate) async fn certify(key: &str, certificate: &str, hosts: &str) -> Option<()> {
     let names = format!("subjectAltName={hosts}");
     let args = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"];
@@ -120,7 +120,7 @@ struct Edge {
     _details: Workload,
 }
 
-/// Two clusters; the first takes requests from outside. None where a tool is missing.
+/// Starts two clusters; the first accepts external requests. `None` if a tool is missing.
 async fn edge() -> Option<Edge> {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     let east = &clusters[0];
@@ -139,7 +139,7 @@ async fn edge() -> Option<Edge> {
         mirror((east.host(40), port).into()).await;
     }
     let mirror = manifests("mirror", &[east.host(40)], Mesh::None, Offer::Exported);
-    // Nobody says what its ports speak.
+    // The port names declare no protocol.
     east.write("mirror.yaml", &mirror.replace("name: http", "name: a").replace("name: tcp", "name: b"));
     east.write("routes.yaml", ROUTES);
     east.sees("mirror", "us-east", 1).await;
@@ -147,7 +147,7 @@ async fn edge() -> Option<Edge> {
     Some(Edge { east, _west: west, _details: details })
 }
 
-/// What curl gets: the head and body, or what it says of the failure.
+/// Returns curl's output: the head and body, or its error message.
 async fn curl(cluster: &Cluster, host: &str, path: &str, more: &[&str]) -> String {
     let url = format!("https://{host}:{HTTPS}{path}");
     let resolve = format!("{host}:{HTTPS}:{}", cluster.at(HTTPS).ip());
@@ -161,8 +161,8 @@ async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
     let Some(edge) = edge().await else {
         return skip("certificates for clients from outside need openssl");
     };
-    // An address is no name, and nothing is shown to who asks for none. Who asks with a dot behind the name, or with more behind that, is
-    // shown what is valid for the name; each request's host is then held against it.
+    // An IP address is not a server name, and a client without SNI gets no certificate. A name with a trailing dot, or
+    // with more after that dot, gets the certificate for the name; each request's host is then checked against it.
     odd_names("edge", edge.east.at(HTTPS), "www.example.com", false).await;
     let served = async || curl(&edge.east, "www.example.com", "/app/", &[]).await.contains(" 200");
     wait_until(SOON, "somebody who asks for one right name", served).await;
@@ -193,7 +193,7 @@ async fn clients_from_outside_reach_services_by_routes() {
         }
         assert!(!answer.contains("1.2.3.4") && !answer.contains("forged"), "{version}: {answer}");
     }
-    // A service of another cluster, by this one's gateway.
+    // A service of another cluster, through this cluster's gateway.
     let answer = curl(east, "www.example.com", "/far", &[]).await;
     assert!(answer.contains("\"cluster\": \"us-west\""), "{answer}");
 
@@ -222,13 +222,14 @@ async fn clients_from_outside_reach_services_by_routes() {
     let moved = String::from_utf8_lossy(&moved.stdout).to_lowercase();
     assert!(moved.contains(" 301") && moved.contains("location: https://www.example.com:8443/a/b?c"), "{moved}");
 
-    // To where it listens, whatever port the client thinks it calls.
+    // The redirect names the listener's port, whatever port the client's `Host` has.
     let plain = format!("http://{}/plain", east.at(CLEAR));
     let moved = run("curl", &["-s", "-i", "-H", "Host: www.example.com:4711", &plain]).await.expect("curl runs");
     let moved = String::from_utf8_lossy(&moved.stdout).to_lowercase();
     assert!(moved.contains(" 302") && moved.contains("location: http://www.example.org:8080/plain\r"), "{moved}");
 
-    // A renewed certificate is shown without a restart; in place of a broken one its last good one, and the others are renewed.
+    // A renewed certificate is served without a restart. A broken one keeps its last valid version and does not block
+    // the others.
     fs::write(east.path("tls/b.key"), "broken").expect("written");
     certify_in(east, "a", "DNS:www.example.com,DNS:www.example.net").await;
     assert!(curl(east, "www.example.com", "/app", &[]).await.contains(" 200"));

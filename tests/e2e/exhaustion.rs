@@ -1,4 +1,4 @@
-//! A machine that has no more to give: file descriptors, and messages that ask for more memory than there is.
+//! Resource exhaustion: file descriptors, and messages that announce more data than fits in memory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -15,14 +15,14 @@ use crate::workload::{HTTP, Workload, answers_from};
 
 /// File descriptors that a gateway has left at first.
 const LEFT: usize = 20;
-/// Connections that take them all, and wait for more.
+/// Enough connections to use them all and leave some waiting.
 const CONNECTIONS: usize = 200;
 
 fn descriptors(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count()
 }
 
-/// Lets a process have so many file descriptors, where it had more.
+/// Lowers a process's file descriptor limit to `count`. Returns the previous limit.
 fn limit(pid: u32, count: usize) -> Rlimit {
     let pid = Pid::from_raw(i32::try_from(pid).expect("a process id")).expect("a process id");
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -30,7 +30,7 @@ fn limit(pid: u32, count: usize) -> Rlimit {
     prlimit(Some(pid), Resource::Nofile, new).expect("it is the test's own process")
 }
 
-/// Asks once more on a connection that is open.
+/// Sends another request on an open connection.
 async fn ask(connection: &mut TcpStream, service: &str) -> String {
     let name = host(service);
     let request = format!("GET http://{name}:{HTTP}/ HTTP/1.1\r\nhost: {name}:{HTTP}\r\n\r\n");
@@ -43,7 +43,7 @@ async fn ask(connection: &mut TcpStream, service: &str) -> String {
 async fn crowd(address: SocketAddr) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for _ in 0..CONNECTIONS {
-        // The kernel takes them until the backlog is full, whether the gateway does or not.
+        // The kernel completes connections until the backlog is full, whether or not the gateway accepts them.
         if let Ok(Ok(stream)) = timeout(Duration::from_millis(200), TcpStream::connect(address)).await {
             crowd.push(stream);
         }
@@ -60,16 +60,16 @@ async fn a_gateway_without_file_descriptors_serves_whom_it_has_and_recovers() {
     let mut before = TcpStream::connect(east.at(port::EGRESS)).await.expect("it listens");
     assert!(ask(&mut before, "reviews").await.starts_with("HTTP/1.1 200"));
 
-    // A crowd takes what is left, and stays.
+    // Idle connections use up the remaining descriptors.
     let most = descriptors(pid) + LEFT;
     let had = limit(pid, most);
     let crowd = crowd(east.at(port::EGRESS)).await;
     wait_until(SOON, "the last descriptor to be taken", async || descriptors(pid) >= most).await;
     println!("{} connections were opened; the gateway has {} descriptors", crowd.len(), descriptors(pid));
-    // Who was there before goes on, without a new connection for it.
+    // An existing client is still served, because that needs no new connection.
     assert!(ask(&mut before, "reviews").await.starts_with("HTTP/1.1 200"));
 
-    // It goes, and all is as before: connections, the registry's disk, its own state.
+    // Once they close, everything works again: connections, the registry's disk, the gateway's own state.
     drop(crowd);
     wait_until(SOON, "the admin socket to answer", async || east.cli(["status"]).await.status.success()).await;
     east.token("--workload", "shop/reviews", "1h").await;
@@ -78,10 +78,10 @@ async fn a_gateway_without_file_descriptors_serves_whom_it_has_and_recovers() {
     prlimit(Some(pid), Resource::Nofile, had).expect("as it was");
 }
 
-/// HTTP/2 with prior knowledge, and then a gRPC message of 4 GiB that does not come.
+/// Opens HTTP/2 with prior knowledge and announces a 4 GiB gRPC message that never arrives.
 async fn announce_too_much(address: SocketAddr) {
     let mut connection = TcpStream::connect(address).await.expect("it listens");
-    // It ends as the gateway likes: what matters is what that costs.
+    // The gateway may close the connection at any point; only the cost matters.
     let _ = connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     let _ = connection.write_all(b"\xff\xff\xff\x00\0\0\0\0\x01").await;
     let _ = timeout(Duration::from_secs(5), connection.read(&mut [0; 64])).await;

@@ -27,7 +27,7 @@ use crate::federation::{Cluster, SOON, host, start};
 use crate::interop::installed;
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests, sidecar};
 
-/// Where the application, a service that decides about requests, and the client are.
+/// The host numbers of the application, of a service that decides about requests, and of the client.
 pub(crate) const ECHO: u8 = 20;
 pub(crate) const JUDGE: u8 = 21;
 const CLIENT: u8 = 30;
@@ -42,7 +42,7 @@ fn shown(headers: &http::HeaderMap) -> BTreeMap<String, String> {
     headers.iter().filter(|(name, _)| SHOWN.contains(&name.as_str())).map(text).collect()
 }
 
-/// Says what it got. Requests for `/no` are refused.
+/// Echoes the request. Requests for `/no` are refused.
 async fn echo(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
@@ -61,7 +61,7 @@ pub(crate) async fn serve(address: SocketAddr) {
     });
 }
 
-/// An answer, as far as extensions have a say in it.
+/// The parts of a response that extensions can change.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -69,7 +69,7 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
-/// Sends a request to a server or forward proxy. The length of a body is not said before, also if there is nothing in it.
+/// Sends a request to a server or forward proxy. The body's length is not announced, even if it is empty.
 pub(crate) async fn ask(to: SocketAddr, method: Method, path: &str, header: (&str, &str), body: &str) -> Answer {
     let stream = TcpStream::connect(to).await.expect("it listens");
     let (mut sender, connection) = client::handshake(TokioIo::new(stream)).await.expect("HTTP");
@@ -135,7 +135,7 @@ pub(crate) fn upstream(name: &str, address: Ipv4Addr, more: &str) -> String {
     )
 }
 
-/// Envoy with that filter before the same application. `upstream` is the service that the filter calls.
+/// Starts Envoy with that filter in front of the same application. `upstream` is the service that the filter calls.
 pub(crate) async fn envoy(
     directory: &Path,
     east: &Cluster,

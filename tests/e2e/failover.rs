@@ -1,4 +1,4 @@
-//! What dies, while requests are sent: the caller notices nothing, and what comes back is used again.
+//! Failover under load: the caller notices no crash, and recovered instances are used again.
 
 use std::time::Duration;
 
@@ -6,10 +6,9 @@ use crate::federation::{settled, start};
 use crate::load::{Load, Report};
 use crate::workload::{Client, Workload, answers_from};
 
-/// Requests per second; more than the hundred that is promised, so that the promise is kept when a
-/// machine is slow.
+/// Requests per second; above the promised 100, so that a slow machine still reaches that rate.
 const RATE: u32 = 130;
-/// What a frozen gateway may cost the requests that are with it.
+/// The longest that a frozen gateway may delay its requests in flight.
 const FROZEN_COST_MAX: Duration = Duration::from_secs(3);
 /// Requests in a row that show where traffic goes.
 const SOME: usize = 60;
@@ -31,14 +30,14 @@ async fn calls_go_on_elsewhere_when_the_own_instance_dies_and_return_with_it() {
     let load = Load::start(client.outbound(), "reviews", RATE);
     load.reaches("us-east").await;
 
-    // The application dies; its sidecar is left and has to say so.
+    // The application dies; its sidecar has to report that.
     reviews.app.kill9().await.expect("it ran");
     load.leaves("us-east", SOME).await;
     reviews.revive_app(&east).await;
     load.reaches("us-east").await;
     east.sees("reviews", "us-east", 1).await;
 
-    // The sidecar dies; nothing is left to say anything.
+    // The sidecar dies, so nothing is left to report the failure.
     reviews.crash_sidecar().await;
     load.leaves("us-east", SOME).await;
     reviews.revive_sidecar(&east).await;

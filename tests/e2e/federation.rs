@@ -17,9 +17,9 @@ use tempfile::TempDir;
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_isthmus");
 /// The federation's domain.
 pub(crate) const DOMAIN: &str = "acme.mesh";
-/// How long anything may take that is expected to happen. Only a failing test waits that long.
+/// The deadline for anything that is expected to happen. Only a failing test waits that long.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
-/// Where a cluster's gateway is in its block.
+/// The gateway's host number in its cluster's block.
 const GATEWAY_HOST: u8 = 1;
 
 /// The gateway's ports.
@@ -46,9 +46,9 @@ pub(crate) struct Cluster {
 
 /// A cluster's addresses.
 enum Block {
-    /// This machine's own.
+    /// A block of loopback addresses.
     Loopback(Loopback),
-    /// A site's of a network of namespaces: a /24.
+    /// The /24 of a site in a network of namespaces.
     Site(Ipv4Addr),
 }
 
@@ -93,13 +93,14 @@ impl Cluster {
         replica
     }
 
-    /// Everything of the cluster runs in that network namespace.
+    /// Runs all of the cluster's processes in that network namespace.
     pub(crate) fn within(mut self, netns: &str) -> Self {
         self.netns = Some(netns.to_owned());
         self
     }
 
-    /// A configuration at this cluster's addresses. Elections are quick, because loopback is, unless `extra` says how quick.
+    /// Returns a configuration with this cluster's addresses. Election timeouts are short, to suit loopback, unless
+    /// `extra` sets them.
     pub(crate) fn config(&self, federation: &str, name: &str, extra: &str) -> String {
         let quick = "raft: {heartbeat: 100ms, election_min: 500ms, election_max: 1s}\n";
         let raft = if extra.contains("raft:") { "" } else { quick };
@@ -141,13 +142,13 @@ impl Cluster {
         self.netns.is_some() && matches!(self.block, Block::Loopback(_))
     }
 
-    /// Starts a process of the binary in this cluster, with as few file descriptors as a login shell or systemd
-    /// gives: what needs more has to see to it.
+    /// Starts the binary in this cluster, with the low file descriptor limit of a login shell or systemd. A process
+    /// that needs more must raise the limit itself.
     pub(crate) fn spawn<'a>(&self, name: &str, args: impl IntoIterator<Item = &'a str>) -> Process {
         self.spawn_by(&[], name, args)
     }
 
-    /// The same, by a command that starts others.
+    /// Like `spawn`, but through a wrapper command.
     pub(crate) fn spawn_by<'a>(
         &self,
         starter: &[&str],
@@ -166,7 +167,7 @@ impl Cluster {
         self.start_by(&[], join);
     }
 
-    /// The same, by a command that starts others.
+    /// Like `start`, but through a wrapper command.
     pub(crate) fn start_by(&mut self, starter: &[&str], join: Option<&str>) {
         let join = join.into_iter().flat_map(|token| ["--join", token]);
         let args = ["gateway", "--config", "gateway.yaml"].into_iter().chain(join);
@@ -184,7 +185,7 @@ impl Cluster {
         self.gateway = None;
     }
 
-    /// Has the gateway, which does not run, put its registry aside.
+    /// Sets the stopped gateway's registry aside with `registry discard`.
     pub(crate) async fn discard_registry(&self) {
         let mut discard = self.spawn("discard", ["registry", "discard", "--config", "gateway.yaml"]);
         let status = discard.wait(SOON).await;
@@ -227,7 +228,7 @@ impl Cluster {
         self.status().await["registry"]["revision"].as_u64().expect("a number")
     }
 
-    /// A new token by the operator's command, whole.
+    /// Creates a token with `token create` and returns the command's whole output.
     pub(crate) async fn token(&self, flag: &str, holder: &str, ttl: &str) -> Value {
         self.ask(["token", "create", flag, holder, "--ttl", ttl]).await
     }
@@ -237,7 +238,7 @@ impl Cluster {
         text(&self.token("--cluster", cluster, "10m").await["token"])
     }
 
-    /// Writes a manifest in one step.
+    /// Writes a manifest atomically.
     pub(crate) fn write(&self, file: &str, manifest: &str) {
         let draft = self.path("manifests").join(format!(".{file}.draft"));
         fs::write(&draft, manifest).expect("written");
@@ -249,7 +250,7 @@ impl Cluster {
         fs::remove_file(self.path("manifests").join(file)).expect("it was there");
     }
 
-    /// What the gateway's DNS says about a name.
+    /// Queries the gateway's DNS server.
     pub(crate) async fn dig(&self, name: &str, kind: RecordType) -> Answer {
         dns::query(self.at(port::DNS), name, kind).await.expect("an answer")
     }
@@ -288,7 +289,7 @@ pub(crate) async fn start<const N: usize>(names: [&'static str; N]) -> [Cluster;
     start_with(names, "").await
 }
 
-/// The same, with more in every gateway's configuration.
+/// Like `start`, with `extra` in every gateway's configuration.
 pub(crate) async fn start_with<const N: usize>(names: [&'static str; N], extra: &str) -> [Cluster; N] {
     let config = |name| if name == names[0] { format!("found: true\n{extra}") } else { extra.to_owned() };
     let mut clusters = names.map(|name| Cluster::new(name, &config(name)));
@@ -296,7 +297,7 @@ pub(crate) async fn start_with<const N: usize>(names: [&'static str; N], extra: 
     clusters
 }
 
-/// Makes clusters that do not run yet a federation. The first is configured to found it.
+/// Starts stopped clusters and joins them into a federation. The first is configured to found it.
 pub(crate) async fn federate(clusters: &mut [Cluster]) {
     let (founder, others) = clusters.split_first_mut().expect("a federation has a cluster");
     founder.start(None);
@@ -310,7 +311,7 @@ pub(crate) async fn federate(clusters: &mut [Cluster]) {
     }
 }
 
-/// Waits until a gateway reaches that many clusters and as many of them vote as should.
+/// Waits until a gateway reaches that many clusters and sees the expected number of voters.
 pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
     // An even number of voters tolerates no more failures than one less.
     let voters = if clusters.is_multiple_of(2) { clusters - 1 } else { clusters };

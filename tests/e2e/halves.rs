@@ -1,6 +1,6 @@
-//! The network between two halves of a federation is gone, packet by packet.
+//! A packet-level network partition between two halves of a federation.
 //!
-//! Needs root, `ip` and `iptables`: each cluster is a network namespace of its own, and what is between them a router.
+//! Needs root, `ip` and `iptables`: each cluster is a network namespace, and a router connects them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use crate::load::Load;
 use crate::registry::{agreed, mint};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
 
-/// Until everything is as before, from when the network is.
+/// The longest time from the network's return to full recovery.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 /// Requests a second, of each half.
 const RATE: u32 = 50;
 /// Requests after which a change has had its effect.
 const SOME: usize = 50;
-/// The halves, each with who calls first and who is called last.
+/// The sites of each half: first the caller, then the callee.
 const HALVES: [[u8; 2]; 2] = [[0, 1], [2, 3]];
 
 #[test]
@@ -31,7 +31,7 @@ fn each_half_serves_itself_one_of_them_agrees_and_together_they_agree_on_all_of_
         Ok(wan) => wan,
         Err(reason) => return skip(format!("a network of namespaces needs root, ip and iptables: {reason}")),
     };
-    // In this thread, which is at the router.
+    // Run on this thread, which is in the router's namespace.
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(halves(&wan));
 }
@@ -55,8 +55,8 @@ impl<'a> Half<'a> {
     }
 }
 
-/// One half has most voters, and goes on agreeing once it has a leader among them. The other knows that it does not.
-/// Returns what was agreed, and puts the one with the quorum first.
+/// Checks that the half with most voters commits again once it has a leader, and that the other reports no quorum.
+/// Returns the committed tokens, and puts the half with the quorum first.
 async fn one_agrees(halves: &mut [Half<'_>; 2]) -> BTreeSet<String> {
     let parted = Instant::now();
     let write = async |half: &Half<'_>| {
@@ -102,7 +102,7 @@ async fn halves(wan: &RoutedWan) {
     }
     let loads = halves.each_ref().map(|half| Load::start(half.client.outbound(), "reviews", RATE));
 
-    // Both see it, and each goes on with what it reaches.
+    // Both halves detect the partition, and each keeps using the services that it reaches.
     let [one, other] = HALVES;
     wan.part(&one, &other);
     for cluster in &clusters {
@@ -117,7 +117,7 @@ async fn halves(wan: &RoutedWan) {
     let minted = one_agrees(&mut halves).await;
     let [_, minority] = &mut halves;
 
-    // The health of what is exported needs no quorum, and exports wait for one.
+    // Health updates of exported services need no quorum; changes to exports wait for one.
     minority.ratings.app.kill9().await.expect("it ran");
     minority.caller.sees("ratings", minority.callee.name, 0).await;
     let ledger = manifests("ledger", &[minority.callee.host(26)], Mesh::None, Offer::Exported);

@@ -22,30 +22,31 @@ use crate::federation::{Cluster, DOMAIN, SOON, metric, port, resident, start};
 use crate::load::Load;
 use crate::workload::{Client, INBOUND, Workload, answers_from, call};
 
-/// A handshake's bound, everywhere: five seconds. With what a slow machine adds.
+/// The handshake timeout of every port, five seconds, plus a margin for slow machines.
 const REFUSED_WITHIN: Duration = Duration::from_secs(8);
-/// What a port may answer that is no handshake: a TLS alert or two.
+/// The most bytes that a port may send instead of a handshake: a TLS alert or two.
 const ALERT_LEN_MAX: usize = 64;
-/// How a record begins that is a ServerHello (RFC 8446 §5.1).
+/// The content type of a record with a ServerHello (RFC 8446 §5.1).
 const HANDSHAKE: u8 = 22;
-/// Connections that say nothing.
+/// The number of silent connections.
 const IDLE: usize = 10_000;
-/// Addresses that they come from.
+/// The number of source addresses for them.
 const SOURCES: usize = 8;
-/// How much a process may grow by all of it. It holds 1,024 unproven connections and their buffers.
+/// The most that a process may grow during the test. It holds 1,024 unauthenticated connections and their buffers.
 const GROWTH_MAX: u64 = 64 << 20;
 
 /// One TLS port of the process with that id.
 struct Surface {
     what: &'static str,
     address: SocketAddr,
-    /// A server name that is right there.
+    /// A server name that is valid for this port.
     sni: &'static str,
-    /// Whether other names lead nowhere.
+    /// Whether other names are refused.
     routes_by_name: bool,
-    /// Whether the name is looked at before TLS is ended. At the others the library may begin a handshake with what it takes for no
-    /// name, or for another. That is safe: `inbound` has a session only for its own services' names, without a dot behind, and `control`
-    /// is for whoever has a certificate or a token, whatever they call it.
+    /// Whether the server name is checked before TLS is terminated. On other ports the library may begin a handshake
+    /// with a name that it reads as absent or as different. That is safe: `inbound` accepts sessions only for its own
+    /// services' names, without a trailing dot, and `control` accepts any client with a certificate or a token,
+    /// whatever name it sends.
     looks_first: bool,
     pid: u32,
 }
@@ -95,7 +96,7 @@ async fn hostile_first_contact_is_refused_in_time_and_good_traffic_goes_on() {
         grown_little(surface, before);
     }
 
-    // Ten thousand silent connections to each; while they are there, somebody new gets through.
+    // Ten thousand silent connections to each port; a new client still gets through.
     raise_file_limit();
     let sources = Loopback::block();
     let crowd = Crowd::gather(&surfaces[0], &sources).await;
@@ -110,7 +111,7 @@ async fn hostile_first_contact_is_refused_in_time_and_good_traffic_goes_on() {
     call(late.outbound(), "details").await.expect("a sidecar that attached through the crowd");
     crowd.disperse(&surfaces[2]).await;
 
-    // Nothing that was good suffered, nobody ran out of descriptors, and everything turned away was counted.
+    // Valid traffic was unaffected, no process ran out of descriptors, and every refusal was counted.
     for process in [west.process(), details.sidecar.as_ref().expect("it runs")] {
         assert!(!process.stderr().contains("cannot accept"), "{}", process.stderr());
     }
@@ -123,7 +124,7 @@ async fn hostile_first_contact_is_refused_in_time_and_good_traffic_goes_on() {
     assert!(east.process().pid().is_some() && west.status().await["clusters"]["up"] == 2);
 }
 
-/// Waits for the other side to close, and returns what it said until then.
+/// Waits for the peer to close, and returns the bytes that it sent.
 async fn hears_until_closed(stream: &mut TcpStream, what: &str) -> Vec<u8> {
     let mut heard = Vec::new();
     let read = timeout(REFUSED_WITHIN, stream.take(1 << 20).read_to_end(&mut heard)).await;
@@ -146,7 +147,7 @@ fn swollen_hello() -> Vec<u8> {
     message.chunks(RECORD).flat_map(record).collect()
 }
 
-/// What is no ClientHello at all, or too much of one.
+/// Sends bytes that are not a ClientHello, and an oversized ClientHello.
 async fn broken_hellos(surface: &Surface) {
     let swollen = swollen_hello();
     for (what, bytes) in [
@@ -167,7 +168,7 @@ async fn broken_hellos(surface: &Surface) {
     }
 }
 
-/// Row 12: ClientHellos that are in order but for the names that they ask for. `looks_first` as in [`Surface`].
+/// Row 12: ClientHellos that are valid except for their server names. `looks_first` as in [`Surface`].
 pub(crate) async fn odd_names(at: &str, address: SocketAddr, sni: &str, looks_first: bool) {
     let hello = client_hello(sni).await;
     for client_hello::Case { what, names, reading } in client_hello::cases(sni) {
@@ -191,7 +192,7 @@ pub(crate) async fn odd_names(at: &str, address: SocketAddr, sni: &str, looks_fi
     }
 }
 
-/// What could become a ClientHello, but never does: half of one and then silence, and one byte at a time.
+/// Sends ClientHellos that never complete: half of one and then silence, and one byte at a time.
 async fn slow_hellos(surface: &Surface) {
     let hello = client_hello(surface.sni).await;
     let half = async {
@@ -251,7 +252,7 @@ impl Strangers {
         Self { roots: node.roots().expect("they decode") }
     }
 
-    /// Without a certificate of its own.
+    /// Returns an identity without a certificate.
     fn nobody(&self) -> LiveIdentity {
         let identity = LiveIdentity::new();
         let domain = DOMAIN.parse().expect("valid");
@@ -259,7 +260,7 @@ impl Strangers {
         identity
     }
 
-    /// With one that says `us-east`, from a federation of the same name and another root.
+    /// Returns an identity for `us-east` from a federation with the same name and another root.
     fn impostor(&self) -> LiveIdentity {
         let domain = DOMAIN.parse().expect("valid");
         let now = SystemTime::now();
@@ -307,7 +308,7 @@ pub(crate) async fn takes_session(address: SocketAddr, config: Arc<ClientConfig>
     timeout(REFUSED_WITHIN, attempt).await.expect("a session is taken or refused, it does not hang").is_ok()
 }
 
-/// Connections that were made and say nothing.
+/// Open connections that send nothing.
 struct Crowd {
     silent: Vec<TcpStream>,
     before: u64,
@@ -328,7 +329,7 @@ impl Crowd {
         Self { silent, before }
     }
 
-    /// Every one of them is closed by the other side within the bound, whatever room there was.
+    /// Checks that the peer closes every connection within the timeout, whatever its capacity.
     async fn disperse(self, surface: &Surface) {
         grown_little(surface, self.before);
         let until = Instant::now() + REFUSED_WITHIN;

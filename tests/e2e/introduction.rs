@@ -1,4 +1,4 @@
-//! How sidecars make themselves known: by token, until it is revoked, and by the user that they run as.
+//! Sidecar authentication: by token, until it is revoked, and by Unix user.
 
 use std::fs;
 
@@ -29,7 +29,7 @@ async fn a_sidecar_is_the_workload_of_the_user_that_it_runs_as_and_no_token_is_n
     let story = call(client.outbound(), "reviews").await.expect("answered");
     assert_eq!(story["caller"], "spiffe://us-east.acme.mesh/ns/shop/sa/productpage");
 
-    // It comes back to a gateway that was away, as nobody else.
+    // After a gateway restart the sidecar reconnects with the same identity.
     east.crash().await;
     east.start(None);
     east.ready().await;
@@ -76,7 +76,7 @@ async fn a_revoked_token_ends_the_streams_and_renewals_of_those_who_came_by_it()
     let refusal = format!("the workload token {id} was revoked");
     wait_until(SOON, "the stream to end", async || by_token.log().contains(&refusal)).await;
     assert_eq!(metric(by_token.status(), "isthmus_agent_attached", "").await, Some(0.0));
-    // What it has is good until it ends: the registry does not know its key.
+    // Its certificate stays valid until it expires: the registry does not know its key.
     call(by_token.outbound(), "reviews").await.expect("answered");
 
     by_token.restart(&east).await;

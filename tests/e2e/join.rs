@@ -1,4 +1,4 @@
-//! Joining: tokens that work once, and every kind that does not; crashes and waits on the way.
+//! Joining: single-use tokens, every kind of invalid token, and crashes and delays during a join.
 
 use std::fs;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, SOON, port, settled, start, text};
 
-/// How long the answer to a join is on its way when a test wants to crash the joiner before it arrives.
+/// The delay of a join's response, so that a test can crash the joiner before it arrives.
 const ANSWER_DELAY: Duration = Duration::from_millis(700);
 
 fn parse(token: &str) -> BearerToken {
     token.parse().expect("a token")
 }
 
-/// Starts a gateway that is expected to give up, and returns its exit code and what it said.
+/// Starts a gateway that is expected to give up, and returns its exit code and stderr.
 async fn refused(config: &str, cluster: &Cluster, token: &str) -> (Option<i32>, String) {
     fs::write(cluster.path("gateway.yaml"), config).expect("written");
     let mut process = cluster.spawn("refused", ["gateway", "--config", "gateway.yaml", "--join", token]);
@@ -35,7 +35,7 @@ async fn state_of(cluster: &Cluster, id: &str) -> Option<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
-    // Three clusters: the good case, and the ground for all the others.
+    // Three clusters join: the success case, and the setup for all others.
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     for cluster in [&east, &west, &eu] {
         let names = cluster.ask(["clusters"]).await["clusters"].clone();
@@ -43,7 +43,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
         assert_eq!(names, ["eu-central", "us-east", "us-west"]);
     }
 
-    // Every token there is, before the registry's revision is noted.
+    // Create all tokens before recording the registry's revision.
     let tokens = east.ask(["token", "list"]).await;
     let used = tokens["tokens"].as_array().expect("a list").iter().filter(|token| token["state"] == "used");
     assert_eq!(used.count(), 2, "{tokens}");
@@ -79,7 +79,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     reasons.dedup();
     assert_eq!(reasons.len(), 9, "distinct: {reasons:#?}");
 
-    // A slip of the hand is found before anything is dialed: wrong usage.
+    // A mistyped token is detected before any connection, as a usage error.
     let (code, told) = refused(&right, &south, &flip_last(&good)).await;
     assert_eq!(code, Some(2), "{told}");
     assert!(told.contains("the token is damaged: copy it again"), "{told}");
@@ -92,7 +92,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     settled(&south, 5).await;
 }
 
-/// What is wrong, the configuration and the token to start with, and the reason that must be told.
+/// The case's name, the configuration and token to start with, and the expected reason.
 type Case = (&'static str, String, String, &'static str);
 
 /// Every token that must not work, made from one that does.
@@ -185,7 +185,7 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
     let mut slow = parse(&token);
     slow.contacts = vec![link.address()];
 
-    // The redemption is agreed, its answer is on the way: kill.
+    // Kill the joiner after the redemption is committed, while the response is in flight.
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&slow.to_string()));
     wait_until(SOON, "the token to be used", async || state_of(&east, &id).await.as_deref() == Some("used")).await;
@@ -208,7 +208,7 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
         let token = east.join_token(name).await;
         let mut joiner = Cluster::new(name, "");
         joiner.start(Some(&token));
-        // The key is there for a moment only; what comes after it will do as well.
+        // The key exists only briefly, so the next stage is accepted too.
         wait_until(SOON, file, async || joiner.path(file).exists() || joiner.path("data/node.json").exists()).await;
         joiner.crash().await;
         joiner.start(Some(&token));
@@ -224,7 +224,7 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     let token = east.join_token("us-west").await;
     east.crash().await;
 
-    // It says what it waits for, and does not give up.
+    // The joiner logs what it waits for, and does not give up.
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&token));
     west.process().wait_for_output(SOON, "still waiting for a contact to answer the join").await;
@@ -232,7 +232,7 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     east.start(None);
     settled(&west, 2).await;
 
-    // With nobody to wait for, it ends after its deadline with what to check.
+    // If no contact ever answers, the joiner exits after its deadline and says what to check.
     let lonely = Cluster::new("us-west", "");
     let mut dead = parse(&token);
     dead.contacts = vec![lonely.at(port::EAST_WEST + 1)];
@@ -246,7 +246,7 @@ fn is_running(process: &Process) -> bool {
     process.pid().is_some_and(|pid| fs::exists(format!("/proc/{pid}/fd/1")).unwrap_or(false))
 }
 
-/// A workload's token is no join token: said at once, not after a minute of trying.
+/// A workload token is refused as a join token at once, not after a minute of retries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_workload_token_admits_no_gateway() {
     let mut east = Cluster::new("us-east", "found: true");
@@ -257,7 +257,7 @@ async fn a_workload_token_admits_no_gateway() {
     let before = east.revision().await;
     let other = Cluster::new("us-east", "");
     let config = other.config(DOMAIN, "us-east", "gateway: gw-2");
-    // As it was made, it leads to where sidecars call; and who alters it gets no further.
+    // Unaltered, the token points to the sidecars' control port; altering its contact does not help.
     for (contact, reason) in [
         (port::CONTROL, "takes no joins: is this a workload token?"),
         (port::EAST_WEST, "the token is of the wrong kind"),

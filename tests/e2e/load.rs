@@ -1,4 +1,4 @@
-//! Steady traffic beside what a test does, and what became of every request of it.
+//! Steady background traffic during a test, with the outcome of every request.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 use crate::federation::{SOON, text};
 use crate::workload::call;
 
-/// Clients at once. Each sends its next request when the last is answered, but not before its turn.
+/// Concurrent clients. Each sends its next request when the last is answered, but not before its turn.
 const CLIENTS: u32 = 16;
 
-/// What became of a request: the cluster that answered it, or why none did.
+/// The outcome of a request: the cluster that answered it, or the error.
 struct Sample {
     began: Instant,
     took: Duration,
@@ -30,14 +30,14 @@ pub(crate) struct Load {
     stop: CancellationToken,
 }
 
-/// What the traffic so far came to.
+/// A summary of the traffic so far.
 #[derive(Debug)]
 pub(crate) struct Report {
     /// Requests per second.
     pub(crate) rate: f64,
-    /// Those that were not answered with 200, with the reasons.
+    /// The errors of the requests that were not answered with 200.
     pub(crate) failed: Vec<String>,
-    /// The longest that any took.
+    /// The highest latency.
     pub(crate) slowest: Duration,
 }
 
@@ -83,7 +83,7 @@ impl Load {
         .await;
     }
 
-    /// Waits until so many requests in a row were answered by anyone but `cluster`.
+    /// Waits until that many consecutive requests were answered by clusters other than `cluster`.
     pub(crate) async fn leaves(&self, cluster: &str, requests: usize) {
         let what = format!("traffic to leave {cluster}");
         wait_until(SOON, &what, async || {
@@ -99,7 +99,7 @@ impl Load {
         samples.iter().any(|sample| sample.began >= from && wanted(sample))
     }
 
-    /// Stops once every request under way has ended, and tells.
+    /// Stops once every request in flight has ended, and returns the report.
     pub(crate) async fn stop(self) -> Report {
         self.stop.cancel();
         self.clients.join_all().await;

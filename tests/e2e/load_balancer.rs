@@ -13,12 +13,12 @@ use tokio::time::timeout;
 use crate::federation::{Cluster, SOON, federate, metric, port};
 use crate::workload::{Client, Workload, answers_from};
 
-/// Where the load balancer is in its cluster's block.
+/// The load balancer's host number in its cluster's block.
 const BALANCER_HOST: u8 = 9;
 /// The reason that failed handshakes are counted under.
 const NO_HEADER: &str = "reason=\"proxy_header\"";
 
-/// HAProxy before the east-west port of `cluster`, or nothing where it is not installed.
+/// Starts HAProxy in front of the east-west port of `cluster`. `None` if it is not installed.
 async fn balance(cluster: &Cluster, option: &str) -> Option<Process> {
     let (host, to) = (cluster.host(BALANCER_HOST), cluster.at(port::EAST_WEST));
     let at = SocketAddr::from((host, port::EAST_WEST));
@@ -42,7 +42,7 @@ fn behind(name: &'static str) -> Cluster {
     cluster
 }
 
-/// Says `words` from `source`, and hears that the connection is closed.
+/// Sends `words` from `source`, and checks that the connection is closed.
 async fn is_turned_away(source: Ipv4Addr, to: SocketAddr, words: &[u8]) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind((source, 0).into()).expect("a loopback address");
@@ -59,7 +59,7 @@ async fn through_haproxy(option: &str) {
         return skip("there is no haproxy to stand before a gateway");
     };
     let mut clusters = [east, Cluster::new("us-west", "")];
-    // The newcomer joins, follows the registry, and calls through the load balancer: it is told no other address.
+    // The new cluster joins, replicates the registry, and calls through the load balancer: it knows no other address.
     federate(&mut clusters).await;
     let [east, west] = clusters;
     let _reviews = Workload::exported(&east, "reviews", 20).await;
@@ -68,14 +68,14 @@ async fn through_haproxy(option: &str) {
     let count = async || metric(east.at(port::METRICS), "isthmus_handshakes_failed_total", NO_HEADER).await;
     let before = count().await.expect("counted from the start");
 
-    // The load balancer's address without a header: nothing is guessed.
+    // A connection from the load balancer's address must begin with a PROXY header.
     let balancer = east.host(BALANCER_HOST);
     is_turned_away(balancer, east.at(port::EAST_WEST), b"\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03").await;
     wait_for(SOON, "the missing header to be counted", async || count().await.filter(|now| *now > before)).await;
-    // Another address with one: it is not looked at.
+    // A PROXY header from another address is not parsed.
     is_turned_away(east.host(40), east.at(port::EAST_WEST), b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n").await;
     assert_eq!(count().await, Some(before + 1.0), "that is no TLS, and no missing header");
-    // What comes directly and properly is served beside it.
+    // Valid direct connections are still served.
     answers_from(client.outbound(), "reviews", "us-east").await;
 }
 

@@ -1,4 +1,4 @@
-//! Hostile manifests: each is reported, what was good stays, and the gateway lives on, no larger.
+//! Hostile manifests: each is reported, the last valid state stays, and the gateway keeps running with bounded memory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,7 +10,7 @@ use crate::catalog::problem;
 use crate::federation::{SOON, metric, port, resident, start, text};
 use crate::workload::{Client, Mesh, Offer, manifests, service_export};
 
-/// How much the gateway may grow by all of it: some megabytes of text, and what the parser makes of them.
+/// The most that the gateway may grow during the test: some megabytes of text, plus their parsed form.
 const GROWTH_MAX: u64 = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,14 +45,14 @@ async fn hostile_manifests_are_reported_and_take_nothing_down() {
         let problem = problem(&east, file).await;
         println!("{problem}");
         assert!(text(&problem["reason"]).len() > 10, "{problem}");
-        // A file as a whole has no line to point at.
+        // A problem with a whole file has no line number.
         let whole = ["large.yaml", "escape.yaml"].contains(&file);
         assert!(whole || problem["line"].is_u64(), "{problem}");
     }
     let escape: Value = problem(&east, "escape.yaml").await;
     assert!(text(&escape["reason"]).contains("out of the manifest directory"), "{escape}");
 
-    // Half-written over a good one, wherever it was cut: what was good stays.
+    // A truncated file replaces a valid one: wherever it was cut, the last valid state stays.
     for cut in [half, until("service-name"), until("ServiceExport")] {
         fs::write(east.path("manifests/reviews.yaml"), cut).expect("written");
         problem(&east, "reviews.yaml").await;
@@ -62,7 +62,7 @@ async fn hostile_manifests_are_reported_and_take_nothing_down() {
     let counted = metric(east.at(port::METRICS), "isthmus_manifest_problems", "").await;
     assert!(counted >= Some(9.0), "{counted:?}");
 
-    // Alive, no larger, and all of it is forgotten with the files.
+    // The gateway runs with bounded memory, and removing the files clears the problems.
     assert!(resident(east.process().pid().expect("it runs")) < before + GROWTH_MAX);
     for file in ["large", "bomb", "twice", "nested", "unknown", "half", "binary", "escape"] {
         east.remove(&format!("{file}.yaml"));

@@ -1,4 +1,4 @@
-//! How a cluster goes: drained, in order, or cut off; and how it comes back.
+//! Draining, removing and fencing a cluster, and its return.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::workload::{Client, TCP, Workload, answers_from, call};
 /// A fenced cluster's sessions are gone within this.
 const CUT_WITHIN: Duration = Duration::from_secs(2);
 
-/// A TCP connection through the federation, with the greeting and one echo behind it.
+/// Opens a TCP connection through the federation, and completes the greeting and one echo.
 async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
     let mut stream = http::connect_via_proxy(proxy, &format!("{}:{TCP}", host(service))).await.expect("a tunnel");
     let mut greeting = [0; 256];
@@ -25,7 +25,7 @@ async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
     stream
 }
 
-/// Until when a connection on which nothing is said stays open.
+/// Returns the time at which an idle connection is closed.
 async fn closed(mut stream: TcpStream) -> Instant {
     let mut byte = [0];
     let read = timeout(SOON, stream.read(&mut byte)).await.expect("it ends");
@@ -42,7 +42,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     answers_from(of_east.outbound(), "details", "us-west").await;
     answers_from(of_west.outbound(), "reviews", "us-east").await;
 
-    // Open both ways, silent, and through sidecars and gateways alike.
+    // Idle connections in both directions, through sidecars and through gateways.
     let open = [
         connected(of_east.outbound(), "details").await,
         connected(of_west.outbound(), "reviews").await,
@@ -58,7 +58,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
         println!("a session was cut {took:?} after the fence was asked for");
     }
 
-    // It is nobody's member: no name, no calls either way, no say.
+    // The fenced cluster is excluded: no names, no calls in either direction, no part in the registry.
     for cluster in [&east, &eu] {
         wait_until(SOON, "the export to be gone", async || {
             cluster.dig(&host("details"), RecordType::A).await.code == 3
@@ -74,7 +74,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     // Others are not disturbed.
     settled_without(&east, "us-west").await;
 
-    // Taken back: as before, without a restart.
+    // Unfencing restores everything without a restart.
     east.ask(["cluster", "unfence", "us-west"]).await;
     for cluster in [&east, &west, &eu] {
         settled(cluster, 3).await;
@@ -82,7 +82,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     answers_from(of_east.outbound(), "details", "us-west").await;
     answers_from(of_west.outbound(), "reviews", "us-east").await;
 
-    // Fenced for good: its old data does not open the door again, a new token with new keys does.
+    // Fenced permanently: its old data directory is refused, but a new token with new keys is accepted.
     east.ask(["cluster", "fence", "us-west", "--why", "again"]).await;
     west.crash().await;
     let token = east.join_token("us-west").await;
@@ -128,7 +128,7 @@ async fn a_cluster_is_drained_without_a_lost_request_and_leaves() {
     let load = Load::start(client.outbound(), "reviews", 80);
     load.reaches("us-west").await;
 
-    // Others' operators may not, the cluster's own and an administrator's may.
+    // Operators of other clusters may not drain it; its own and those of an administrator cluster may.
     let refused = eu.cli(["cluster", "drain", "us-west"]).await;
     let told = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(refused.status.code() == Some(1) && told.contains("may do this only to itself"), "{told}");

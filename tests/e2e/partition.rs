@@ -1,7 +1,7 @@
-//! The network between clusters: gone, one way only, come and gone, slow.
+//! Network faults between clusters: partitions, one-way partitions, flapping links and latency.
 //!
-//! Every gateway is reached over a link of its own. What is wrong with that link is wrong with what the others send to
-//! it and with its answers; what it sends itself goes over theirs.
+//! Every gateway is reached over a link of its own. A fault of that link affects the others' requests to the gateway
+//! and its responses; its own requests use the others' links.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,20 +17,21 @@ use crate::load::Load;
 use crate::registry::{agreed, mint};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifests};
 
-/// Until everything is as before, from when the network is.
+/// The longest time from the network's return to full recovery.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 /// Requests a second.
 const RATE: u32 = 100;
 /// Requests after which a change has had its effect.
 const SOME: usize = 100;
-/// How often a link comes and goes.
+/// The number of times that a link goes down and up.
 const FLAPS: usize = 3;
 /// From one continent to another, one way.
 const FAR: Shape = Shape { delay: Duration::from_millis(150), jitter: Duration::from_millis(10), bandwidth: None };
-/// How long a lost packet holds back what comes after it: until it is sent again, a round trip later (RFC 5681 §3.2). With the link's own round
-/// trip that is 600 ms of the 750 after which silence is taken for an end, on a machine that may be busy.
+/// The time for which a lost packet delays later data: until its retransmission, a round trip later (RFC 5681 §3.2).
+/// With the link's own round trip that is 600 ms of the 750 ms after which a silent peer counts as lost, on a machine
+/// that may be busy.
 const STALL: Duration = Duration::from_millis(300);
-/// How often one is lost, on one link or another: a hundredth of the requests meet it.
+/// The interval between packet losses on any link; 1% of the requests are affected.
 const STALL_EVERY: Duration = Duration::from_secs(1);
 /// Writes of each cluster over a slow network.
 const WRITES: usize = 5;
@@ -62,7 +63,7 @@ impl Network {
         Self { clusters, links, _addresses: addresses }
     }
 
-    /// Heals every link. Returns when.
+    /// Heals every link, and returns the time of that.
     async fn heal(&self) -> Instant {
         for link in &self.links {
             link.heal().await.expect("its address is free");
@@ -100,7 +101,7 @@ impl Network {
     }
 }
 
-/// Nobody is told: packets are swallowed.
+/// Packets are dropped silently.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_network_each_cluster_serves_itself_and_all_is_as_before_within_seconds_of_its_return() {
     let network = Network::start("").await;
@@ -155,7 +156,7 @@ async fn without_a_network_each_cluster_serves_itself_and_all_is_as_before_withi
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }
 
-/// The leader hears nobody, and is heard: in turn it is refused, out of earshot, and waits.
+/// The leader can send but not receive: connections to it are in turn refused, dropped and stalled.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_confirmed_is_lost_while_the_leaders_link_comes_and_goes() {
     let network = Network::start("").await;
@@ -197,7 +198,7 @@ async fn lose_packets(links: &[Link]) -> Infallible {
     unreachable!("there are links")
 }
 
-/// With the timing that is the default.
+/// Uses the default Raft timing.
 #[tokio::test(flavor = "multi_thread")]
 async fn continents_apart_the_leader_stays_and_every_write_and_call_succeeds_although_packets_are_lost() {
     let network = Network::start("raft: {voters: 3}").await;

@@ -48,7 +48,7 @@ async fn a_policy_in_a_file_decides_who_may_call_from_every_cluster() {
             "/",
             [200, 200, 200],
         ),
-        // A condition that is not supported allows nobody, and denies everybody.
+        // An unsupported condition matches no caller in ALLOW, and every caller in DENY.
         (policy("ALLOW", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
         (policy("DENY", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
     ] {

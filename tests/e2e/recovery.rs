@@ -1,4 +1,4 @@
-//! The drill of docs/backup.md for when most voters are lost and there is no backup: one that is left goes on alone.
+//! The drill of docs/backup.md for a lost quorum without a backup: a surviving voter continues alone.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     eu.sees("reviews", "us-west", 0).await;
     let known = west.revision().await;
 
-    // us-east's disk is gone, eu-central's registry too. What is left of a quorum is us-west.
+    // us-east loses its disk and eu-central its registry. us-west is the only voter left.
     east.crash().await;
     eu.crash().await;
     fs::remove_dir_all(east.path("data")).expect("there");
@@ -34,7 +34,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     west.process().terminate().expect("it runs");
     assert!(west.process().wait(SOON).await.success());
 
-    // It tells what it would do, and does it when told to.
+    // The command prints its plan, and carries it out only with `--force`.
     let (code, why, told) = recover(&west, "plan", &[]).await;
     assert_eq!(code, Some(1), "{why}");
     assert!(why.contains("nothing was done"), "{why}");
@@ -46,7 +46,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     others.sort_unstable();
     assert_eq!(others, ["eu-central/gw-1", "us-east/gw-1"]);
 
-    // It leads alone, and takes writes.
+    // us-west leads alone and accepts writes.
     west.start(None);
     west.ready().await;
     let token = west.join_token("us-east").await;
@@ -54,7 +54,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     let ca = west.ask(["ca", "status"]).await;
     assert_eq!(ca["roots"][0]["keepers"].as_array().map(Vec::len), Some(1), "{ca}");
 
-    // One that has its identity comes back with it; one that lost all joins anew.
+    // A gateway that kept its identity returns with it; one that lost everything joins again.
     eu.discard_registry().await;
     eu.start(None);
     eu.ready().await;
@@ -69,7 +69,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
 async fn a_voter_that_forgot_its_registry_takes_no_part_in_it_again() {
     let [east, west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     eu.crash().await;
-    // A copy of another gateway's disk is no registry of its own.
+    // A copy of another gateway's registry is refused.
     let own = eu.path("data/registry.redb");
     fs::rename(&own, eu.path("own.redb")).expect("there");
     fs::copy(west.path("data/registry.redb"), &own).expect("copied");
@@ -78,7 +78,7 @@ async fn a_voter_that_forgot_its_registry_takes_no_part_in_it_again() {
     assert!(eu.process().stderr().contains("is not the one that this gateway had"), "{}", eu.process().stderr());
     fs::remove_file(&own).expect("there");
 
-    // Nothing was restored: what it had acknowledged might be lost with its vote.
+    // The federation was not restored, so this voter's vote could lose entries that it had acknowledged.
     eu.discard_registry().await;
     eu.start(None);
     wait_until(SOON, "it to be told", async || eu.process().stderr().contains("join again with a new token")).await;
@@ -87,7 +87,7 @@ async fn a_voter_that_forgot_its_registry_takes_no_part_in_it_again() {
     let lags = |replica: &&Value| replica["member"]["cluster"] == "eu-central" && replica["lag_entries"] != 0;
     assert!(registry["replicas"].as_array().expect("a list").iter().any(|replica| lags(&replica)), "{registry}");
 
-    // So it comes back as another replica.
+    // The gateway therefore returns as a new replica.
     eu.crash().await;
     fs::remove_dir_all(eu.path("data")).expect("there");
     let token = east.join_token("eu-central").await;
@@ -116,7 +116,7 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
         eu.start(None);
         println!("{start}");
         reports(&eu, "was rolled back to an earlier state").await;
-        // It still serves traffic, and the others can write.
+        // The gateway still serves traffic, and the others can write.
         eu.ready().await;
         east.join_token("sa-east").await;
         eu.crash().await;
@@ -169,7 +169,7 @@ async fn an_only_voter_that_was_rolled_back_stops_writing() {
     reports(&east, "was rolled back to an earlier state").await;
     assert!(!east.cli(["token", "create", "--cluster", "ap-south", "--ttl", "1h"]).await.status.success());
 
-    // Only it can open the root's key: it continues with the old state, and the other gateway takes that over.
+    // Only us-east can open the root's key: it continues with the old state, and the other gateway adopts that.
     east.crash().await;
     let (code, why, _) = recover(&east, "recover", &["--force"]).await;
     assert_eq!(code, Some(0), "{why}");

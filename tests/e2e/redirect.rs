@@ -1,6 +1,6 @@
-//! Transparent redirection: an application that knows nothing, and packet filter rules before its sidecar.
+//! Transparent redirection: packet filter rules send an unmodified application's connections to its sidecar.
 //!
-//! Needs root, `ip`, `iptables`, `nft` and `setpriv`: a network namespace of the test's own, in which everything runs.
+//! Needs root, `ip`, `iptables`, `nft` and `setpriv`: everything runs in a network namespace of the test's own.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use isthmus_tests::skip;
 use crate::federation::{Cluster, host};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, TCP, manifests, sidecar};
 
-/// In a namespace nobody can be asked directly; each question is a process.
+/// A long deadline, because each query inside the namespace starts a process.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The users that the application and the sidecar run as. What a sidecar opens must not be redirected, or it would come back to it.
+/// The users that the application and the sidecar run as. The sidecar's own connections must not be redirected, or they
+/// would loop.
 const APPLICATION: &str = "65534";
 const SIDECAR: &str = "0";
 
-/// A namespace in which there can be rules and the application has a user of its own; or why there is none.
+/// Creates a namespace that supports packet filter rules and a separate application user, or returns why it cannot.
 fn namespace(name: &str) -> Result<Netns, String> {
     let netns = Netns::new(name)?;
     netns.run("iptables", &["-t", "nat", "-L", "-n"])?;
@@ -27,7 +28,7 @@ fn namespace(name: &str) -> Result<Netns, String> {
     Ok(netns)
 }
 
-/// Leads connections to `destinations`, except those of the user `sidecar`, to the sidecar.
+/// Redirects connections to `destinations`, except those of the user `sidecar`, to the sidecar.
 fn redirect(netns: &Netns, destinations: &str, sidecar: &str) {
     let args = ["proxy", "redirect", "--to", destinations, "--uid", sidecar];
     netns.run(crate::federation::BINARY, &args).expect("rules");
@@ -55,14 +56,14 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
     let args = ["--service", "reviews", "--cluster", east.name, "--listen", &http, "--tcp-echo", &tcp];
     let _app = east.spawn("app", ["sample-app"].into_iter().chain(args));
     let _beside_app = sidecar(&east, "reviews", app, "").await;
-    // REDIRECT leads to 127.0.0.1 for what leaves by the loopback.
+    // REDIRECT sends connections that leave by loopback to 127.0.0.1.
     let redirected = format!("outbound: \"127.0.0.1:{OUTBOUND}\"\ninbound: \"{client}:{INBOUND}\"\n");
     let beside_client = sidecar(&east, "productpage", client, &redirected).await;
     beside_client.wait_for_output(PATIENCE, "certified").await;
     redirect(&netns, &east.vip_range(), SIDECAR);
 
-    // A client that speaks plain HTTP to what DNS told. Its sidecar answers, with the client's identity: had
-    // the gateway listening on that address answered, the caller would be the gateway.
+    // A client sends plain HTTP to the address from DNS. Its sidecar handles the call with the client's identity; if
+    // the gateway listening on that address had, the caller would be the gateway.
     let services = || {
         let admin = format!("unix:{}", east.path("data/admin.sock").display());
         let listed = netns.run(crate::federation::BINARY, &["--admin", &admin, "-o", "json", "services"]).ok()?;
@@ -83,7 +84,7 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
     let script = format!("exec 3<>/dev/tcp/{vip}/{TCP}; read -t 10 line <&3; echo \"$line\"");
     assert_eq!(application(&netns, &script).expect("a greeting"), "hello from us-east/reviews\n");
 
-    // What is redirected without being the federation's goes where it was going.
+    // Redirected connections to addresses outside the federation pass through to their original destination.
     redirect(&netns, "127.1.2.3", SIDECAR);
     let elsewhere = ["sample-app", "--service", "other", "--cluster", "nowhere", "--listen", "127.1.2.3:80"];
     let inside = ["netns", "exec", netns.name(), crate::federation::BINARY];
@@ -94,7 +95,7 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
     })
     .await;
 
-    // Rules that catch the sidecar's own connections too cost these connections, not the sidecar.
+    // If the rules also catch the sidecar's own connections, those connections fail but the sidecar survives.
     redirect(&netns, "127.1.2.4", "1234");
     application(&netns, "exec 3<>/dev/tcp/127.1.2.4/80; cat <&3").expect("connected, then cut");
     beside_client.wait_for_output(PATIENCE, "redirected to itself").await;
@@ -103,7 +104,7 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
     assert!(answer.contains("nowhere"), "{answer}");
 }
 
-/// A client that has no sidecar and speaks in the clear to where the application listens.
+/// A client without a sidecar sends plaintext to the application's port.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_in_the_clear_is_let_in_only_where_the_workload_says_so() {
     let netns = match namespace("clear") {
@@ -116,7 +117,7 @@ async fn what_comes_in_the_clear_is_let_in_only_where_the_workload_says_so() {
     for (number, mode) in [(20, "permissive"), (21, "strict")] {
         let (service, app) = (format!("reviews-{mode}"), east.host(number));
         let manifests = manifests(&service, &[app], Mesh::Sidecar, Offer::Exported);
-        // Nobody says what its ports speak.
+        // The port names declare no protocol.
         east.write(
             &format!("{service}.yaml"),
             &manifests.replace("name: http", "name: a").replace("name: tcp", "name: b"),
@@ -124,7 +125,7 @@ async fn what_comes_in_the_clear_is_let_in_only_where_the_workload_says_so() {
         let (http, tcp) = (format!("{app}:{HTTP}"), format!("{app}:{TCP}"));
         let args = ["--service", &service, "--cluster", east.name, "--listen", &http, "--tcp-echo", &tcp];
         let _app = east.spawn(&format!("app-{mode}"), ["sample-app"].into_iter().chain(args));
-        // REDIRECT leads to 127.0.0.1 for what leaves by the loopback; others come to the workload's address.
+        // REDIRECT sends connections that leave by loopback to 127.0.0.1; others arrive at the workload's address.
         let inbound = u16::from(number) + INBOUND;
         let settings = format!("inbound: \"0.0.0.0:{inbound}\"\ninbound_mode: {mode}\n");
         let beside = sidecar(&east, &service, app, &settings).await;

@@ -1,5 +1,5 @@
-//! The registry's promises: nothing committed is lost, a minority's absence changes nothing, and without a
-//! quorum everything but agreement goes on.
+//! The registry's guarantees: nothing committed is lost, losing a minority changes nothing, and losing the quorum stops
+//! only writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifes
 const ROUNDS: usize = 2;
 /// The shortest life of a workload's certificate that can be configured.
 const CERTIFICATE_TTL: &str = "1m";
-/// Renewal is at two thirds of the life; by then, and the machine's slowness, it must have happened.
+/// Renewal is due at two thirds of the lifetime; this adds a margin for slow machines.
 const RENEWED_WITHIN: Duration = Duration::from_secs(55);
 
-/// What a gateway has agreed on: its tokens and the services that are offered.
+/// Returns a gateway's committed state: its tokens and the exported services.
 pub(crate) async fn agreed(cluster: &Cluster) -> (BTreeSet<String>, BTreeSet<String>) {
     let names =
         |list: &Value, key: &str| list.as_array().expect("a list").iter().map(|entry| text(&entry[key])).collect();
@@ -39,7 +39,7 @@ pub(crate) async fn mint(cluster: &Cluster) -> Option<String> {
     Some(id)
 }
 
-/// Tokens are the evidence: what an operator was told is agreed, and no file could bring it back.
+/// Tokens are the evidence: a token confirmed to an operator is committed, and no manifest could recreate it.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_moment() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
@@ -114,7 +114,7 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
     let gone = view["replicas"].as_array().expect("a list").iter().find(|one| one["member"]["cluster"] == "eu-central");
     assert!(gone.is_some_and(|gone| gone["lag_entries"].as_u64() > Some(0)), "{view}");
 
-    // Two down: no agreement, and that is told with its age.
+    // Two down: there is no quorum, which is reported with its duration.
     west.crash().await;
     let stale = async || {
         let status = east.status().await;
@@ -132,7 +132,7 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
     assert_eq!(refused.status.code(), Some(1), "{told}");
     assert!(told.contains("no leader is known") && told.contains("a majority of gateways"), "{told}");
 
-    // Traffic, names and the sidecars' certificates do not need it.
+    // Traffic, DNS and the sidecars' certificates need no quorum.
     for service in ["reviews", "details", "ratings"] {
         assert_eq!(east.dig(&host(service), RecordType::A).await.addresses().len(), 1, "{service}");
     }
@@ -140,7 +140,7 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
     let error = call(client.outbound(), "details").await.expect_err("its only cluster is down");
     assert!(error.starts_with("50"), "{error}");
 
-    // A change made meanwhile is agreed when there is a quorum again.
+    // A change made meanwhile is committed when the quorum returns.
     east.write("ledger.yaml", &manifests("ledger", &[east.host(26)], Mesh::None, Offer::Exported));
     west.start(None);
     eu.start(None);
@@ -154,14 +154,14 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
     answers_from(client.outbound(), "details", "us-west").await;
 }
 
-/// It had been the leader: it takes the lead up again and goes on sending heartbeats, with nobody behind it.
+/// A restarted leader resumes its leadership and sends heartbeats, although it has no followers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_comes_back_alone_shows_all_that_was_agreed_and_claims_no_quorum() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
     let leader = text(&clusters[0].status().await["registry"]["leader"]["cluster"]);
     clusters.sort_by_key(|cluster| cluster.name != leader);
     let [leader, follower, other] = &mut clusters;
-    // Told to the operator an instant before everything dies.
+    // A write that is confirmed to the operator just before all gateways die.
     let token = text(&leader.token("--workload", "shop/reviews", "1h").await["id"]);
     tokio::join!(leader.crash(), follower.crash(), other.crash());
     leader.start(None);
@@ -188,7 +188,7 @@ async fn a_gateway_that_restarts_or_is_gone_does_not_disturb_traffic_between_sid
     };
     attached(1.0).await;
 
-    // Crashed and away for a while; frozen; told to end.
+    // The gateway crashes and stays down for a while, then is frozen, then is terminated.
     east.crash().await;
     attached(0.0).await;
     load.goes_on(60).await;
@@ -225,7 +225,7 @@ async fn certificates_are_renewed_under_traffic_before_they_expire() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs_f64();
     assert!(first > now && first <= now + 61.0, "a minute at most: {first} at {now}");
     wait_until(RENEWED_WITHIN, "the certificate to be renewed", async || certified_until().await > first).await;
-    // The session was made with the first certificate; it has to be followed by another unnoticed.
+    // The session was opened with the first certificate; a new one must replace it without a failed call.
     let past_first = async || {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
         now.as_secs_f64() > first + 2.0

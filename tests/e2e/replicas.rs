@@ -1,4 +1,4 @@
-//! Gateways that stop in order, and several of one cluster.
+//! Graceful shutdown of gateways, and clusters with several gateways.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::federation::{Cluster, SOON, host, metric, port, settled, start};
 use crate::load::Load;
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, answers_from};
 
-/// How long a gateway may take to stop that has nothing to wait for, the lead of the registry handed over.
+/// The longest that an idle gateway may take to stop, including the transfer of the registry's leadership.
 const STOPS_WITHIN: Duration = Duration::from_secs(8);
 
 /// A second gateway of a cluster.
@@ -24,7 +24,7 @@ async fn second(first: &Cluster, clusters: usize) -> Cluster {
     second
 }
 
-/// Stops a gateway in order and starts it again.
+/// Stops a gateway gracefully and starts it again.
 async fn restart(gateway: &mut Cluster) {
     let began = Instant::now();
     gateway.process().terminate().expect("it runs");
@@ -51,7 +51,7 @@ async fn a_rolling_restart_of_every_gateway_loses_no_request() {
     let loads = ["reviews", "ratings"].map(|service| Load::start(client.outbound(), service, 64));
     for gateway in west.iter_mut().chain(&mut east) {
         restart(gateway).await;
-        // Everyone sees that it is back before the next one goes.
+        // Wait until all see the gateway again before restarting the next one.
         settled(gateway, 2).await;
         for load in &loads {
             load.goes_on(64).await;
@@ -73,7 +73,7 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
     let mut lines = BufReader::new(tunnel.expect("a tunnel")).lines();
     lines.next_line().await.expect("it is open").expect("a greeting");
 
-    // It takes nothing new, and the tunnel goes on for longer than anything else would keep the gateway.
+    // The gateway accepts no new connections, and the tunnel outlasts anything else that could delay the shutdown.
     west.process().terminate().expect("it runs");
     let closed = async || TcpStream::connect(west.at(port::EAST_WEST)).await.is_err();
     wait_until(SOON, "the gateway to take nothing new", closed).await;
@@ -87,7 +87,7 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
     let ends = timeout(Duration::from_millis(100), ends).await;
     assert!(ends.is_err(), "it waits");
 
-    // It ends with the tunnel.
+    // The gateway exits when the tunnel closes.
     drop(lines);
     let began = Instant::now();
     let status = west.process().wait(SOON).await;
@@ -101,10 +101,10 @@ async fn one_gateway_speaks_for_its_cluster_and_another_when_it_is_gone() {
     let second = second(&first, 3).await;
     let _reviews = Workload::exported(&first, "reviews", 20).await;
     west.sees("reviews", "us-east", 1).await;
-    // It is configured with the first gateway alone, which tells it of the second.
+    // The sidecar is configured with the first gateway only, and learns of the second from it.
     let client = Client::run(&first, "productpage", 30).await;
     let revision = west.revision().await;
-    // The first is gone. What changes now is told by the second.
+    // With the first gateway down, the second publishes changes.
     first.crash().await;
     let _details = Workload::exported(&second, "details", 21).await;
     west.sees("details", "us-east", 1).await;
@@ -112,7 +112,7 @@ async fn one_gateway_speaks_for_its_cluster_and_another_when_it_is_gone() {
     let attached = async || metric(client.status(), "isthmus_agent_attached", "").await == Some(1.0);
     wait_until(SOON, "the sidecar to be attached to the second", attached).await;
     assert!(client.log().contains(&format!("gateway={}", second.at(port::CONTROL))), "{}", client.log());
-    // It is back, and has nothing to take back.
+    // The first gateway returns and has nothing to revert.
     let after = west.revision().await;
     first.start(None);
     first.ready().await;

@@ -1,4 +1,4 @@
-//! Where the root's key is: offline with an operator, or an operator's own.
+//! Root keys outside the registry: an offline root, and an operator's own CA.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,16 +11,16 @@ use serde_json::Value;
 use crate::federation::{Cluster, DOMAIN, SOON, metric, port, settled, text};
 use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, told};
 
-/// Far more than what a certificate that is due at once has, and far less than what `csr sign` gives.
+/// Far longer than the lifetime of a certificate that is due at once, and far shorter than one from `csr sign`.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// Nobody but the owner can get at a file, or at what it is in.
+/// Asserts that only the owner can access a file or its directory.
 fn assert_private(path: &Path) {
     let mode = fs::metadata(path).expect("it is there").permissions().mode();
     assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
 }
 
-/// Every key below a directory. None is readable by others.
+/// Asserts that no key below a directory is readable by others.
 fn assert_keys_private(directory: &Path, at_least: usize) {
     let mut waiting = vec![directory.to_owned()];
     let mut keys = 0;
@@ -77,12 +77,12 @@ async fn founded_from_files(vault: &Vault) -> Cluster {
     assert!(early.stderr().contains("isthmus init --signed"), "{}", early.stderr());
     refused(east.directory(), &["init", "--config", "gateway.yaml"], "waits for its root").await;
 
-    // The operator has to say yes.
+    // The operator has to confirm.
     fs::copy(east.path("requests.json"), vault.path().join("requests.json")).expect("carried in");
     refused(vault.path(), &SIGN[..8], "nothing was signed").await;
     assert!(!vault.path().join("signed.json").exists());
 
-    // Asking again is the same request, and what was changed on the way is refused.
+    // Repeating the command gives the same request, and a file that was altered in transit is refused.
     done(east.directory(), &INIT_OFFLINE).await;
     vault.sign(&east).await;
     tamper(&east);
@@ -129,7 +129,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     })
     .await;
 
-    // A second cluster joins, and waits until it is signed for.
+    // A second cluster joins, and waits until its request is signed.
     let token = east.join_token("us-west").await;
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&token));
@@ -140,7 +140,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     assert!(asked[0]["certificates_end"].is_null(), "{asked:?}");
     assert!(ca(&east, &["pending", "--export", "requests.json"]).await.status.success());
 
-    // What others signed is nothing here, and the vault signs nothing for others.
+    // Certificates from another root are refused, and the vault signs no requests for another root.
     let stranger = Vault::new(DOMAIN).await;
     stranger.sign_shortly(&east);
     import_refused(&east, "by another root").await;
@@ -164,7 +164,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     assert_keys_private(&west.path("data"), 3);
 }
 
-/// Makes CA certificates with `openssl` in a directory. `Ok(false)` where there is none.
+/// Whether `openssl` runs in the directory.
 async fn has_openssl(directory: &Path) -> bool {
     let mut version = tokio::process::Command::new("openssl");
     version.current_dir(directory).arg("version").output().await.is_ok_and(|output| output.status.success())
@@ -177,12 +177,12 @@ async fn openssl(directory: &Path, line: &str) {
 }
 
 const CA: &str = "-addext basicConstraints=critical,CA:TRUE,pathlen:1 -addext keyUsage=critical,keyCertSign";
-/// What `openssl ca` needs to write a certificate with dates of one's choice.
+/// The configuration that `openssl ca` needs to write a certificate with chosen dates.
 const OPENSSL_CA: &str = "[ca]\ndefault_ca=d\n[d]\ndatabase=index.txt\nnew_certs_dir=.\nrand_serial=yes\n\
     default_md=sha256\npolicy=p\nx509_extensions=e\n[p]\ncommonName=supplied\n\
     [e]\nbasicConstraints=critical,CA:TRUE\nkeyUsage=critical,keyCertSign\n";
 
-/// An intermediate CA (`own`) that a root (`top`) signed, and every kind of certificate that must not be one's root.
+/// Creates an intermediate CA (`own`) signed by a root (`top`), and every kind of certificate that is unfit as a root.
 async fn make_authorities(directory: &Path) {
     for name in ["top", "own"] {
         openssl(directory, &format!("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out {name}.key")).await;
@@ -246,7 +246,7 @@ async fn an_operators_own_authority_founds_and_an_unfit_one_is_refused_with_the_
     done(&directory, &own).await;
     let other = ["init", "--config", "gateway.yaml", "--root-cert", "top.crt", "--root-key", "top.key"];
     refused(&directory, &other, "under another root already").await;
-    // It is sealed: the files are not needed any more, and no copy of the key is anywhere.
+    // The key is sealed: the files are not needed any more, and no plaintext copy exists.
     let key = fs::read_to_string(directory.join("own.key")).expect("there");
     let secret = key.lines().nth(1).expect("a line of base64").to_owned();
     for name in ["own.key", "own.crt", "sec1.key", "open.key"] {

@@ -1,4 +1,4 @@
-//! A change of root: under load, with its leader killed in every phase, and with a cluster that is not there.
+//! Root rotation: under load, with the leader killed in every phase, and with an unreachable cluster.
 
 use std::fs;
 
@@ -52,7 +52,7 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
         let report = load.stop().await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
     }
-    // The connections between them were cut when the old root went, and were made anew before anyone counted as lost.
+    // Their connections were closed when the old root was removed, and reopened before either peer counted as lost.
     for (cluster, peer) in [(&mut east, "us-west"), (&mut west, "us-east")] {
         let log = cluster.process().stderr();
         let cut = format!("its peer is no longer trusted peer=spiffe://{peer}.{DOMAIN}/gateway/gw-1");
@@ -60,7 +60,7 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
         assert!(!log.contains("a gateway is down"), "{log}");
     }
 
-    // Who comes now knows nothing of the old root.
+    // A cluster that joins afterwards never sees the old root.
     let mut eu = Cluster::new("eu-central", "");
     let token = east.join_token(eu.name).await;
     eu.start(Some(&token));
@@ -70,7 +70,7 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
     answers_from(newcomer.outbound(), "reviews", "us-west").await;
 }
 
-/// `isthmus ca rotate` beside the test.
+/// Starts `isthmus ca rotate` in the background.
 fn rotate(cluster: &Cluster) -> Process {
     cluster.spawn("rotate", ["--admin", "unix:data/admin.sock", "ca", "rotate"])
 }
@@ -138,7 +138,7 @@ async fn a_cluster_that_is_not_there_blocks_a_rotation_by_name_until_it_is_fence
     answers_from(client.outbound(), "reviews", "us-west").await;
 }
 
-/// Waits until every cluster's requests are with the root, whose key is offline.
+/// Waits until every cluster's signing request is pending for the offline root.
 async fn unsigned(cluster: &Cluster) {
     wait_until(SOON, "every cluster to wait for the root", async || {
         let Some(ca) = cluster.admin("/v1/ca").await else { return false };
@@ -159,7 +159,7 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     let vault = Vault::new(DOMAIN).await;
     fs::copy(vault.path().join("root/root.crt"), east.path("root.crt")).expect("carried");
 
-    // Its key is not at hand: what was begun is told, blocks nothing, and can be given up.
+    // Without the root's key, the pending rotation is reported, blocks nothing, and can be aborted.
     let offline = ["rotate", "--root", "offline", "--root-cert", "root.crt", "--wait", "14s"];
     let waited = ca(&east, &[&offline[..], &["--fence", "us-west"]].concat()).await;
     assert_eq!(waited.status.code(), Some(1));
@@ -187,7 +187,7 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     );
     has_only(&west, &text(&status["roots"][0]["key"])).await;
 
-    // What is kept offline stays so unless the operator says where the next one is.
+    // With an offline root, the operator must say where the next root's key is kept.
     let unsaid = ca(&east, &["rotate"]).await;
     assert!(told(&unsaid).contains("--root offline --root-cert FILE"), "{}", told(&unsaid));
     let own = Vault::new(DOMAIN).await;

@@ -9,10 +9,11 @@ use isthmus_tests::harness::{http, wait_until};
 use crate::federation::{SOON, host, port, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
-/// Requests in a row that show where they go: that none of them is the fifth is one case in a million.
+/// Consecutive requests that show the routing: the chance that all miss a backend with a 20% share is about one in a
+/// million.
 const SOME: usize = 60;
 
-/// The manifest as the operator reads it.
+/// Returns the example manifest from docs/routing.md.
 fn documented() -> &'static str {
     let text = include_str!("../../docs/routing.md");
     text.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("it has a manifest")
@@ -26,7 +27,7 @@ async fn asked(proxy: SocketAddr, path: &str) -> String {
     story["service"].as_str().map_or_else(|| response.status.to_string(), str::to_owned)
 }
 
-/// All that answer some calls.
+/// Returns the set of services that answer a series of calls.
 async fn several(proxy: std::net::SocketAddr) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for _ in 0..SOME {
@@ -53,7 +54,7 @@ async fn a_route_in_a_file_moves_calls_and_goes_with_it() {
         wait_until(SOON, "the route", async || asked(way, "/next/").await == "reviews-next").await;
         assert_eq!(several(way).await, BTreeSet::from(["reviews".to_owned(), "reviews-next".to_owned()]));
     }
-    // Who calls from the other cluster is that one's affair.
+    // Calls from the other cluster follow that cluster's routes.
     let far = several(west.at(port::EGRESS)).await;
     assert_eq!(far, BTreeSet::from(["reviews".to_owned()]));
     east.remove("route.yaml");
@@ -86,7 +87,7 @@ async fn passes(proxy: SocketAddr, unit: &str) -> Option<bool> {
     (response.field("x-unit") == Some(unit)).then_some(true)
 }
 
-/// How many calls pass, one after each `pause`, until some in a row do not.
+/// Returns the number of calls that pass, one per `pause`, until several in a row are refused.
 async fn until_refused(proxy: SocketAddr, unit: &str, pause: Duration) -> usize {
     let (mut passed, mut refused) = (0, 0);
     while refused < 20 {
@@ -100,7 +101,8 @@ async fn until_refused(proxy: SocketAddr, unit: &str, pause: Duration) -> usize 
     passed
 }
 
-/// How many calls pass in each second, without the first ones. Seconds are those of the clock, as limits have them.
+/// Returns the calls that pass per second, after a warm-up. Seconds are aligned to the clock, as the limits' windows
+/// are.
 async fn rate(proxy: SocketAddr, unit: &str) -> usize {
     const SKIPPED: u64 = 3;
     const COUNTED: u64 = 3;
@@ -122,16 +124,16 @@ async fn a_global_limit_counts_the_calls_of_all_clusters() {
     let clients = [Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await];
     let [in_east, in_west] = clients.each_ref().map(Client::outbound);
 
-    // What one cluster has used is gone for the other.
+    // Quota that one cluster has used is unavailable to the other.
     for cluster in [&east, &west] {
         cluster.write("limit.yaml", &limited(300, "Day"));
     }
     let first = until_refused(in_east, "Day", Duration::ZERO).await;
-    // It hears of it within half a second.
+    // The other cluster learns of the usage within half a second.
     let second = until_refused(in_west, "Day", Duration::from_millis(50)).await;
     assert!((295..=300).contains(&first) && second <= 40, "{first} and {second}");
 
-    // Both get a part of what comes anew, also when the registry has no quorum: us-east has its only voter.
+    // Both get a share of each new window, even when the registry has no quorum: us-east has its only voter.
     for cluster in [&east, &west] {
         cluster.write("limit.yaml", &limited(100, "Second"));
     }

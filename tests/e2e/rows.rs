@@ -1,5 +1,6 @@
-//! What hostile and broken peers send, on the listeners that only the real processes have: the ports and sockets for operators and
-//! scrapers, and those that speak gRPC. Where requests go on to an application, the same is replayed by `proxy/tests`.
+//! Hostile and malformed input on the listeners that only the real processes have: the ports and sockets for operators
+//! and scrapers, and the gRPC services. `proxy/tests` replays the same input on listeners that forward to an
+//! application.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -29,25 +30,26 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::federation::{Cluster, DOMAIN, SOON, federate, metric, port, resident};
 use crate::workload::Client;
 
-/// A connection that is refused is closed by then: small servers wait five to ten seconds for what does not come.
+/// The deadline for closing a refused connection: small servers wait five to ten seconds for missing input.
 const CLOSED_WITHIN: Duration = Duration::from_secs(15);
-/// How soon somebody new is answered beside those who say nothing: long before they are given up.
+/// The deadline for answering a new client beside silent connections; far below their timeout.
 const PROMPT: Duration = Duration::from_secs(3);
-/// Connections that say nothing: several times what a small server has at once.
+/// The number of silent connections: several times a small server's connection limit.
 const SILENT: usize = 300;
-/// How much a process may grow by what is announced, or by a flood.
+/// The most that a process may grow because of announced lengths or a flood.
 const GROWTH_MAX: u64 = 24 << 20;
-/// RESOURCE_EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED and INTERNAL: too much, packed in a way that is not spoken, and no message.
+/// RESOURCE_EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED and INTERNAL: too large, unsupported compression, and a malformed
+/// message.
 const REFUSED: [&str; 4] = ["8", "11", "12", "13"];
-/// How long a flood that need not end goes on.
+/// The duration of a flood that the server need not end.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// Where a listener is.
+/// A listener's address.
 #[derive(Clone)]
 enum At {
     Port(SocketAddr),
     Socket(PathBuf),
-    /// With what TLS shows, and whom it asks for.
+    /// A TLS address, with the client's identity and the server name.
     Tls(SocketAddr, LiveIdentity, String),
 }
 
@@ -70,7 +72,7 @@ impl At {
 struct Small {
     what: &'static str,
     at: At,
-    /// How it is called, and what it answers with 200.
+    /// The listener's host name, and a path that it answers with 200.
     host: &'static str,
     path: &'static str,
     pid: u32,
@@ -90,7 +92,7 @@ impl Small {
         timeout(PROMPT, asked).await.is_ok_and(|served| served == Some(true))
     }
 
-    /// What it says to these bytes until it closes the connection.
+    /// Sends the bytes and returns the response, up to the end of the connection.
     async fn hears(&self, bytes: &[u8], what: &str) -> String {
         let (mut read, mut write) = tokio::io::split(self.at.open().await);
         let mut answer = Vec::new();
@@ -110,13 +112,13 @@ impl Small {
             assert!(answer.matches("HTTP/1.1 ").count() <= 1 && !answer.contains(HIDDEN), "{told}");
             let status = answer.split(' ').nth(1).unwrap_or_default();
             let refused = matches!(status, "400" | "414" | "431") || (answer.is_empty() && bytes.len() > 16 << 10);
-            // A body that nobody reads need not be refused, if nothing is taken from behind it.
+            // An unread body need not be refused, as long as no further request is read after it.
             assert!(refused || !matches!(safe, Safe::Refused), "{told}");
         }
         assert!(self.is_served().await, "{}", self.what);
     }
 
-    /// Those who say nothing keep nobody out.
+    /// Checks that silent connections do not lock out new clients.
     async fn crowded(&self) {
         let (mut silent, most) = peak(self.pid, async {
             let mut silent = Vec::new();
@@ -128,7 +130,7 @@ impl Small {
         })
         .await;
         println!("{}: {} MiB with {SILENT} who say nothing", self.what, most >> 20);
-        // The oldest have made room, long before their time was over.
+        // The oldest connections were evicted, long before their timeout.
         let oldest = timeout(PROMPT, silent[0].read_u8()).await;
         assert!(oldest.is_ok_and(|read| read.is_err()), "{}: all of them have a place", self.what);
     }
@@ -143,7 +145,7 @@ struct Grpc {
 }
 
 impl Grpc {
-    /// What a call with that message is told, in the header or after it.
+    /// Makes a call with that message, and returns the response's headers and trailers.
     async fn call(&self, path: &str, message: &grpc::Message) -> Result<HeaderMap, hyper::Error> {
         let io = TokioIo::new(self.at.open().await);
         let (mut send, connection) = client::handshake(TokioExecutor::new(), io).await?;
@@ -161,7 +163,7 @@ impl Grpc {
         Ok(told)
     }
 
-    /// Row 8: none is taken, and each is told so.
+    /// Row 8: every message is refused with a gRPC status.
     async fn announced_too_much(&self) {
         for path in self.calls {
             for message in &grpc::MESSAGES {
@@ -199,7 +201,7 @@ impl Grpc {
                 }
                 let sending = async { while peer.send(&frames).await {} };
                 let _ = timeout(LASTS, sending).await;
-                // Also while it is there.
+                // The listener also answers during the flood.
                 assert!(self.is_alive().await, "{what} at {}", self.what);
                 Outcome::Silence
             };
@@ -216,7 +218,7 @@ impl Grpc {
         }
     }
 
-    /// Whether somebody new is answered.
+    /// Whether a new client is answered.
     async fn is_alive(&self) -> bool {
         let mut peer = Peer::open(self.at.open().await).await;
         peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &request("POST", "/nobody", "gateway"))).await;
@@ -228,7 +230,7 @@ fn own_uid() -> u32 {
     rustix::process::getuid().as_raw()
 }
 
-/// One cluster with everything that listens, as `us-east.sock` and `workload.sock` too.
+/// Starts one cluster with every listener, including `us-east.sock` and `workload.sock`.
 async fn cluster() -> (Cluster, Client) {
     let socket = format!("control_socket:\n  path: us-east.sock\n  workloads:\n    {}: shop/productpage\n", own_uid());
     let mut clusters = [Cluster::new("us-east", &format!("found: true\n{socket}"))];
@@ -256,7 +258,7 @@ async fn hostile_requests_to_operators_and_scrapers_ports_are_refused() {
         small.replay().await;
         small.crowded().await;
     }
-    // Row 4: the admin port is for who calls it by its address; the others have one thing to tell to everybody.
+    // Row 4: the admin port requires its own address as the host; the other ports serve the same content to any host.
     for host in ["evil.example", "localhost, localhost", "localhost@evil.example"] {
         let answer = plain::get_as(east.at(port::ADMIN), host, "/v1/status").await.expect("an answer");
         assert_eq!(answer.status, 403, "{host}");
@@ -264,10 +266,10 @@ async fn hostile_requests_to_operators_and_scrapers_ports_are_refused() {
     assert!(east.status().await["registry"].is_object() && client.is_ready().await);
 }
 
-/// What a gateway of us-east is asked for by name.
+/// The server name of a gateway of us-east.
 const OWN_SNI: &str = "gateway.us-east.acme.mesh";
 
-/// Trusts the cluster's federation, and has nothing to show.
+/// Returns an identity that trusts the cluster's federation and has no certificate.
 fn newcomer(cluster: &Cluster) -> LiveIdentity {
     let data = DataDir::open(&cluster.path("data")).expect("the gateway's");
     let roots = data.read_node().expect("readable").expect("a member's").roots().expect("they decode");
@@ -276,7 +278,7 @@ fn newcomer(cluster: &Cluster) -> LiveIdentity {
     identity
 }
 
-/// A member that has gone bad.
+/// Returns the identity of a compromised member.
 fn member(cluster: &Cluster) -> LiveIdentity {
     let identity = newcomer(cluster);
     let credentials = GatewayCredentials::load(&cluster.path("data/identity")).expect("a member's");
@@ -291,7 +293,8 @@ async fn a_member_that_reads_nothing_keeps_no_place() {
     let before = open().await.expect("an answer");
     let at = At::Tls(east.at(port::EAST_WEST), member(&east), OWN_SNI.to_owned());
     let mut peer = Peer::open(at.open().await).await;
-    // It makes a call that it may make, so that it may stay; then it asks for answers and does not take them.
+    // The member makes a permitted call, so that its connection may stay; then it requests responses and does not read
+    // them.
     let call = [request("POST", grpc::GATEWAYS[1], "gateway"), field("content-type", b"application/grpc")].concat();
     peer.send(&frame(HEADERS, END_HEADERS, 1, &call)).await;
     peer.send(&frame(DATA, END_STREAM, 1, &[0; 5])).await;

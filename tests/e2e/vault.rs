@@ -1,4 +1,4 @@
-//! Files that go to a machine with a root's key and come back, and the commands at both ends.
+//! Files exchanged with the offline machine that has a root's key, and the commands at both ends.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,8 @@ use tempfile::TempDir;
 
 use crate::federation::{BINARY, Cluster};
 
-/// A certificate of this life is due for renewal as soon as it is signed: it begins five minutes before.
+/// A certificate with this lifetime is due for renewal as soon as it is signed, because it is backdated by five
+/// minutes.
 const DUE_AT_ONCE: Duration = Duration::from_secs(140);
 /// Runs a program to its end. Nothing is on its standard input.
 pub(crate) async fn run(directory: &Path, program: &str, args: &[&str]) -> Output {
@@ -55,14 +56,14 @@ impl Vault {
         self.0.path()
     }
 
-    /// Carries the requests in, and what was signed out.
+    /// Copies the requests in, signs them, and copies the certificates out.
     pub(crate) async fn sign(&self, cluster: &Cluster) {
         fs::copy(cluster.path("requests.json"), self.path().join("requests.json")).expect("carried in");
         done(self.path(), &SIGN).await;
         fs::copy(self.path().join("signed.json"), cluster.path("signed.json")).expect("carried out");
     }
 
-    /// The same, but for a life that is over soon.
+    /// Like `sign`, but with a short lifetime.
     pub(crate) fn sign_shortly(&self, cluster: &Cluster) {
         let requests = fs::read(cluster.path("requests.json")).expect("there");
         let requests = RequestsFile::parse(&requests).expect("requests");

@@ -29,7 +29,7 @@ fn rules(http: &str) -> String {
     )
 }
 
-/// Where a rule sends requests.
+/// Returns a rule's weighted destination.
 fn to(subset: &str, weight: u32) -> String {
     format!("{{destination: {{host: reviews, subset: {subset}}}, weight: {weight}}}")
 }
@@ -53,7 +53,7 @@ fn reviews(cluster: &Cluster, instances: &[Instance]) -> String {
     [service.to_owned(), export.to_owned()].into_iter().chain(slices).collect::<Vec<_>>().join("---\n")
 }
 
-/// How often each version answers, and each status other than 200.
+/// Counts the responses by version, and by status if that is not 200.
 async fn answers(proxy: SocketAddr, path: &str, calls: usize) -> BTreeMap<String, usize> {
     let mut answers = BTreeMap::new();
     for _ in 0..calls {
@@ -66,7 +66,7 @@ async fn answers(proxy: SocketAddr, path: &str, calls: usize) -> BTreeMap<String
     answers
 }
 
-/// Waits until all of some answers are `expected`.
+/// Waits until every response in a series is `expected`.
 async fn only(proxy: SocketAddr, path: &str, expected: &str) {
     wait_until(SOON, &format!("only {expected}"), async || {
         answers(proxy, path, 20).await.into_keys().collect::<Vec<_>>() == [expected]
@@ -89,7 +89,7 @@ async fn a_virtual_service_splits_calls_between_subsets() {
     let split = format!("{{route: [{}, {}]}}", to("v1", 90), to("v2", 10));
     east.write("rules.yaml", &format!("{}---\n{SUBSETS}", rules(&split)));
     for way in [client.outbound(), east.at(port::EGRESS)] {
-        // One in ten: of 100 calls of a service with two equal instances, this few are not by chance.
+        // The rule sends one call in ten; an even split between two instances would not give so few of 100 by chance.
         wait_until(SOON, "the rule", async || {
             answers(way, "/", 100).await.get("reviews-v2").is_some_and(|few| *few < 30)
         })
@@ -100,7 +100,7 @@ async fn a_virtual_service_splits_calls_between_subsets() {
         assert!((62..=138).contains(&few) && answers["reviews-v1"] + few == 1_000, "{answers:?}");
     }
 
-    // The first rule that matches holds, although the second one is more special.
+    // The first matching rule applies, although the second is more specific.
     let first = format!("{{match: [{{uri: {{prefix: /n}}}}], route: [{}]}}", to("v2", 1));
     let second = format!("{{match: [{{uri: {{exact: /new}}}}], route: [{}]}}", to("v1", 1));
     let abort = "{match: [{uri: {prefix: /broken}}], fault: {abort: {httpStatus: 555, percentage: {value: 100}}}}";

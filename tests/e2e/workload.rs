@@ -1,4 +1,4 @@
-//! Workloads: an application process, a sidecar process beside it, and the manifests that tell of them.
+//! Workloads: an application process, its sidecar process, and the manifests that describe them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -11,32 +11,32 @@ use tokio::net::TcpStream;
 
 use crate::federation::{Cluster, DOMAIN, SOON, host, is_ok, port, text};
 
-/// Where every application serves HTTP.
+/// Every application's HTTP port.
 pub(crate) const HTTP: u16 = 9080;
-/// Where every application serves lines over TCP: it greets first.
+/// Every application's port for lines over TCP; the server greets first.
 pub(crate) const TCP: u16 = 7000;
 /// A sidecar's forward proxy.
 pub(crate) const OUTBOUND: u16 = 15_001;
-/// Where a sidecar takes sessions.
+/// A sidecar's port for inbound sessions.
 pub(crate) const INBOUND: u16 = 15_006;
-/// Where a sidecar tells how it is.
+/// A sidecar's status port.
 const SIDECAR_STATUS: u16 = 15_020;
 
-/// What stands beside the application.
+/// The proxy beside the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mesh {
     /// A sidecar.
     Sidecar,
-    /// Nothing: the gateway stands in.
+    /// No sidecar: the gateway stands in.
     None,
 }
 
-/// Who may call it.
+/// The clusters that may call the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Offer {
     /// The federation.
     Exported,
-    /// The own cluster.
+    /// Only the service's own cluster.
     Private,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// Starts application and sidecar, and tells the cluster of them.
+    /// Starts the application and its sidecar, and writes their manifests.
     pub(crate) async fn run(cluster: &Cluster, service: &'static str, number: u8, mesh: Mesh, offer: Offer) -> Self {
         let ip = cluster.host(number);
         cluster.write(&format!("{service}.yaml"), &manifests(service, &[ip], mesh, offer));
@@ -87,7 +87,7 @@ impl Workload {
     }
 }
 
-/// A client that is nobody's instance: its sidecar alone.
+/// A client that is not an instance of any service: only a sidecar.
 pub(crate) struct Client {
     name: &'static str,
     sidecar: Process,
@@ -95,36 +95,36 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Starts it.
+    /// Starts the sidecar.
     pub(crate) async fn run(cluster: &Cluster, name: &'static str, number: u8) -> Self {
         Self::run_with(cluster, name, number, "").await
     }
 
-    /// The same; `extra` goes into its configuration.
+    /// Like `run`; `extra` goes into the sidecar's configuration.
     pub(crate) async fn run_with(cluster: &Cluster, name: &'static str, number: u8, extra: &str) -> Self {
         let ip = cluster.host(number);
         Self { name, sidecar: sidecar(cluster, name, ip, extra).await, ip }
     }
 
-    /// Starts it with that token, without waiting for it.
+    /// Starts the sidecar with that token, without waiting for it.
     pub(crate) fn by_token(cluster: &Cluster, token: &str, name: &'static str, number: u8) -> Self {
         let (ip, control) = (cluster.host(number), cluster.at(port::CONTROL));
         configure(cluster, name, ip, &format!("token: {token}\ngateways: [\"{control}\"]\n"));
         Self { name, sidecar: spawn_sidecar(cluster, name), ip }
     }
 
-    /// Stops it as an operator does.
+    /// Stops the sidecar gracefully.
     pub(crate) async fn stop(&mut self) {
         self.sidecar.terminate().expect("it ran");
         self.sidecar.wait(SOON).await;
     }
 
-    /// Starts it again after that.
+    /// Starts the stopped sidecar again.
     pub(crate) fn start(&mut self, cluster: &Cluster) {
         self.sidecar = spawn_sidecar(cluster, self.name);
     }
 
-    /// Starts it with the gateway's control socket for the token, without waiting for it.
+    /// Starts the sidecar with the gateway's control socket instead of a token, without waiting for it.
     pub(crate) fn of_own_user(cluster: &Cluster, socket: &str, name: &'static str, number: u8) -> Self {
         let ip = cluster.host(number);
         let socket = cluster.path(socket);
@@ -145,12 +145,12 @@ impl Client {
         is_ok(self.status()).await
     }
 
-    /// Its process.
+    /// The sidecar's process id.
     pub(crate) fn pid(&self) -> u32 {
         self.sidecar.pid().expect("it runs")
     }
 
-    /// What it wrote to standard output: its access log.
+    /// The sidecar's standard output: its access log.
     pub(crate) fn output(&self) -> String {
         self.sidecar.stdout()
     }
@@ -165,7 +165,7 @@ impl Client {
         self.sidecar.pause().expect("it runs");
     }
 
-    /// What it logged.
+    /// The sidecar's log, from standard error.
     pub(crate) fn log(&self) -> String {
         self.sidecar.stderr()
     }
@@ -240,7 +240,7 @@ pub(crate) async fn sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr, ext
     start_sidecar(cluster, workload, ip).await
 }
 
-/// Writes a sidecar's configuration, which is `some` and what all have.
+/// Writes a sidecar's configuration: `some` plus the common settings.
 fn configure(cluster: &Cluster, workload: &str, ip: Ipv4Addr, some: &str) {
     let config = format!("workload_address: {ip}\nmetrics: \"{ip}:{SIDECAR_STATUS}\"\n{some}");
     fs::write(cluster.path(&format!("{workload}.sidecar.yaml")), config).expect("written");
@@ -259,13 +259,13 @@ async fn start_sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr) -> Proce
     process
 }
 
-/// What a service answers through a forward proxy. An answer of any status but 200 is an error with its text.
+/// Calls a service through a forward proxy. Any status but 200 is an error with the response's text.
 pub(crate) async fn call(proxy: SocketAddr, service: &str) -> Result<Value, String> {
     let response = http::get_via_proxy(proxy, &format!("http://{}:{HTTP}/", host(service))).await;
     story(response)
 }
 
-/// What a service answers at its virtual address.
+/// Calls a service at its virtual address.
 pub(crate) async fn call_vip(vip: IpAddr, service: &str) -> Result<Value, String> {
     story(http::get_as((vip, HTTP).into(), &format!("{}:{HTTP}", host(service)), "/").await)
 }
@@ -284,7 +284,7 @@ pub(crate) async fn answers_from(proxy: SocketAddr, service: &str, cluster: &str
     wait_until(SOON, &what, async || call(proxy, service).await.is_ok_and(|story| story["cluster"] == cluster)).await;
 }
 
-/// Hears the greeting of a TCP service, and then an echo.
+/// Reads the greeting of a TCP service, and then an echo.
 pub(crate) async fn converse(stream: TcpStream) -> io::Result<String> {
     let mut lines = BufReader::new(stream).lines();
     let greeting = lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -8,10 +8,11 @@ use std::sync::OnceLock;
 use crate::skip;
 
 const TARGET: &str = "wasm32-unknown-unknown";
-/// Names a `cargo` that can compile for it, if the one that runs the tests cannot.
+/// The variable that names a `cargo` that can compile to WebAssembly, if the one that runs the tests cannot.
 const CARGO: &str = "ISTHMUS_TEST_WASM_CARGO";
 
-/// The directory with the compiled plug-ins. `None`, and said out loud, if no compiler for WebAssembly is there.
+/// Returns the directory with the compiled plug-ins. Prints a skip message and returns `None` if no WebAssembly
+/// compiler is installed.
 ///
 /// # Panics
 /// When a plug-in does not compile.
@@ -38,7 +39,7 @@ fn compile() -> Option<PathBuf> {
     if rustc.exists() {
         command.env("RUSTC", rustc);
     }
-    // What concerns the tests' own compilation.
+    // These variables apply only to the tests' own build.
     for variable in ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "RUSTUP_TOOLCHAIN", "RUSTC_WRAPPER"] {
         command.env_remove(variable);
     }

@@ -15,7 +15,7 @@ use crate::federation::{Cluster, SOON, host, port, start};
 use crate::interop::{FROM_PYPI, installed};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, manifests};
 
-/// Text that a browser would run if anybody took it for HTML.
+/// Text that a browser would execute if it were treated as HTML.
 const HOSTILE: &str =
     "apiVersion: v1\nkind: Service\nmetadata: {name: \"<img src=x onerror=alert(1)>\", namespace: shop}\n";
 
@@ -27,7 +27,7 @@ fn looking(cluster: &Cluster, what: &[&str]) -> Command {
     command
 }
 
-/// Whether there is a browser for the tests, and what drives it.
+/// Whether a browser and its driver are installed.
 async fn has_browser() -> bool {
     let python = FROM_PYPI.join("python").to_string_lossy().into_owned();
     let imports = run(&python, &["-c", "import selenium, axe_playwright_python"]).await;
@@ -111,7 +111,7 @@ async fn people_see_at_once_what_fails() {
         running.stdin.take().expect("piped").write_all(b"\n").await.expect("it reads");
         let told = lines.next_line().await.expect("a line").expect("an answer");
         assert!(told.contains("seconds"), "{told}");
-        // It ends its browser.
+        // The script closes its browser.
         running.wait().await.expect("it ran");
     };
     tokio::select! {

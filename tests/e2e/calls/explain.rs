@@ -1,4 +1,4 @@
-//! `isthmus explain` finds what is broken.
+//! `isthmus explain` finds the cause of a failing call.
 
 use isthmus_tests::harness::wait_for;
 use serde_json::Value;

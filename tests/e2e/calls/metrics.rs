@@ -1,4 +1,4 @@
-//! What metrics tell about who calls whom. With promtool, if it is installed.
+//! Metrics of calls between workloads. Checked with promtool, if it is installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::edge::run;
 use crate::federation::{Cluster, SOON, federate, host, metric, resident};
 use crate::workload::{Client, TCP, Workload, answers_from, converse};
 
-/// The labels by which Kiali tells calls apart. Both ends have to agree on them, or it draws the call twice.
+/// The labels by which Kiali distinguishes calls. Both ends must agree on them, or Kiali draws the call twice.
 const KIALIS: [&str; 17] = [
     "source_cluster",
     "source_workload_namespace",
@@ -47,7 +47,7 @@ async fn series(address: SocketAddr, name: &str) -> Vec<(Labels, String)> {
     text.lines().filter_map(read).collect()
 }
 
-/// What Kiali reads of one reporter's series.
+/// Returns one reporter's series, reduced to the labels that Kiali reads.
 async fn kialis(address: SocketAddr, reporter: &str, name: &str) -> BTreeSet<(Vec<Option<String>>, String)> {
     let all = series(address, name).await.into_iter();
     let reported = all.filter(|(labels, _)| labels["reporter"] == reporter);
@@ -62,7 +62,7 @@ async fn both_ends_tell_the_same_of_a_call() {
     let client = Client::run_with(east, "productpage", 9, "about: productpage-v1/productpage/v1\n").await;
     let reviews = Workload::exported(west, "reviews", 9).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
-    // What clients write makes no series, and takes no memory.
+    // Client-supplied values create no series and use no memory.
     client.send_many("reviews", 0..500).await;
     let before = resident(client.pid());
     client.send_many("reviews", 500..10_500).await;
@@ -117,7 +117,7 @@ async fn both_ends_tell_the_same_of_a_call() {
     lint(east.at(crate::federation::port::METRICS)).await;
 }
 
-/// Has Prometheus' own tool read the metrics. It wants seconds where Istio has milliseconds.
+/// Lints the metrics with promtool, which wants seconds where Istio has milliseconds.
 async fn lint(address: SocketAddr) {
     let Some(scraped) = run("curl", &["-s", &format!("http://{address}/metrics")]).await else {
         return skip("curl is not installed");

@@ -1,4 +1,4 @@
-//! In a real Prometheus, the dashboards for Grafana find what they ask for, and so do the tools that people have for Istio.
+//! The queries of the Grafana dashboards and of tools made for Istio find data in a real Prometheus.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ fn every_alert_fires_when_it_should() {
     }
 }
 
-/// What the panels ask for, of all namespaces and services.
+/// Returns the panels' queries, for all namespaces and services.
 fn queries() -> Vec<(String, String)> {
     let mut queries = Vec::new();
     for name in ["federation", "gateways", "service"] {
@@ -48,7 +48,7 @@ fn queries() -> Vec<(String, String)> {
     queries
 }
 
-/// What tools made for Istio ask for: a comment above each query says what it is.
+/// Returns the queries of tools made for Istio. A comment above each query describes it.
 fn foreign_queries() -> Vec<(String, String)> {
     let files = fs::read_dir(QUERIES).expect("there").map(|file| file.expect("readable").path());
     let mut queries = Vec::new();
@@ -99,12 +99,12 @@ async fn dashboards_and_other_tools_find_data() {
     ];
     let _running = Spawn::new("prometheus", &prometheus).args(args).start(east.directory()).expect("it runs");
     let url = format!("http://{}:{HTTP}/", host("reviews"));
-    // One connection that goes through as bytes.
+    // One connection that is proxied as plain TCP.
     let authority = format!("{}:{TCP}", host("reviews"));
     converse(http::connect_via_proxy(client.outbound(), &authority).await.expect("it is taken"))
         .await
         .expect("it answers");
-    // Three of ten fail, and one comes by the gateway.
+    // Three of ten calls fail, and one more goes through the gateway.
     let call = async || {
         for number in 0..10 {
             let url = format!("{url}status/{}", if number < 3 { 500 } else { 200 });

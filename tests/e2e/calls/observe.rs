@@ -1,4 +1,4 @@
-//! What an operator sees of calls: access logs, traces, and who calls whom now.
+//! Observability of calls: access logs, traces, and the live call graph.
 
 use std::path::Path;
 
@@ -67,7 +67,7 @@ async fn failures_are_logged_and_what_an_object_asks_for() {
     }
     assert!(!sidecar(&reviews).contains("secret") && !sidecar(&reviews).contains("/good"));
 
-    // A policy that only watches.
+    // An audit-only policy.
     east.write("audit.yaml", AUDIT);
     wait_until(SOON, "an audited request", async || {
         assert_eq!(get(&client, "details", "/audited").await, 200);
@@ -77,7 +77,7 @@ async fn failures_are_logged_and_what_an_object_asks_for() {
     .await;
     assert!(!sidecar(&details).contains("/wanted") && !client.output().contains("/wanted"), "nobody else's are logged");
 
-    // What is not understood is named, and the last good state stays.
+    // An unsupported expression is reported, and the last valid state stays.
     east.write("telemetry.yaml", &telemetry("reviews", "response.size > 5"));
     let problems = async || east.ask(["problems"]).await["problems"].to_string();
     wait_until(SOON, "the problem", async || problems().await.contains("response.size")).await;
@@ -123,7 +123,7 @@ async fn who_calls_whom_is_seen_from_both_clusters() {
         assert!(seen["p99_ms"].as_f64() > Some(0.0) && seen["failed_per_second"] == 0.0, "{seen}");
     }
 
-    // One that stops is gone, and one that freezes is missed.
+    // A stopped sidecar disappears, and a frozen one is reported as missing.
     let mut client = client;
     client.stop().await;
     let left = async || east.ask(["proxies"]).await["proxies"].as_array().is_some_and(Vec::is_empty);
@@ -199,7 +199,7 @@ async fn a_trace_of_the_clients_has_spans_of_both_clusters() {
                 .into_iter()
                 .enumerate()
         {
-            // Settings may still be on their way to the sidecars, and spans wait for others.
+            // The settings may not have reached the sidecars yet, and spans are batched.
             let mut traces = Vec::new();
             let found = wait_for(SOON, "spans of both", async || {
                 let trace = format!("{:032x}", (number + 1) << 32 | (traces.len() + 1));

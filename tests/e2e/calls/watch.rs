@@ -1,4 +1,4 @@
-//! Looking closer for a while: `isthmus tap`, `isthmus access-log enable`, `isthmus diagnose`.
+//! Temporary inspection: `isthmus tap`, `isthmus access-log enable`, `isthmus diagnose`.
 
 use std::os::unix::fs::PermissionsExt;
 

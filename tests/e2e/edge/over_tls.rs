@@ -56,7 +56,7 @@ async fn an_application_may_speak_tls_itself() {
     settled(&west, 2).await;
 
     let _apps = [application(&west, 20), application(&east, 20)];
-    // Its port says so too, so that others than policies take it for bytes.
+    // The port is declared as HTTPS too, so that its traffic is treated as opaque also where no policy applies.
     let app = manifests("app", &[west.host(20)], Mesh::None, Offer::Exported);
     west.write("app.yaml", &app.replace("{name: http,", "{name: https,"));
     west.write(

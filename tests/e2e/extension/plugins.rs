@@ -62,7 +62,7 @@ fn filter(program: &Path, configuration: &str) -> String {
     )
 }
 
-/// The service that plug-ins ask, as Istio names it to them.
+/// Istio's cluster name for the service that plug-ins call.
 fn judge() -> String {
     format!("outbound|{HTTP}||{}", host("judge"))
 }
@@ -107,7 +107,7 @@ async fn a_plugin_that_fails_harms_no_other_request() {
     shop.plug("other", "headers", "").await;
     for (strategy, status) in [("FAIL_CLOSE", 503), ("FAIL_OPEN", 200)] {
         shop.plug("tested", "hostile", &format!("  failStrategy: {strategy}\n")).await;
-        // The plug-in is the same, so that nothing else shows which strategy holds.
+        // The plug-in is unchanged, so only its behaviour on failure shows which strategy applies.
         wait_until(SOON, strategy, async || get(to, ("x-harm", "trap")).await.status == status).await;
         let is_over = Arc::new(AtomicBool::new(false));
         let served = Arc::new(AtomicU32::new(0));
@@ -139,7 +139,7 @@ async fn a_plugin_that_fails_harms_no_other_request() {
         }
         kill_plugins(&shop.sidecar);
         is_over.store(true, Ordering::Relaxed);
-        // One that was at a process when that was killed may fail.
+        // A request that a process was handling when it was killed may fail.
         let _ = others.await;
         assert!(served.load(Ordering::Relaxed) > 0);
         // Compiling the plug-ins may take longer than requests wait for them.
@@ -156,7 +156,7 @@ fn kill_plugins(sidecar: &Process) {
     let pid = sidecar.pid().expect("it runs");
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).expect("it runs");
     let children: Vec<&str> = children.split_whitespace().collect();
-    // One that was replaced may be there for a moment.
+    // A replaced process may linger for a moment.
     assert!(children.len() >= 2, "each plug-in has a process");
     for child in children {
         let child = rustix::process::Pid::from_raw(child.parse().expect("a number")).expect("a process");

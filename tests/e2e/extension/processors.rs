@@ -27,7 +27,7 @@ use crate::extension::{Answer, Shop, ask, envoy, get, upstream};
 use crate::federation::SOON;
 use crate::workload::{HTTP, Mesh, Offer, manifests};
 
-/// Where the processor is.
+/// The processor's host number.
 const PROCESSOR: u8 = 22;
 
 async fn serve(address: SocketAddr) {
@@ -46,7 +46,8 @@ async fn serve(address: SocketAddr) {
     });
 }
 
-/// Tells the application the path and the client the status. Changes both bodies. Refuses `/stop`, and fails at `/fail`.
+/// Reports the path to the application and the status to the client. Changes both bodies. Refuses `/stop`, and fails at
+/// `/fail`.
 fn answer(asked: ProcessingRequest) -> Result<ProcessingResponse, Status> {
     let told = match asked.request.expect("a message") {
         Asked::RequestHeaders(headers) => match header(&headers, ":path") {
@@ -155,7 +156,7 @@ async fn a_processor_does_what_it_does_in_envoy() {
             let expected = Answer { status, headers, body: expected };
             let mut ours = ask(to, target.0.clone(), target.1, ("x-a", "b"), body).await;
             if ours.status == 500 {
-                // Envoy says nothing more.
+                // Envoy sends no body here.
                 ours.body.clear();
             }
             assert_eq!(ours, expected, "{target:?}, failOpen {fail_open}");

@@ -20,9 +20,9 @@ use crate::workload::{HTTP, Mesh, Offer, TCP, manifests};
 /// Sends pieces with a pause between them, and returns all that comes back.
 async fn exchange(mut stream: TcpStream, pieces: &[&str]) -> String {
     for (number, piece) in pieces.iter().enumerate() {
-        // Longer than detection waits within a line.
+        // Longer than protocol detection waits within a line.
         sleep(Duration::from_millis(if number == 0 { 0 } else { 700 })).await;
-        // It may be refused already.
+        // The connection may be closed already.
         let _ = stream.write_all(piece.as_bytes()).await;
     }
     let _ = stream.shutdown().await;
@@ -63,7 +63,7 @@ async fn no_request_passes_a_plugin_as_bytes() {
         Ok(tunnel) => exchange(tunnel, pieces).await,
         Err(error) => error.to_string(),
     };
-    // The mirror is no server of HTTP.
+    // The mirror is not an HTTP server.
     let is_undeclared =
         async || send(&["GET / HTTP/1.1\r\nHost: a\r\n\r\n"]).await != "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     wait_until(SOON, "the port to declare no protocol", is_undeclared).await;

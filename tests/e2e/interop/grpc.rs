@@ -13,7 +13,7 @@ use crate::federation::{SOON, host};
 
 const PORT: u16 = 10_000;
 
-/// Those that need neither TLS nor an account, and that the server knows.
+/// The cases that need neither TLS nor an account, and that the server implements.
 const CASES: [&str; 14] = [
     "empty_unary",
     "large_unary",
@@ -43,7 +43,7 @@ spec:
     backendRefs: [{name: interop, port: 10000}]
 ";
 
-/// Runs cases against `server`. Returns those that were not passed, and what the client wrote.
+/// Runs cases against `server`. Returns the failed cases and the client's output.
 async fn failing(
     ruby: &Path,
     server: &str,

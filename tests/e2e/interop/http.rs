@@ -1,4 +1,4 @@
-//! curl and nginx: HTTP/1.0, HTTP/1.1 and HTTP/2 by every way, and what goes through CONNECT.
+//! curl and nginx: HTTP/1.0, HTTP/1.1 and HTTP/2 through every entry point, and CONNECT tunnels.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,21 +13,21 @@ use crate::federation::host;
 const CLIENT: &str = "URI=spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const GATEWAY: &str = "URI=spiffe://us-east.acme.mesh/gateway/gw-1";
 
-/// The option that makes curl speak HTTP/2 without asking. Some versions then fail at the second request of a connection, also
-/// with no proxy: one request a run.
+/// The option for HTTP/2 with prior knowledge. Some curl versions then fail at a connection's second request, even
+/// without a proxy, so each run sends one request.
 const HTTP2_ALONE: &str = "--http2-prior-knowledge";
 
-/// A way to the server, as it is told to curl.
+/// A path to the server, as curl options.
 struct Way {
     curl: PathBuf,
-    /// For the reader of a failure.
+    /// The name in failure messages.
     name: String,
     options: Vec<String>,
     port: u16,
     files: TempDir,
 }
 
-/// What one run of curl brought.
+/// The result of one run of curl.
 struct Fetched {
     /// All heads, interim ones and trailers too.
     heads: String,
@@ -119,7 +119,7 @@ async fn curl_and_nginx_notice_nothing_of_what_is_between_them() {
     }
 }
 
-/// Each way with each protocol that a client may speak there.
+/// Returns each path to the server with each protocol that a client may use on it.
 fn ways(curl: &Path, pair: &Pair) -> Vec<Way> {
     let (sidecar, egress) = (pair.sidecar().to_string(), pair.egress().to_string());
     let resolve = format!("{}:{HTTP}:{}", host(WEB), pair.vip);
@@ -155,11 +155,11 @@ async fn reads(way: &Way) {
 
     let big = way.get(&format!("/{BIG}")).await;
     assert!(big.body == *LARGE, "{}: {} bytes that are not the file's", way.name, big.body.len());
-    // Compressed on the fly: of no length that is known before.
+    // Compressed on the fly, so the length is not known in advance.
     let compressed = way.fetch(&["--compressed"], &[&format!("/{PAGE}")]).await;
     assert_eq!(compressed.field("content-encoding"), Some("gzip"), "{}: {}", way.name, compressed.heads);
     assert_eq!(compressed.text(), nginx::page(), "{}", way.name);
-    // nginx says where to go by the host and port that it was asked for.
+    // nginx builds the redirect from the request's host and port.
     let moved = way.get("/directory").await;
     assert_eq!(moved.field("location"), Some(url(WEB, way.port, "/directory/").as_str()), "{}", way.name);
 }
@@ -180,7 +180,7 @@ async fn conditions_and_ranges(way: &Way) {
     assert_eq!(several.status(), 206, "{}", way.name);
     assert!(several.field("content-type").is_some_and(|kind| kind.starts_with("multipart/byteranges")), "{}", way.name);
     assert_eq!(way.fetch(&["-r", "99999-"], &[&page]).await.status(), 416, "{}", way.name);
-    // A download that broke off goes on.
+    // An interrupted download is resumed.
     let file = way.file("resumed");
     fs::write(&file, &LARGE[..LARGE.len() - 1000]).expect("written");
     way.fetch(&["-C", "-", "-o", &file], &[&big]).await;
@@ -191,7 +191,7 @@ async fn writes(way: &Way) {
     let (file, sent) = (way.file("sent"), &LARGE[..3 << 20]);
     fs::write(&file, sent).expect("written");
     let chunked = ["-H", "Transfer-Encoding: chunked"];
-    // Without a 100 curl waits for a minute, and the test not as long.
+    // Without a 100 response curl waits for a minute, which exceeds the test's deadline.
     let waiting = ["-H", "Expect: 100-continue", "--expect100-timeout", "60"];
     for (name, options) in [("plain", &[][..]), ("chunked", &chunked), ("waiting", &waiting)] {
         let path = format!("/files/{}/{name}", way.name.replace(' ', "-"));
@@ -201,7 +201,7 @@ async fn writes(way: &Way) {
         assert_eq!(way.fetch(&["-X", "DELETE"], &[&path]).await.status(), 204, "{} {name}", way.name);
     }
     if way.speaks_http2() {
-        // Some versions of curl take an answer that comes before the upload is through for an error, also directly from nginx.
+        // Some curl versions treat a response before the end of the upload as an error, even directly from nginx.
         return;
     }
     // Refused by its length, before it is read.
@@ -211,7 +211,8 @@ async fn writes(way: &Way) {
 
 async fn trailers(way: &Way) {
     if way.port == HTTP2 {
-        // There nginx tells the length as well: HTTP/1.1 has trailers or a length, and curl reads no further than the length.
+        // Here nginx also sends the length. HTTP/1.1 has trailers or a length, and curl reads no further than the
+        // length.
         return;
     }
     let got = way.fetch(&["-H", "TE: trailers"], &["/trailers"]).await;
@@ -220,7 +221,7 @@ async fn trailers(way: &Way) {
     assert_eq!(got.field(name), Some(value), "{}: {}", way.name, got.heads);
 }
 
-/// Connections are kept on both ends, and closed when either end says so.
+/// Checks that connections are kept alive on both ends, and closed when either end asks for it.
 async fn connections(way: &Way) {
     let page = format!("/{PAGE}");
     let opened = |fetched: &Fetched| fetched.responses.iter().map(|(_, _, opened)| *opened).collect::<Vec<_>>();
@@ -238,7 +239,7 @@ async fn connections(way: &Way) {
     assert_eq!(opened(&many)[1..], [0; 19]);
 }
 
-/// An HTTP/1.0 client knows neither chunks nor connections that are kept.
+/// An HTTP/1.0 client supports neither chunks nor keep-alive.
 async fn old_clients(ways: &[Way]) {
     for way in ways {
         for options in [&["-0"][..], &["-0", "--compressed"]] {
@@ -251,7 +252,7 @@ async fn old_clients(ways: &[Way]) {
     }
 }
 
-/// What is behind a CONNECT to a port of bytes is the server itself, with its TLS if it has some.
+/// Checks that a CONNECT to an opaque TCP port reaches the server itself, including its own TLS.
 async fn bytes_by_connect(curl: &Path, pair: &Pair, proxy: SocketAddr) {
     let proxy = proxy.to_string();
     let way = Way::new(curl, "CONNECT", &["-p", "-x", &proxy], TCP);

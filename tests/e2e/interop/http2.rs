@@ -55,7 +55,8 @@ async fn one_stream(nghttp: &Path, at: SocketAddr, upload: &str) {
     assert!(frames.contains(":status: 200") && frames.contains(TRAILER), "{at}: {frames}");
 }
 
-/// No request of many fails: more at once than the server takes streams, and than a connection to the proxy may have.
+/// Checks that no request fails when concurrency exceeds the stream limits of the server and of a connection to the
+/// proxy.
 async fn many_streams(h2load: &Path, at: SocketAddr, upload: &str) {
     let (small, echo) = (url(SERVICE, PORT, &format!("/{PAGE}")), url(SERVICE, PORT, "/echo"));
     for (requests, args) in [

@@ -1,4 +1,4 @@
-//! nginx as the server: its configuration, what it serves, and a process of ours that it runs in.
+//! nginx as the server: its configuration, its files and its process.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,12 +16,12 @@ pub(super) const WEB: &str = "web";
 pub(super) const HTTP: u16 = 9080;
 /// The same server as HTTP/2.
 pub(super) const HTTP2: u16 = 9081;
-/// The same as HTTP, under a name that says nothing of HTTP: bytes.
+/// The same server as `HTTP`, under a port name that does not declare HTTP: opaque TCP.
 pub(super) const TCP: u16 = 7000;
-/// HTTP over the server's own TLS: bytes.
+/// HTTP over the server's own TLS: opaque TCP.
 pub(super) const TLS: u16 = 7443;
 
-/// The service's ports. The one of bytes is another number than the server's.
+/// The service's ports. The opaque TCP port maps to a different port of the server.
 pub(super) const PORTS: [Port; 4] = [
     Port::new("http", HTTP),
     Port::new("http2-web", HTTP2),
@@ -41,8 +41,8 @@ pub(super) fn page() -> String {
     "so much depends upon a red wheel barrow\n".repeat(100)
 }
 
-/// Starts it at `address`, with all of its files in `directory`. Its certificate is `nginx/tls.crt` there. `extra` goes
-/// into the server's configuration.
+/// Starts nginx at `address`, with all of its files in `directory`. Its certificate is `nginx/tls.crt` there. `extra`
+/// goes into the server's configuration.
 pub(super) fn start(nginx: &Path, directory: &Path, address: Ipv4Addr, extra: &str) -> Process {
     let prefix = directory.join("nginx");
     fs::create_dir_all(prefix.join("www/directory")).expect("a directory");
@@ -53,18 +53,19 @@ pub(super) fn start(nginx: &Path, directory: &Path, address: Ipv4Addr, extra: &s
     fs::write(prefix.join("tls.crt"), pem("CERTIFICATE", certified.cert.der())).expect("written");
     fs::write(prefix.join("tls.key"), pem("PRIVATE KEY", &certified.signing_key.serialize_der())).expect("written");
     fs::write(prefix.join("nginx.conf"), configuration(address, extra)).expect("written");
-    // Before it has read the file, it would write to the system's log.
+    // Until it has read its configuration, nginx would write to the system-wide log.
     let args = ["-e", "stderr", "-p"].map(Into::into).into_iter().chain([prefix.into_os_string()]);
     let args = args.chain(["-c", "nginx.conf"].map(Into::into));
     Spawn::new("nginx", nginx).args::<std::ffi::OsString>(args).start(directory).expect("nginx runs")
 }
 
-/// RFC 7468.
+/// Encodes as PEM (RFC 7468).
 fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_MIME.encode(der).trim_end())
 }
 
-/// As a distribution's, but for where things are. `root` is who the tests' files belong to, if nginx is started by it.
+/// Returns a configuration like a distribution's, except for paths. The user is `root`, which owns the test's files if
+/// it starts nginx.
 fn configuration(address: Ipv4Addr, extra: &str) -> String {
     let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("  {kind}_temp_path {kind};\n"))

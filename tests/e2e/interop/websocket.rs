@@ -10,7 +10,7 @@ use crate::federation::{SOON, host};
 
 const SERVICE: &str = "talk";
 const PORT: u16 = 9080;
-/// What the client tells when it is through.
+/// The client's output on success.
 const THROUGH: &str = "all as it should be";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,7 +34,7 @@ async fn websockets_are_joined_as_if_there_were_nothing_between() {
         let ended = run(&python, args, &[]).await;
         assert!(ended.success && ended.told().contains(THROUGH), "{way:?}: {}", ended.told());
     }
-    // The server heard how each client ended its connections.
+    // The server received each client's close code and reason.
     let heard = async || pair.server.stdout().matches("closed with 4002: enough").count() == ways.len();
     wait_until(SOON, "the server to hear why connections were closed", heard).await;
 }

@@ -11,12 +11,12 @@ use tokio::time::timeout;
 
 /// An answer later than this is a failure.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// The longest datagram that is taken.
+/// The longest accepted datagram, in bytes.
 const DATAGRAM_LEN_MAX: usize = 4_096;
 /// Pointers followed within one name (RFC 1035 §4.1.4); a longer chain is a loop.
 const POINTERS_MAX: usize = 16;
 
-/// What is asked for.
+/// The record type of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordType {
     /// IPv4 addresses.
@@ -27,7 +27,7 @@ pub enum RecordType {
     Srv = 33,
 }
 
-/// What a record says.
+/// A record's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Data {
     /// A or AAAA.
@@ -36,7 +36,7 @@ pub enum Data {
     Service {
         /// Lower is tried first.
         priority: u16,
-        /// Share among equals.
+        /// The share among targets of equal priority.
         weight: u16,
         /// The port.
         port: u16,
@@ -52,9 +52,9 @@ pub enum Data {
 pub struct Record {
     /// Its owner.
     pub name: String,
-    /// How long it may be kept, in seconds.
+    /// The time to live, in seconds.
     pub ttl: u32,
-    /// What it says.
+    /// The record's data.
     pub data: Data,
 }
 
@@ -63,7 +63,7 @@ pub struct Record {
 pub struct Answer {
     /// The response code: 0 NOERROR, 3 NXDOMAIN, 5 REFUSED.
     pub code: u8,
-    /// Whether the server speaks for the zone.
+    /// Whether the server is authoritative for the zone.
     pub authoritative: bool,
     /// Whether the answer is cut short.
     pub truncated: bool,
@@ -173,7 +173,7 @@ impl<'a> Reader<'a> {
 
     fn name(&mut self) -> Option<String> {
         let mut labels = Vec::new();
-        // Where the name goes on in the message itself, once a pointer was followed.
+        // The offset at which parsing resumes, once a pointer was followed.
         let mut resume = None;
         let mut pointers = 0;
         loop {

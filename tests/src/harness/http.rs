@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 /// An answer later than this is a failure.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// The longest answer that is taken.
+/// The longest accepted response, in bytes.
 const ANSWER_LEN_MAX: usize = 16 << 20;
 
 /// An answer.
@@ -22,7 +22,7 @@ pub struct Response {
     pub status: u16,
     /// The header, as it came, without the status line.
     pub header: String,
-    /// The body, with chunks put together.
+    /// The body, with chunked encoding removed.
     pub body: String,
 }
 
@@ -33,10 +33,10 @@ impl Response {
         field(&self.header, name)
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When it is something else.
+    /// When the body is not JSON.
     pub fn json(&self) -> serde_json::Result<serde_json::Value> {
         serde_json::from_str(&self.body)
     }
@@ -101,7 +101,7 @@ pub async fn connect_via_proxy(proxy: SocketAddr, authority: &str) -> io::Result
         let mut stream = TcpStream::connect(proxy).await?;
         stream.write_all(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n").as_bytes()).await?;
         let mut head = Vec::new();
-        // Byte by byte: what comes after the header belongs to the tunnel.
+        // Read byte by byte: the bytes after the header belong to the tunnel.
         while !head.ends_with(b"\r\n\r\n") && head.len() < ANSWER_LEN_MAX {
             head.push(stream.read_u8().await?);
         }
@@ -146,7 +146,7 @@ async fn exchange(
 struct Head<'a> {
     status: u16,
     header: &'a str,
-    /// What came after it.
+    /// The bytes after the head.
     rest: &'a [u8],
 }
 

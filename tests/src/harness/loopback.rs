@@ -6,17 +6,17 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 /// The first second octet in use: clear of 127.0.0.0/16, where machines keep their own resolvers and the
 /// demo runs, and of the ranges that demos take for virtual addresses.
 const FIRST: u32 = 128;
-/// Blocks there are: 127.128.0.0/24 to 127.254.255.0/24.
+/// The number of blocks: 127.128.0.0/24 to 127.254.255.0/24.
 const BLOCKS: u32 = (255 - FIRST) * 256;
-/// Apart from each other, so that processes with neighbouring ids seldom try the same block.
+/// The distance between the blocks that processes with neighbouring ids try, so that they seldom collide.
 const STRIDE: u32 = 37;
 /// The host and port that is held to mark a block as taken.
 const MARK: (u8, u16) = (255, 65_535);
 /// The last host that [`Loopback::fresh`] gives out.
 const HOST_MAX: u8 = 254;
 
-/// A /24 of loopback addresses, this value's own as long as it lives. Linux only: elsewhere most of
-/// 127.0.0.0/8 is not local.
+/// A /24 of loopback addresses, reserved while this value lives. Linux only: elsewhere most of 127.0.0.0/8 is not
+/// local.
 #[derive(Debug)]
 pub struct Loopback {
     second: u8,
@@ -56,7 +56,7 @@ impl Loopback {
         (self.ip(host), port).into()
     }
 
-    /// An address that was not given out yet, from the block's upper end: the lower is left to choice.
+    /// Returns an unused address from the block's upper end; the lower end is for addresses that tests choose.
     ///
     /// # Panics
     /// When the block is used up.

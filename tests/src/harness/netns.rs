@@ -8,18 +8,18 @@ use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// Where `ip netns` keeps the namespaces that have a name (ip-netns(8)).
+/// The directory of named namespaces (ip-netns(8)).
 const NAMED: &str = "/run/netns";
 
-/// A network namespace with its loopback up, gone with this value.
+/// A network namespace with its loopback up, deleted on drop.
 #[derive(Debug)]
 pub struct Netns(String);
 
 impl Netns {
-    /// Makes one. `name` tells it from the others of this process.
+    /// Creates a namespace. `name` distinguishes it from the others of this process.
     ///
     /// # Errors
-    /// Why that is not possible here.
+    /// The reason why this machine cannot create one.
     pub fn new(name: &str) -> Result<Self, String> {
         let netns = Self(format!("isthmus-{}-{name}", std::process::id()));
         run("ip", &["netns", "add", &netns.0])?;
@@ -33,19 +33,19 @@ impl Netns {
         &self.0
     }
 
-    /// Runs a command inside. Returns what it wrote to its standard output.
+    /// Runs a command in the namespace and returns its standard output.
     ///
     /// # Errors
-    /// How it failed, with what it wrote to its standard error.
+    /// When the command fails; the error has its standard error.
     pub fn run(&self, command: &str, args: &[&str]) -> Result<String, String> {
         run("ip", &[&["netns", "exec", &self.0, command], args].concat())
     }
 
-    /// Moves the calling thread inside, for good. What the thread opens and starts from now on is there too, so that a
-    /// test that needs this has a runtime of one thread.
+    /// Moves the calling thread into the namespace permanently. The thread's later sockets and processes are there too,
+    /// so a test that uses this needs a single-threaded runtime.
     ///
     /// # Errors
-    /// When the process may not.
+    /// When the process lacks the permission.
     pub fn enter(&self) -> io::Result<()> {
         let namespace = File::open(Path::new(NAMED).join(&self.0))?;
         Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
@@ -54,7 +54,7 @@ impl Netns {
 
 impl Drop for Netns {
     fn drop(&mut self) {
-        // Only a left-over name if it fails; the next run has another.
+        // A failure only leaves a name behind; the next run uses another.
         let _ = run("ip", &["netns", "del", &self.0]);
     }
 }

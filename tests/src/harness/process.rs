@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use super::wait::wait_until;
 
-/// How to start a process.
+/// A builder for a process.
 #[derive(Debug)]
 pub struct Spawn {
     name: String,
@@ -82,13 +82,13 @@ impl Process {
         self.child.id()
     }
 
-    /// What it wrote to standard output so far.
+    /// Returns the standard output so far.
     #[must_use]
     pub fn stdout(&self) -> String {
         read(&self.stdout)
     }
 
-    /// What it wrote to standard error so far.
+    /// Returns the standard error so far.
     #[must_use]
     pub fn stderr(&self) -> String {
         read(&self.stderr)
@@ -103,10 +103,10 @@ impl Process {
         self.child.wait().await
     }
 
-    /// Asks it to end with SIGTERM. [`wait`](Self::wait) tells how it did.
+    /// Sends SIGTERM. [`wait`](Self::wait) returns the exit status.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
@@ -127,18 +127,18 @@ impl Process {
         self.signal(Signal::STOP)
     }
 
-    /// Goes on after [`pause`](Self::pause).
+    /// Resumes the process after [`pause`](Self::pause).
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the process has ended.
     ///
     /// # Errors
-    /// When that cannot be told.
+    /// When the status cannot be read.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }

@@ -1,4 +1,4 @@
-//! The harness over small shell processes and a hand-made server.
+//! Tests of the harness, with small shell processes and a minimal server.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;

@@ -1,13 +1,13 @@
-//! Waiting for a condition: the one place in all tests where time is allowed to tick.
+//! Waits for a condition by polling: the only place where tests may sleep.
 //!
-//! A process can be watched only from outside, by asking again. Inside one process, wait on the watched
-//! state itself instead.
+//! A process can be observed from outside only by polling. Inside one process, wait on the watched state itself
+//! instead.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Between two looks. Short against any deadline, long against the cost of a look.
+/// The polling interval: short compared to any deadline, long compared to the cost of a poll.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until `condition` holds.
@@ -18,10 +18,10 @@ pub async fn wait_until(deadline: Duration, what: &str, mut condition: impl Asyn
     wait_for(deadline, what, async || condition().await.then_some(())).await;
 }
 
-/// Waits until `look` finds something, and returns it. A look that hangs counts as nothing found.
+/// Polls `look` until it returns a value. A poll that hangs counts as no value.
 ///
 /// # Panics
-/// When it does not within `deadline`, naming `what` was waited for.
+/// When there is no value within `deadline`; the message names `what`.
 #[expect(clippy::panic, reason = "a test that waits in vain has failed")]
 pub async fn wait_for<T>(deadline: Duration, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let end = Instant::now() + deadline;
