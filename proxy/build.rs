@@ -1,29 +1,30 @@
-//! How the sidecar's binary is linked, so that an idle one has little of it in memory. Without any of this it is the same program.
+//! Linker options that keep little of an idle sidecar's binary in memory. They do not change its behaviour.
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
-/// The C library that reads packed relative relocations, and refuses a binary with them if it is older (its release notes, 2022).
+/// The first glibc that reads packed relative relocations; older ones refuse such a binary (its release notes, 2022).
 /// Debian has it since version 12.
 const GLIBC_WITH_RELR: (u32, u32) = (2, 36);
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-changed=cold.ld");
-    // A copy, because Cargo goes on knowing its own directories when a checkout is moved with what was built in it.
+    // The script is copied, because Cargo keeps track of its own directories when a checkout is moved with its build
+    // output.
     let directory = env::var("OUT_DIR").expect("Cargo tells where to");
     if is("CARGO_CFG_TARGET_OS", "linux")
         && is("CARGO_CFG_TARGET_ENV", "gnu")
         && is("PROFILE", "release")
-        && usual_linker()
+        && uses_default_linker()
         && !directory.contains(',')
     {
         let script = format!("{directory}/cold.ld");
         fs::copy("cold.ld", &script).expect("the directory can be written to, and Cargo runs this in the package's");
         println!("cargo::rustc-link-arg-bins=-Wl,-T,{script}");
         if is("HOST", &env::var("TARGET").unwrap_or_default()) && glibc() >= Some(GLIBC_WITH_RELR) {
-            // The places that a program's own address is written to at its start are 17,000: listed they take 420 kB, packed 7 kB.
+            // The binary has 17,000 relative relocations: 420 kB as a list, 7 kB packed.
             println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
         }
         if links_with_lld() {
@@ -37,25 +38,26 @@ fn is(variable: &str, value: &str) -> bool {
     env::var(variable).is_ok_and(|is| is == value)
 }
 
-/// Whether it is left to the compiler which linker is run: the script is for LLVM's, which is the usual one, or GNU's.
-fn usual_linker() -> bool {
+/// Whether the compiler chooses the linker. The script is written for LLVM's, which is the default, or GNU's.
+fn uses_default_linker() -> bool {
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
     env::var_os("RUSTC_LINKER").is_none() && !flags.contains("linker") && !flags.contains("fuse-ld")
 }
 
-/// Whether the compiler's own LLD links: its usual one for x86-64 since version 1.90, unless a distribution has left it out.
+/// Whether the compiler's own LLD links: the default for x86-64 since Rust 1.90, unless a distribution has left it out.
 fn links_with_lld() -> bool {
     let target = env::var("TARGET").unwrap_or_default();
     let compiler = env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    let root = Command::new(compiler).args(["--print", "sysroot"]).output().map(|told| told.stdout).unwrap_or_default();
+    let root =
+        Command::new(compiler).args(["--print", "sysroot"]).output().map(|printed| printed.stdout).unwrap_or_default();
     let root = PathBuf::from(String::from_utf8_lossy(&root).trim());
     target == "x86_64-unknown-linux-gnu" && root.join("lib/rustlib").join(&target).join("bin/gcc-ld/ld.lld").exists()
 }
 
 /// The version of this machine's C library.
 fn glibc() -> Option<(u32, u32)> {
-    let told = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
-    let told = String::from_utf8(told.stdout).ok()?;
-    let (major, minor) = told.trim().strip_prefix("glibc ")?.split_once('.')?;
+    let printed = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+    let printed = String::from_utf8(printed.stdout).ok()?;
+    let (major, minor) = printed.trim().strip_prefix("glibc ")?.split_once('.')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }

@@ -7,8 +7,8 @@ use isthmus_model::name::Label;
 use isthmus_model::tenancy::SharedLimit;
 use tokio::sync::watch;
 
-/// Places for work, by the fair shares of a [`SharedLimit`]. One namespace can use all of them. It loses some again as soon as another one needs
-/// them, because its work may take for ever. Clones share the places.
+/// Slots for work, divided by the fair shares of a [`SharedLimit`]. One namespace can use all of them, but loses some
+/// as soon as another needs them, because its work may never end. Clones share the slots.
 #[derive(Clone)]
 pub struct FairQueue(Arc<Shared>);
 
@@ -20,12 +20,12 @@ struct Shared {
 
 #[derive(Default)]
 struct Waiting {
-    /// Tickets by namespace, also those with a place. Older ones have lower numbers.
+    /// Tickets by namespace, including those that have a slot. Older ones have lower numbers.
     tickets: BTreeMap<Label, BTreeSet<u64>>,
     last: u64,
 }
 
-/// A claim to a place, until it is dropped.
+/// A claim to a slot, until it is dropped.
 pub struct Ticket {
     queue: FairQueue,
     namespace: Label,
@@ -39,7 +39,7 @@ impl FairQueue {
         Self(Arc::new(Shared { places, waiting: Mutex::default(), granted: watch::Sender::default() }))
     }
 
-    /// Queues for a place.
+    /// Queues for a slot.
     #[must_use]
     pub fn join(&self, namespace: &Label) -> Ticket {
         let number = self.change(|waiting| {
@@ -64,12 +64,12 @@ impl FairQueue {
 }
 
 impl Ticket {
-    /// Returns when it has a place.
+    /// Waits until the ticket has a slot.
     pub async fn granted(&self) {
         self.until(true).await;
     }
 
-    /// Returns when it has no place.
+    /// Waits until the ticket has no slot.
     pub async fn revoked(&self) {
         self.until(false).await;
     }
@@ -80,7 +80,7 @@ impl Ticket {
         let _ = granted.wait_for(|granted| granted.contains(&self.number) == has_place).await;
     }
 
-    /// Does the work in a place. It begins anew if it has lost its place.
+    /// Runs `work` in a slot, and restarts it if the slot is revoked.
     pub async fn run<F: Future>(self, mut work: impl FnMut() -> F) -> F::Output {
         loop {
             self.granted().await;

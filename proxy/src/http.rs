@@ -1,4 +1,5 @@
-//! HTTP messages as a proxy sees them: whom a request is for, which fields it may carry, its body, and the servers that read them.
+//! HTTP messages as a proxy sees them: a request's target, the fields that it may carry, its body, and the servers that
+//! read them.
 
 pub mod body;
 mod date;

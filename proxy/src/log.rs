@@ -21,7 +21,8 @@ pub(crate) fn start(targets: Targets) {
     }
 }
 
-/// Writes each event as one line. Clients, plug-ins and objects have a say in many events, and must not be able to write lines of their own.
+/// Writes each event as one line. Many events contain text from clients, plug-ins and objects, which must not be able
+/// to forge log lines.
 #[derive(Clone, Copy)]
 pub struct Lines {
     /// Whether the events have colours.
@@ -40,8 +41,10 @@ impl Write for Lines {
     }
 }
 
-/// An event with escapes, as JSON has them, for all characters that end a line or control a terminal, but the last line's end and tabs.
-/// `keeps_colours`: whether the formatter writes sequences for a terminal itself. It then escapes those in messages.
+/// Escapes, as JSON does, all characters of an event that end a line or control a terminal, except the final newline
+/// and tabs.
+/// `keeps_colours`: whether the formatter writes terminal sequences itself. The formatter then escapes those in
+/// messages.
 #[must_use]
 pub fn one_line(event: &[u8], keeps_colours: bool) -> String {
     let event = String::from_utf8_lossy(event);

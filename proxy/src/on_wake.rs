@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Polls a future only when it was woken, and not whenever its task is. Use it for a signal that may never come, beside a connection that
-/// is polled for each of its messages: a look at it takes no lock, as one at a timer or a notification does.
+/// Polls a future only when it was woken, and not whenever its task is. Use it for a signal that may never come, beside
+/// a connection that is polled for each message: polling this takes no lock, unlike polling a timer or a notification.
 pub(crate) struct OnWake<F> {
     future: Pin<Box<F>>,
-    /// The same as the signal's, to compare with.
+    /// A copy of the signal's waker, for comparison without the lock.
     task: Waker,
     signal: Arc<Signal>,
 }
@@ -21,7 +21,7 @@ struct Signal {
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
-        // Before the task is looked up: another one that comes meanwhile sees it.
+        // Set before the waker is read, so that a task that replaces the waker meanwhile sees the flag.
         self.is_woken.store(true, Ordering::Release);
         let task = self.task.lock().unwrap_or_else(PoisonError::into_inner).clone();
         task.wake();
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_is_polled_at_first_and_when_woken_whatever_task_waits() {
+    async fn polls_once_at_first_and_then_only_when_woken() {
         let (polls, token) = (Cell::new(0), CancellationToken::new());
         let mut cancelled = Box::pin(token.cancelled());
         let mut signal = OnWake::new(poll_fn(|cx| {

@@ -1,4 +1,4 @@
-//! Message bodies: those that are sent, and a request's as it arrives.
+//! Message bodies: outgoing bodies, and incoming request bodies.
 
 use std::error::Error;
 use std::mem::take;
@@ -32,28 +32,28 @@ pub enum BodyError {
     Idle,
 }
 
-/// A body as a connection has it, or as it is made of one.
+/// A body that is read from a connection, or derived from such a body.
 pub enum Incoming {
-    /// Of HTTP/1.
+    /// An HTTP/1 body.
     Http1(h1::BodyReader),
-    /// Of HTTP/2.
+    /// An HTTP/2 body.
     Http2(h2::BodyReader),
-    /// What became of another body here.
+    /// A body that this proxy derives from another.
     Made(Made),
 }
 
 type Frames = Pin<Box<dyn Stream<Item = Result<Frame<Bytes>, BodyError>> + Send>>;
 
-/// A body that is made here while it is sent.
+/// A body that this proxy generates while it is sent.
 pub struct Made {
-    /// Never locked: others need to refer to it from several threads.
+    /// Never locked: the mutex only makes the type `Sync`.
     frames: Mutex<Frames>,
-    /// What is left of it, if that is known.
+    /// The remaining bytes, if known.
     left: Option<u64>,
 }
 
 impl Made {
-    /// These frames, which have `length` bytes together if that is known.
+    /// Creates a body from `frames`, with their total `length` if known.
     pub(crate) fn new(frames: Frames, length: Option<u64>) -> Self {
         Self { frames: Mutex::new(frames), left: length }
     }
@@ -77,7 +77,7 @@ impl Incoming {
         }
     }
 
-    /// Takes in messages that come while nobody reads.
+    /// Buffers small frames that arrive while the body is not being read.
     fn gather(&mut self, cx: &mut Context<'_>) {
         if let Self::Http2(reader) = self {
             reader.gather(cx);
@@ -101,7 +101,7 @@ impl Incoming {
     }
 }
 
-/// A message body. Drops what it holds when it was sent or given up.
+/// A message body. Drops the values that it holds once it is sent or abandoned.
 pub struct Body {
     content: Content,
     side: Option<Box<Side>>,
@@ -118,19 +118,19 @@ enum Content {
 }
 
 impl Body {
-    /// No bytes.
+    /// An empty body.
     #[must_use]
     pub fn empty() -> Self {
         Content::Empty.into()
     }
 
-    /// These bytes.
+    /// A body of `bytes`.
     #[must_use]
     pub fn whole(bytes: Bytes) -> Self {
         if bytes.is_empty() { Self::empty() } else { Content::Whole(bytes, None).into() }
     }
 
-    /// The same with trailers.
+    /// A body of `bytes`, with trailers.
     #[must_use]
     pub(crate) fn with_trailers(bytes: Bytes, trailers: Box<HeaderMap>) -> Self {
         Content::Whole(bytes, Some(trailers)).into()
@@ -142,7 +142,7 @@ impl Body {
         Content::Lent(lent).into()
     }
 
-    /// Bytes as they arrive.
+    /// A body that is forwarded as it arrives.
     #[must_use]
     pub fn streamed(incoming: Incoming) -> Self {
         if incoming.is_end_stream() { Self::empty() } else { Content::Streamed(incoming).into() }
@@ -154,29 +154,29 @@ impl Body {
         Self { side: Some(Side::of(timer)), ..self }
     }
 
-    /// Has the response counted when it ends.
+    /// Records the response in `flow` when the body ends.
     #[must_use]
     pub(crate) fn counted(self, flow: RequestFlow) -> Self {
         Self { flow: Some(Box::new(flow)), ..self }
     }
 
-    /// Passes on what the server says before its response to the request with this body.
+    /// Forwards the server's interim (1xx) responses to this body's request to `interims`.
     #[must_use]
     pub(crate) fn reporting(self, interims: Option<Interims>) -> Self {
         Self { interims, ..self }
     }
 
-    /// Where that goes.
+    /// The queue for interim responses.
     pub(super) fn interims(&self) -> Option<Interims> {
         self.interims.clone()
     }
 
-    /// Whether its sender waits until somebody wants it.
+    /// Whether the client waits for `100 Continue`.
     pub(super) fn is_awaiting_invitation(&self) -> bool {
         matches!(&self.content, Content::Lent(lent) if lent.is_awaiting_invitation())
     }
 
-    /// Takes in messages that come while nobody reads.
+    /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
         match &mut self.content {
             Content::Streamed(incoming) => incoming.gather(cx),
@@ -285,18 +285,18 @@ fn cleaned(mut frame: Frame<Bytes>) -> Frame<Bytes> {
 
 /// A request's body.
 pub struct Received {
-    /// What was read of it before the rest ([`peek`](Self::peek)).
+    /// The part that [`peek`](Self::peek) has read ahead.
     peeked: Option<Box<Peeked>>,
     /// `None` once it has ended.
     incoming: Option<Incoming>,
     side: Option<Box<Side>>,
     /// Dropped when the body has ended.
     held: Option<Box<dyn Send + Sync>>,
-    /// The bytes that have come, if somebody counts them.
+    /// The number of bytes received, if they are counted.
     counted: Option<Arc<AtomicU64>>,
-    /// Where interim responses to the request go.
+    /// The queue for interim responses to the request.
     interims: Option<Interims>,
-    /// Whether the client waits to be told that somebody wants it.
+    /// Whether the client waits for `100 Continue`.
     awaits_invitation: bool,
 }
 
@@ -307,28 +307,29 @@ struct Peeked {
 }
 
 impl Received {
-    /// Without any more to come.
+    /// An empty body that has ended.
     pub(crate) fn ended() -> Self {
         let (peeked, incoming, side, held, counted, interims) = Default::default();
         Self { peeked, incoming, side, held, counted, interims, awaits_invitation: false }
     }
 
-    /// As it arrives.
+    /// A body that is read as it arrives.
     pub(super) fn new(incoming: Incoming) -> Self {
         Self { incoming: Some(incoming), ..Self::ended() }
     }
 
-    /// What became of a client's body here.
+    /// A body that this proxy derives from a client's.
     pub(crate) fn made(made: Made, interims: Option<Interims>) -> Self {
         Self { interims, ..Self::new(Incoming::Made(made)) }
     }
 
-    /// The same, if all of it is known.
+    /// A derived body that is complete already.
     pub(crate) fn whole(data: &[u8], trailers: Option<HeaderMap>, interims: Option<Interims>) -> Self {
         Self { peeked: Some(Box::new(Peeked { data: data.into(), trailers })), interims, ..Self::ended() }
     }
 
-    /// With what the client wants to know before the response. `awaits_invitation`: it sends the body only then.
+    /// Attaches the queue for interim responses. `awaits_invitation`: the client sends the body only after `100
+    /// Continue`.
     pub(super) fn reporting(self, interims: Interims, awaits_invitation: bool) -> Self {
         Self { interims: Some(interims), awaits_invitation, ..self }
     }
@@ -337,21 +338,21 @@ impl Received {
         self.interims.clone()
     }
 
-    /// Tells the client that somebody wants the body, whoever reads it.
+    /// Sends `100 Continue`, if the client waits for it.
     pub(crate) fn invite(&mut self) {
         if take(&mut self.awaits_invitation) {
             self.interims.iter().for_each(Interims::invite);
         }
     }
 
-    /// Takes in messages that come while nobody reads.
+    /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
         if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.awaits_invitation) {
             incoming.gather(cx);
         }
     }
 
-    /// Whether the client waits until somebody wants the body. To read it is to want it.
+    /// Whether the client waits for `100 Continue`. Reading the body sends it.
     pub(crate) fn is_awaiting_invitation(&self) -> bool {
         self.awaits_invitation
     }
@@ -364,7 +365,7 @@ impl Received {
         self.side = Some(Side::of(timer));
     }
 
-    /// Its length: as announced, or counted as it comes.
+    /// The body's length: as announced, or counted as it arrives.
     pub(crate) fn length(&mut self) -> Length {
         let known = self.size_hint().exact().map(Length::Known);
         known.unwrap_or_else(|| Length::Counted(self.counted.get_or_insert_default().clone()))

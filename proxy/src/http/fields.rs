@@ -1,4 +1,4 @@
-//! Header fields that a proxy takes out, and the ones it puts in.
+//! Header fields that a proxy removes or adds.
 
 use std::net::IpAddr;
 
@@ -9,17 +9,18 @@ use isthmus_model::spiffe::SpiffeId;
 
 use super::head::{BadRequest, check_authority};
 
-/// Who called, as the receiving side verified it (Envoy's format: `By=<own id>;URI=<peer id>`).
+/// The caller's identity, as the receiving side verified it (Envoy's format: `By=<own id>;URI=<peer id>`).
 pub const CLIENT_CERTIFICATE: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-/// How a response came to be, between two data planes; see [`DeliveryStatus`].
+/// The origin of a response, between two data planes; see [`DeliveryStatus`].
 const OUTCOME: HeaderName = HeaderName::from_static("x-isthmus-outcome");
-/// Why, for the operator who reads what the caller's side says.
+/// The reason for the outcome, for the operator on the caller's side.
 const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
 /// See [`PeerFields`].
 const AUTHORITY: HeaderName = HeaderName::from_static("x-isthmus-authority");
 const METHOD: HeaderName = HeaderName::from_static("x-isthmus-method");
 const VERSION: HeaderName = HeaderName::from_static("x-isthmus-http");
-/// What a data plane says about its workload ([`WorkloadNames`](crate::observe::peer::WorkloadNames)), on requests and responses.
+/// A data plane's workload metadata ([`WorkloadNames`](crate::observe::peer::WorkloadNames)), on requests and
+/// responses.
 const PEER: HeaderName = HeaderName::from_static("x-isthmus-peer");
 const CLIENT_ADDRESS: HeaderName = HeaderName::from_static("x-isthmus-client");
 const CONNECTION_SCOPE: HeaderName = HeaderName::from_static("x-isthmus-connection");
@@ -27,7 +28,7 @@ const PRIVATE: HeaderValue = HeaderValue::from_static("private");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 /// Fields that only data planes write.
 const OWN_PREFIX: &str = "x-isthmus-";
-/// What proxies say about where a request comes from.
+/// Fields in which proxies state the origin of a request.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -36,23 +37,23 @@ const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// W3C Trace Context.
 const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACE_STATE: HeaderName = HeaderName::from_static("tracestate");
-/// What a data plane tells the calling one about a response that is its own and not the application's. It
-/// counts only from an authenticated session, is taken out of whatever applications and clients send,
-/// and never reaches a client.
+/// The status that a data plane sends to the calling one with a response that is its own and not the application's. It
+/// is trusted only from an authenticated session, is stripped from all that applications and clients send, and never
+/// reaches a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryStatus {
-    /// The application has not seen the request: it can be sent elsewhere, whatever it is.
+    /// The application has not seen the request, so any request can be retried elsewhere.
     NotSent,
-    /// The same, and nobody is to blame: there is no room at the moment.
+    /// As `NotSent`, but without a fault: there is no capacity at the moment.
     Busy,
     /// The application may have seen the request, and no answer came.
     Broken,
-    /// The session is no longer trusted: the application has not seen the request, and another session to the
-    /// same place may do.
+    /// The session is not trusted any more. The application has not seen the request, and another session to the same
+    /// destination may work.
     SessionOver,
-    /// The caller may not. Another place is not going to be asked.
+    /// The caller is not authorized. No other destination is tried.
     Denied,
-    /// What the application said was nothing to pass on; this is said in its place.
+    /// The application's response could not be forwarded, and this one replaces it.
     InPlace,
 }
 
@@ -71,7 +72,7 @@ impl DeliveryStatus {
     }
 }
 
-/// Writes the outcome and why it came to that.
+/// Writes the outcome and its reason.
 pub fn set_delivery_status(headers: &mut HeaderMap, outcome: DeliveryStatus, reason: &str) {
     headers.insert(OUTCOME, HeaderValue::from_static(outcome.text()));
     if let Ok(reason) = HeaderValue::from_str(reason) {
@@ -79,7 +80,7 @@ pub fn set_delivery_status(headers: &mut HeaderMap, outcome: DeliveryStatus, rea
     }
 }
 
-/// Takes the outcome and the reason out.
+/// Removes and returns the outcome and its reason.
 pub fn take_delivery_status(headers: &mut HeaderMap) -> Option<(DeliveryStatus, String)> {
     let value = headers.remove(OUTCOME)?;
     let outcome = DeliveryStatus::ALL.into_iter().find(|outcome| value == outcome.text())?;
@@ -87,7 +88,7 @@ pub fn take_delivery_status(headers: &mut HeaderMap) -> Option<(DeliveryStatus, 
     Some((outcome, reason.unwrap_or_else(|| "no reason given".to_owned())))
 }
 
-/// What one data plane tells the other about a request.
+/// Request metadata that one data plane sends to the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerFields {
     /// The authority as the client wrote it, if it is not the service's.
@@ -96,26 +97,27 @@ pub struct PeerFields {
     pub method: Option<Method>,
     /// Whether the application gets HTTP/2, if its port declares no protocol.
     pub is_http2: Option<bool>,
-    /// Whether the session carries the requests of one client's connection only, so that it may log in there.
+    /// Whether the session carries the requests of one client connection only, so that the client may authenticate per
+    /// connection.
     pub is_private: bool,
-    /// The client for whom a gateway calls.
+    /// The client on whose behalf a gateway calls.
     pub client: Option<IpAddr>,
-    /// What the caller says about its workload.
+    /// The caller's workload metadata.
     pub peer: Option<HeaderValue>,
 }
 
-/// Writes what a data plane says about its workload into a response.
+/// Writes this data plane's workload metadata into a response.
 pub(crate) fn set_peer(headers: &mut HeaderMap, peer: HeaderValue) {
     headers.insert(PEER, peer);
 }
 
-/// Takes what the other data plane says about its workload out of a response.
+/// Removes and returns the other data plane's workload metadata from a response.
 pub(crate) fn take_peer(headers: &mut HeaderMap) -> Option<HeaderValue> {
     headers.remove(PEER)
 }
 
 impl PeerFields {
-    /// Writes them.
+    /// Writes the fields into `headers`.
     pub fn write(self, headers: &mut HeaderMap) {
         if let Some(authority) = self.authority {
             headers.insert(AUTHORITY, authority);
@@ -137,10 +139,10 @@ impl PeerFields {
         }
     }
 
-    /// Takes them out.
+    /// Removes the fields from `headers` and returns them.
     ///
     /// # Errors
-    /// When a field is there twice, or its value is none.
+    /// When a field occurs twice, or its value is invalid.
     pub fn take(headers: &mut HeaderMap) -> Result<Self, BadRequest> {
         let mut take = |name: &HeaderName| {
             let mut values = headers.get_all(name).iter();
@@ -169,14 +171,14 @@ impl PeerFields {
     }
 }
 
-/// Takes out what must not be passed on: what says something about one connection only, and what claims an identity.
+/// Removes the fields that must not be forwarded: hop-by-hop fields, and those that claim an identity.
 pub fn strip(headers: &mut HeaderMap) {
     // Most messages have one such field or none.
-    while let Some(name) = headers.keys().find(|name| must_go(headers, name)).cloned() {
+    while let Some(name) = headers.keys().find(|name| must_strip(headers, name)).cloned() {
         if name == CONNECTION {
             strip_nominated(headers);
         } else if name == TRANSFER_ENCODING {
-            // A length beside a transfer coding is none (RFC 9112 §6.3).
+            // `Transfer-Encoding` overrides `Content-Length` (RFC 9112 §6.3).
             headers.remove(CONTENT_LENGTH);
         }
         let keeps_trailers = name == TE && takes_trailers(headers);
@@ -187,15 +189,15 @@ pub fn strip(headers: &mut HeaderMap) {
     }
 }
 
-fn must_go(headers: &HeaderMap, name: &HeaderName) -> bool {
+fn must_strip(headers: &HeaderMap, name: &HeaderName) -> bool {
     match name.as_str() {
-        // `TE: trailers` stays, for gRPC checks it.
+        // `TE: trailers` stays, because gRPC checks it.
         "te" => !headers.get_all(TE).iter().eq([&TRAILERS]),
         other => is_hop_by_hop(other) || is_claim(other),
     }
 }
 
-/// What says something about one connection only, whether `Connection` nominates it or not (RFC 9110 §7.6.1); `Upgrade` included, and
+/// Whether a field is hop-by-hop even if `Connection` does not list it (RFC 9110 §7.6.1). Includes `Upgrade`, and
 /// `Expect`, which is answered on each connection.
 fn is_hop_by_hop(name: &str) -> bool {
     matches!(
@@ -212,11 +214,11 @@ fn is_hop_by_hop(name: &str) -> bool {
     )
 }
 
-/// Takes out what `Connection` nominates. A request needs `Host` whatever its client says.
+/// Removes the fields that `Connection` lists, except `Host`, which a request always needs.
 fn strip_nominated(headers: &mut HeaderMap) {
     let options = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let options = options.flat_map(|value| value.split(',').map(str::trim));
-    // Fields of connections go by themselves, a transfer coding with the length beside it.
+    // `strip` removes hop-by-hop fields itself, and `Content-Length` together with `Transfer-Encoding`.
     let stays = |name: &HeaderName| *name == HOST || is_hop_by_hop(name.as_str());
     let is_common = |option: &str| ["keep-alive", "close"].iter().any(|common| common.eq_ignore_ascii_case(option));
     let nominated = options.filter(|option| !is_common(option)).filter_map(|option| option.parse().ok());
@@ -230,7 +232,7 @@ fn takes_trailers(headers: &HeaderMap) -> bool {
     codings.into_iter().any(|coding| coding.trim().eq_ignore_ascii_case("trailers"))
 }
 
-/// Whether a field's name, in lower case, is that of a claim.
+/// Whether a field with this lower-case name claims an identity or is reserved for data planes.
 fn is_claim(name: &str) -> bool {
     if !name.starts_with(['x', 'f']) {
         return false;
@@ -239,24 +241,27 @@ fn is_claim(name: &str) -> bool {
     own || reads_alike(name, CLIENT_CERTIFICATE.as_str()) || reads_alike(name, FORWARDED.as_str())
 }
 
-/// An underscore counts as a hyphen: applications that get fields as environment variables cannot tell them apart.
+/// Compares field names with an underscore counting as a hyphen: applications that get fields as environment variables
+/// cannot distinguish them.
 pub fn reads_alike(text: &str, other: &str) -> bool {
     let hyphen = |byte: u8| if byte == b'_' { b'-' } else { byte };
     text.len() == other.len() && text.bytes().map(hyphen).eq(other.bytes())
 }
 
-/// Writes where a request comes from, in place of what its client says, as Envoy does at the edge. What a proxy says that the operator
-/// trusts is kept (`keeps`), and the proxy's own address added.
+/// Replaces the client's `X-Forwarded-*` fields with the observed origin, as Envoy does at the edge. The fields of a
+/// trusted proxy are kept (`keeps`), and that proxy's address is appended.
 pub fn enter_at_edge(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keeps: bool) {
     let Ok(address) = HeaderValue::try_from(from.to_string()) else { return };
     if keeps {
         headers.append(FORWARDED_FOR, address);
         headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static(scheme.text()));
     } else {
-        let said = [FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, FORWARDED_PORT, REAL_IP];
-        let said =
-            headers.keys().filter(|name| said.iter().any(|other| reads_alike(name.as_str(), other.as_str()))).cloned();
-        for name in said.collect::<Vec<_>>() {
+        let forwarding = [FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, FORWARDED_PORT, REAL_IP];
+        let forwarding = headers
+            .keys()
+            .filter(|name| forwarding.iter().any(|other| reads_alike(name.as_str(), other.as_str())))
+            .cloned();
+        for name in forwarding.collect::<Vec<_>>() {
             headers.remove(name);
         }
         headers.insert(FORWARDED_FOR, address);
@@ -270,13 +275,14 @@ pub fn enter_at_edge(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keep
     }
 }
 
-/// The address of the client, as the last proxies tell that are `trusted`. `peer` is who connected.
+/// Returns the client's address from `X-Forwarded-For`, read from the right for as long as the hops are `trusted`.
+/// `peer` is the connection's remote address.
 pub fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
     let fields = headers.get_all(FORWARDED_FOR).iter().rev().filter_map(|field| field.to_str().ok());
-    let mut told = fields.flat_map(|field| field.rsplit(','));
+    let mut hops = fields.flat_map(|field| field.rsplit(','));
     let mut client = peer;
     while trusted(client) {
-        let Some(before) = told.next().and_then(|address| address.trim().parse::<IpAddr>().ok()) else { break };
+        let Some(before) = hops.next().and_then(|address| address.trim().parse::<IpAddr>().ok()) else { break };
         client = before.to_canonical();
     }
     client
@@ -290,8 +296,8 @@ pub fn set_called(headers: &mut HeaderMap, host: &str, port: u16) {
     headers.entry(FORWARDED_PORT).or_insert(HeaderValue::from(port));
 }
 
-/// `version-trace_id-parent_id-flags` in lower-case hexadecimal, neither id nought (W3C Trace Context §3.2). A later version may
-/// have more after it.
+/// Whether `text` is `version-trace_id-parent_id-flags` in lower-case hexadecimal, with neither id zero (W3C Trace
+/// Context §3.2). A later version may append more fields.
 fn is_trace_parent(text: &[u8]) -> bool {
     let mut fields = text.split(|byte| *byte == b'-');
     let mut field = |length: usize| {
@@ -308,7 +314,7 @@ fn is_trace_parent(text: &[u8]) -> bool {
     known && named(trace) && named(parent) && flags.is_some()
 }
 
-/// Who calls, for [`CLIENT_CERTIFICATE`].
+/// Returns the caller's identity as a value of [`CLIENT_CERTIFICATE`].
 ///
 /// # Panics
 /// Never: SPIFFE IDs of the model are visible ASCII, and hold no character that needs quoting.
@@ -325,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connection_fields_and_nominated_ones_go() {
+    fn hop_by_hop_and_nominated_fields_are_stripped() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("connection", "close, X-Secret, Host"),
@@ -347,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_edge_only_what_is_seen_is_said() {
+    fn the_edge_replaces_untrusted_forwarding_fields() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("x-forwarded-for", "10.0.0.1"),
@@ -372,11 +378,11 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_whom_the_first_trusted_proxy_saw() {
-        let client = |told: &[&str], trusted: &[&str]| {
-            let told = told.iter().map(|told| (FORWARDED_FOR, HeaderValue::from_str(told).expect("valid")));
+    fn the_client_is_the_first_untrusted_hop_from_the_right() {
+        let client = |hops: &[&str], trusted: &[&str]| {
+            let hops = hops.iter().map(|hop| (FORWARDED_FOR, HeaderValue::from_str(hop).expect("valid")));
             let mut headers = HeaderMap::new();
-            for (name, value) in told {
+            for (name, value) in hops {
                 headers.append(name, value);
             }
             let is_trusted = |address: IpAddr| trusted.contains(&address.to_string().as_str());
@@ -389,10 +395,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_trusted_proxy_says_is_kept() {
-        let said = [(FORWARDED_FOR, "203.0.113.9"), (FORWARDED_PROTO, "https"), (FORWARDED_HOST, "shop.example")];
+    fn forwarding_fields_of_a_trusted_proxy_are_kept() {
+        let forwarding = [(FORWARDED_FOR, "203.0.113.9"), (FORWARDED_PROTO, "https"), (FORWARDED_HOST, "shop.example")];
         let mut headers: HeaderMap =
-            said.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect();
+            forwarding.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect();
         enter_at_edge(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, true);
         set_called(&mut headers, "inside.example", 80);
         assert_eq!(headers.get_all(FORWARDED_FOR).iter().collect::<Vec<_>>(), ["203.0.113.9", "192.0.2.7"]);
@@ -400,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_read_what_they_write_and_nothing_twice() {
+    fn peer_fields_round_trip_and_duplicates_are_refused() {
         let fields = PeerFields {
             authority: Some(HeaderValue::from_static("www.example.com")),
             method: Some(Method::POST),
@@ -423,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_named_in_one_way() {
+    fn traceparent_is_validated() {
         let parent = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         for (text, valid) in [
             (format!("00-{parent}"), true),
@@ -440,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_go_and_outcomes_round_trip() {
+    fn identity_claims_are_stripped_and_outcomes_round_trip() {
         let mut headers = HeaderMap::new();
         headers.append(CLIENT_CERTIFICATE, HeaderValue::from_static("URI=spiffe://forged"));
         headers.append(CLIENT_CERTIFICATE, HeaderValue::from_static("URI=spiffe://forged-too"));

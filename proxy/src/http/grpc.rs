@@ -1,8 +1,8 @@
-//! Messages of gRPC in a body.
+//! The framing of gRPC messages in a body.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// What precedes a message: whether it is compressed, and its length.
+/// The length of a message's prefix: the compression flag and the message length.
 const PREFIX_LEN: usize = 5;
 
 /// The body with one message.
@@ -14,15 +14,15 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
     body.freeze()
 }
 
-/// The message of a body that has one. `None` if it is compressed, or there is none.
+/// Returns the message of a single-message body. `None` if it is compressed or missing.
 pub(crate) fn message(body: &Bytes) -> Option<Bytes> {
     (body.first() == Some(&0) && body.len() >= PREFIX_LEN).then(|| body.slice(PREFIX_LEN..))
 }
 
-/// Takes the next message out of what has come of a stream.
+/// Removes the next complete message from a stream's buffered `input`.
 ///
 /// # Errors
-/// When it is compressed, or longer than `len_max`.
+/// When the message is compressed, or longer than `len_max`.
 pub(crate) fn next_message(input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, &'static str> {
     let Some((mut prefix, rest)) = input.split_at_checked(PREFIX_LEN) else { return Ok(None) };
     let (is_compressed, length) = (prefix.get_u8(), prefix.get_u32() as usize);

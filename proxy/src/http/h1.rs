@@ -1,7 +1,7 @@
 //! HTTP/1.0 and 1.1 (RFC 9112), as server and as client.
 //!
-//! One task serves a client and calls the application for it: there are no queues between the two connections. A message whose end could be
-//! found in two ways is refused, so that nobody behind finds another message in it.
+//! One task serves a client and calls the application for it: there are no queues between the two connections. A
+//! message with ambiguous framing is refused, to prevent request smuggling.
 
 mod body;
 mod channel;

@@ -1,6 +1,7 @@
 //! HTTP/2 (RFC 9113), as server and as client, with the `h2` library.
 //!
-//! Whoever sends a message also sends its body: there is no task for a request beside the one that waits for its response.
+//! The task that sends a message also sends its body: a request needs no task besides the one that waits for its
+//! response.
 
 mod body;
 pub(crate) mod client;

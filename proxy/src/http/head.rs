@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_two_ways_is_refused() {
+    fn ambiguous_authorities_are_refused() {
         assert_eq!(read("GET", "/", &[]), Err(BadRequest::NoHost));
         assert_eq!(read("GET", "http://a.b/", &[]), Err(BadRequest::NoHost), "RFC 9112 §3.2");
         assert_eq!(read("GET", "/", &["a.b", "a.b"]), Err(BadRequest::TwoHosts));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_empty_labels_is_none_and_a_literal_has_one_spelling() {
+    fn empty_labels_are_refused_and_ipv6_literals_are_canonical() {
         for host in
             ["a.b..", ".", "..", ".a", "a..b", "[x]", "[a/../b]", "[::1].", "[::1]x", "[10.0.0.1]", "[fe80::1%1]"]
         {

@@ -1,10 +1,10 @@
-//! The idle timeout of streams from outside: a request that is not continued, a response that is not read, an application that does not
-//! respond.
+//! The idle timeout of streams from outside: a request that is not continued, a response that is not read, an
+//! application that does not respond.
 //!
-//! An idle stream holds its place at the listener and at the service, a stream of the session, and the bytes on the way. An HTTP/2 client
-//! that answers pings counts as alive, so that nothing else would end it. Everything that moves resets the timer. When it expires, the
-//! request's stages are told first, so that they can still respond, and then the task is dropped. The task of an HTTP/2 stream takes
-//! the stream with it, which is how one is reset that waits for its client to read.
+//! An idle stream holds a slot at the listener and at the service, a stream of the session, and its buffered bytes. An
+//! HTTP/2 client that answers pings counts as alive, so nothing else would end the stream. Any progress resets the
+//! timer. When it expires, the request's stages are notified first, so that they can still respond, and then the task
+//! is dropped. Dropping the task of an HTTP/2 stream resets the stream, even one that waits for its client to read.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::body::BodyError;
 pub const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 /// How long an expired stream may take to send its response: a line of text that fits the socket's buffer, unless the client
 /// does not read at all.
-const LAST_WORD_WITHIN: Duration = Duration::from_secs(1);
+const RESPOND_WITHIN: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// The running task's timer.
@@ -42,7 +42,7 @@ struct State {
     whole_request: AtomicBool,
     /// Open parts of a request and its response: none between two requests of a connection.
     parts: AtomicUsize,
-    /// Waits that have a bound of their own.
+    /// The number of waits that have their own timeout.
     pauses: AtomicUsize,
     over: CancellationToken,
 }
@@ -71,7 +71,7 @@ impl IdleTimer {
         self.0.moved.store(after, Ordering::Relaxed);
     }
 
-    /// A request arrived, whole or only its head.
+    /// Records that a request arrived, whole or only its head.
     pub fn received(&self, whole: bool) {
         self.0.whole_request.store(whole, Ordering::Relaxed);
         self.note();
@@ -158,11 +158,11 @@ pub(super) fn watched(within: Duration, serving: impl Future<Output = ()>) -> im
         }
         tracing::debug!("a stream from outside is given up: nothing has moved on it");
         timer.0.over.cancel();
-        let _ = timeout(LAST_WORD_WITHIN, serving).await;
+        let _ = timeout(RESPOND_WITHIN, serving).await;
     }
 }
 
-/// The idle timer's part in a body.
+/// A body's handle on the idle timer.
 pub(super) struct Side {
     part: Part,
     over: Option<Pin<Box<WaitForCancellationFutureOwned>>>,

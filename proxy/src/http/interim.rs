@@ -1,4 +1,4 @@
-//! What a server says before its response (RFC 9110 §15.2): that it wants the request's body, or hints for the client.
+//! Interim (1xx) responses (RFC 9110 §15.2): `100 Continue`, and hints for the client.
 
 use std::future::Future;
 use std::mem::take;
@@ -13,9 +13,10 @@ use tokio::time::{Sleep, sleep};
 
 use super::fields::strip;
 
-/// How many are passed on for a request. Clients do not rely on them, and one that does not read must not make them pile up.
+/// The most that are forwarded for one request. Clients do not rely on them, and they must not pile up for a client
+/// that does not read.
 const PASSED_MAX: usize = 16;
-/// How long a request's body is held back. Some servers never say that they want it; curl waits as long.
+/// How long a request's body is held back. Some servers never send `100 Continue`; curl waits as long.
 const INVITED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The interim responses to one request. They are passed on by the task that waits for its response.
@@ -25,7 +26,7 @@ pub(crate) struct Interims(Arc<Mutex<Passing>>);
 #[derive(Default)]
 struct Passing {
     waiting: Vec<Response<()>>,
-    /// All that there were.
+    /// The number queued so far, including those taken.
     count: usize,
 }
 
@@ -39,29 +40,29 @@ impl Interims {
         }
     }
 
-    /// Tells the client to send the request's body.
+    /// Queues `100 Continue` for the client.
     pub(super) fn invite(&self) {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::CONTINUE;
         self.add(response);
     }
 
-    /// Those that have come.
+    /// Takes the queued responses.
     pub(super) fn take(&self) -> Vec<Response<()>> {
         take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner).waiting)
     }
 }
 
-/// Whether a client waits to be told before it sends a request's body (RFC 9110 §10.1.1).
+/// Whether a client waits for `100 Continue` before it sends a request's body (RFC 9110 §10.1.1).
 pub(super) fn expects(headers: &HeaderMap) -> bool {
     headers.get(EXPECT).is_some_and(|expected| expected.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Holds back a request's body until its server says that it wants it. The body of a request that is refused is not sent at all.
+/// Holds back a request's body until the server sends `100 Continue`. The body of a refused request is not sent at all.
 pub(super) struct Hold(Option<Pin<Box<Sleep>>>);
 
 impl Hold {
-    /// `is_needed`: its client waits, too.
+    /// `is_needed`: the request's client waits for `100 Continue` too.
     pub(super) fn new(headers: &mut HeaderMap, is_needed: bool) -> Self {
         Self(is_needed.then(|| {
             headers.insert(EXPECT, HeaderValue::from_static("100-continue"));
@@ -75,16 +76,16 @@ impl Hold {
         self.0.is_none()
     }
 
-    /// Whether nobody has wanted the body so far.
+    /// Whether the body is still held back.
     pub(super) fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Ends it, or passes on what else the server said.
+    /// Ends the hold on `100 Continue`, and forwards other interim responses.
     pub(super) fn hear(&mut self, response: Response<()>, interims: Option<&Interims>) {
         match response.status() {
             StatusCode::CONTINUE => self.0 = None,
-            // In HTTP/2, it has no meaning.
+            // 101 has no meaning in HTTP/2.
             StatusCode::SWITCHING_PROTOCOLS => {}
             _ => {
                 if let Some(interims) = interims {

@@ -1,4 +1,4 @@
-//! A request's body across attempts.
+//! Buffers a request's body for retries.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -21,13 +21,13 @@ use crate::net::windows::STREAM_WINDOW;
 
 /// Request bodies up to this size are read before the request is sent, so that it can be sent again.
 pub const REPLAYED_MAX: u64 = 64 * 1024;
-/// Time limit of that: nginx's for a client's body (`client_body_timeout`).
+/// Time limit for reading such a body: nginx's `client_body_timeout`.
 pub const REPLAYED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Bytes of a longer body that are kept while it is sent, so that it can be sent again: as many as another data plane takes before it has found an
-/// application for the request.
+/// Bytes of a longer body that are buffered for a retry while it is sent: as many as another data plane accepts before
+/// it has found an application for the request.
 const KEPT_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
-/// Limit for all bodies together. Nothing is kept of further ones.
+/// Limit for all bodies together. Further bodies are not buffered.
 const ALL_KEPT_MAX: usize = 32 * 1024 * 1024;
 /// Memory that a piece takes besides its bytes.
 const PIECE_COST: usize = 256;
@@ -40,7 +40,7 @@ static ALL_KEPT: AtomicUsize = AtomicUsize::new(0);
 pub enum Replay {
     /// Can be sent any number of times.
     Whole(Bytes, Option<Box<HeaderMap>>),
-    /// Can be sent again as long as what was read of it is kept.
+    /// Can be sent again as long as the part already read is buffered.
     Streamed(Arc<Source>),
 }
 
@@ -55,23 +55,23 @@ struct State {
     /// The unread rest. `None` once nothing is to come.
     received: Option<Received>,
     kept: Kept,
-    /// The number of the attempt that reads it. Earlier ones get no more.
+    /// The number of the attempt that reads the body. Earlier ones get no more data.
     attempt: u32,
-    /// Whether that attempt has it.
+    /// Whether that attempt still holds the body.
     is_lent: bool,
-    /// What that attempt holds until it was sent.
+    /// Values that the attempt holds until its body is sent.
     held: Vec<Arc<dyn Send + Sync>>,
 }
 
 /// The part of a body that was read.
 struct Kept {
     pieces: VecDeque<Piece>,
-    /// Pieces that the present attempt has.
+    /// The number of pieces that the current attempt has read.
     given: usize,
-    /// The memory that they take, and how much they may take.
+    /// The memory that the pieces take, and its limit, in bytes.
     cost: usize,
     most: usize,
-    /// Whether all that was read is there. Otherwise it has only what the present attempt is still to get.
+    /// Whether everything read so far is buffered. Otherwise only the pieces that the current attempt still needs are.
     is_whole: bool,
 }
 
@@ -95,7 +95,7 @@ impl Kept {
         next
     }
 
-    /// Keeps what the present attempt has just read.
+    /// Buffers the frame that the current attempt has just read.
     fn add(&mut self, frame: &Frame<Bytes>) {
         if !self.is_whole {
             return;
@@ -116,7 +116,7 @@ impl Kept {
         }
     }
 
-    /// Keeps nothing any more but what the present attempt is still to get.
+    /// Stops buffering, and keeps only the pieces that the current attempt still needs.
     fn forget(&mut self) {
         if std::mem::replace(&mut self.is_whole, false) {
             self.pieces.drain(..self.given);
@@ -124,7 +124,7 @@ impl Kept {
         }
     }
 
-    /// The length of what the present attempt is still to get. `None`: there are trailers.
+    /// The buffered bytes that the current attempt still needs. `None` if there are trailers.
     fn rest(&self) -> Option<u64> {
         let given = if self.is_whole { self.given } else { 0 };
         let mut pieces = self.pieces.range(given..);
@@ -163,7 +163,7 @@ impl Drop for Lent {
         state.is_lent = false;
         let over = state.received.take_if(|received| !state.kept.is_whole || received.is_end_stream());
         let held = take(&mut state.held);
-        // Not while it is locked.
+        // Drop them outside the lock.
         drop(guard);
         drop((held, over));
     }
@@ -242,7 +242,7 @@ impl Replay {
         }
     }
 
-    /// A body of which nothing is kept: it can be sent again until an attempt has begun to read it.
+    /// An unbuffered body: it can be sent again until an attempt has begun to read it.
     #[must_use]
     pub fn once(received: Received) -> Self {
         Self::streamed(received, 0)
@@ -257,7 +257,7 @@ impl Replay {
         Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: AtomicBool::new(false) }))
     }
 
-    /// Whether more of the body was read than a small one has.
+    /// Whether more of the body was read than [`REPLAYED_MAX`], or than is buffered.
     #[must_use]
     pub fn is_upload(&self) -> bool {
         let Self::Streamed(source) = self else { return false };
@@ -289,7 +289,7 @@ impl Replay {
             Self::Streamed(source) => {
                 let mut state = source.lock();
                 (state.attempt, state.is_lent, state.kept.given) = (state.attempt + 1, true, 0);
-                // Those of an earlier attempt, whose body may not have been dropped yet.
+                // The values of an earlier attempt, whose body may not have been dropped yet.
                 let held = take(&mut state.held);
                 let attempt = state.attempt;
                 drop(state);
@@ -322,7 +322,7 @@ mod tests {
 
     const PIECE: usize = 64 * 1024;
 
-    /// So many pieces of unknown length in total, with trailers.
+    /// A body of `pieces` pieces and unknown length, with trailers.
     fn body(pieces: u8) -> Received {
         let data = (0..pieces).map(|number| Frame::data(Bytes::from(vec![number; PIECE])));
         let trailers = HeaderMap::from_iter([(http::header::ETAG, http::HeaderValue::from_static("x"))]);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_begins_again_until_more_was_read_than_is_kept() {
+    async fn a_body_is_replayed_until_it_exceeds_the_buffer() {
         let replay = Replay::prepare(body(40)).await.expect("a body");
         let mut first = replay.lend();
         assert!(!replay.is_upload(), "a message of unknown length may be small");
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_was_read_whole_begins_again_with_its_trailers() {
+    async fn a_complete_body_is_replayed_with_its_trailers() {
         let replay = Replay::prepare(body(3)).await.expect("a body");
         for _ in 0..2 {
             let collected = replay.lend().collect().await.expect("unbroken");

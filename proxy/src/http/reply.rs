@@ -15,8 +15,8 @@ pub fn text(status: StatusCode, text: &str) -> Response<Body> {
     response
 }
 
-/// Makes a response the last one of a connection on which the client speaks `version`, where that is one of requests after each
-/// other: what follows is not where we think it is, or no request at all.
+/// Closes an HTTP/1 connection after `response`, for when the following bytes may not be the start of a request. Does
+/// nothing for HTTP/2.
 pub fn close_after(response: &mut Response<Body>, version: Version) {
     if version < Version::HTTP_2 {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

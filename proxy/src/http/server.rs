@@ -28,21 +28,22 @@ pub const HEADER_LIST_BYTES_MAX: u32 = 64 * 1024;
 pub const STREAMS_MAX: u32 = 2_000;
 /// Streams that a client may reset before they are accepted (rapid reset): beyond it, GOAWAY.
 pub const RESETS_PENDING_MAX: usize = 32;
-/// Streams reset for the client's own errors (made you reset): beyond it, GOAWAY.
+/// Streams reset for the client's own errors (the `MadeYouReset` attack): beyond it, GOAWAY.
 pub const RESETS_PROVOKED_MAX: usize = 128;
 /// Limit for a data plane, which is authenticated and forwards many clients' resets: all of its streams.
 pub const SHARED_RESETS_PENDING_MAX: usize = STREAMS_MAX as usize;
-/// Frames of a data plane for streams that are over, in the lifetime of a session: as many as come in years, while clients give up all the
-/// time. `h2` counts each as an error of its sender, although it may have been on its way.
+/// Frames that a data plane may send for closed streams during a session: years' worth, even if clients cancel all the
+/// time. `h2` counts each as an error of its sender, although it may have been in flight.
 pub const SHARED_RESETS_PROVOKED_MAX: usize = 1 << 30;
-/// Streams that were reset here, and whose late frames are therefore no error: five times all of them. Each takes some hundred bytes.
+/// Locally reset streams that are remembered, so that their late frames are not errors: five times the stream limit.
+/// Each takes a few hundred bytes.
 pub const RESETS_REMEMBERED_MAX: usize = 5 * STREAMS_MAX as usize;
-/// For how long: the slowest round trip, and what waits in buffers on the way.
+/// How long they are remembered: the slowest round trip, plus queueing in buffers.
 pub const RESETS_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 /// Receive window of one client's connection, in bytes. Only its own streams can wait for each other.
 pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
-/// Budget of `h2` for small frames that wait at one client's connection. It counts the bytes by which each is shorter than 256: as many messages of 50
-/// bytes may wait as the window takes. They may all come before anybody gets to read them.
+/// Budget of `h2` for small frames queued on one client's connection. It counts the bytes by which each is shorter than
+/// 256, so a full window of 50-byte messages fits. They may all arrive before the first is read.
 pub const SMALL_FRAMES_BUDGET: usize = 5 * CONNECTION_WINDOW as usize;
 /// Receive window of a connection shared by many clients: 256 stream windows, so that clients that do not read do not stall the others. This
 /// is the bound, not the usual use: the requests that a service may have under way limit the unread bytes.
@@ -52,7 +53,7 @@ pub const SHARED_FRAME_MAX: u32 = 128 * 1024;
 /// Bytes that a session's TLS buffers at once: a frame with its header. The excess would need a record, a system call and a packet
 /// of its own. They are held only until the socket takes them.
 pub const SHARED_RECORDS_MAX: usize = SHARED_FRAME_MAX as usize + 1024;
-/// The same for clients: the default.
+/// Bytes of one frame from a client: the protocol's default.
 pub(super) const FRAME_MAX: u32 = 16 * 1024;
 /// Bytes buffered per stream between data planes when the peer does not read.
 pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
@@ -61,7 +62,7 @@ pub const SHARED_SEND_BUFFER: usize = 256 * 1024;
 pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);
-/// How long it may take to answer.
+/// How long the client may take to answer a ping.
 pub const PONG_WITHIN: Duration = Duration::from_secs(20);
 
 /// The protocol of a client's connection.
@@ -86,8 +87,8 @@ pub enum Carries {
     Many,
 }
 
-/// Since when a client's next request is awaited, in milliseconds after the connection began. The timer looks at it when it is due, so that
-/// requests do not set it again.
+/// The start of the wait for a client's next request, in milliseconds after the connection began. The timer checks it
+/// when it fires, so that requests need not reset the timer.
 pub(super) struct Waiting {
     began: Instant,
     since: AtomicU64,

@@ -1,7 +1,8 @@
-//! What is left of a request when its response comes: an application may answer before it has read everything.
+//! Sends the rest of a request after its response has arrived: an application may respond before it has read
+//! everything.
 //!
-//! The rest is sent by a task of its own. While the response lasts, both sides may take their time. After it, a request of which its peer takes
-//! nothing more is given up, or it would hold its place for ever.
+//! The rest is sent by its own task. While the response lasts, there is no time limit here. Afterwards, a request that
+//! its peer has stopped reading is abandoned, or it would hold its slot for ever.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,13 +18,13 @@ use super::Body;
 use super::body::BodyError;
 use crate::net::windows::Stalled;
 
-/// How long a peer may take nothing of a request whose response is over. It takes whole frames, 128 KiB between data planes, for which slow
-/// peers need a while.
+/// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
+/// planes, for which slow peers need a while.
 pub const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// For how many of these periods the client may send nothing: in total [`REPLAYED_WITHIN`](super::replay::REPLAYED_WITHIN).
 const SILENT_MAX: u32 = 6;
 
-/// How much was taken of a body.
+/// The progress of sending a body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     frames: u64,
@@ -31,11 +32,11 @@ pub(super) struct Progress {
     is_awaited: bool,
 }
 
-/// A body from which a peer is supplied.
+/// A body that is sent to a peer, with its progress.
 pub(super) struct Supply {
     body: Body,
     progress: Progress,
-    /// As long as the peer takes nothing.
+    /// Set while the peer accepts no data.
     stalled: Option<Stalled>,
 }
 
@@ -44,7 +45,7 @@ impl Supply {
         Self { body, progress: Progress::default(), stalled: None }
     }
 
-    /// The peer takes nothing at present: what comes waits.
+    /// Marks the peer as stalled, and buffers small frames that arrive meanwhile.
     pub(super) fn wait(&mut self, cx: &mut Context<'_>) {
         self.stalled.get_or_insert_with(Stalled::begin);
         self.body.gather(cx);
@@ -67,9 +68,9 @@ impl Supply {
     }
 }
 
-/// A request's body on its way.
+/// A request body that is still being sent.
 pub(super) trait Rest: Send + 'static {
-    /// Ready when it was sent, or cannot be. To drop it before that gives it up.
+    /// Ready when the body is sent or has failed. Dropping it earlier abandons the body.
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
     fn progress(&self) -> Progress;

@@ -27,7 +27,7 @@ const WEBSOCKET: &[u8] = b"websocket";
 /// Protocols that carry further requests.
 const HTTP_BY_OTHER_MEANS: [&str; 3] = ["h2c", "tls", "http"];
 
-/// Gets the stream that speaks another protocol from a response on.
+/// Hands over the stream once a response has switched its protocol.
 pub(super) struct Switch(oneshot::Sender<Stream>);
 
 /// The other end of a [`Switch`], on the message.
@@ -35,7 +35,7 @@ pub(super) struct Switch(oneshot::Sender<Stream>);
 struct Switching(Arc<Mutex<Option<oneshot::Receiver<Stream>>>>);
 
 impl Switch {
-    /// Leaves the other end on a message.
+    /// Stores the receiving end in a message's extensions.
     pub(super) fn new(extensions: &mut Extensions) -> Self {
         let (switch, switching) = oneshot::channel();
         extensions.insert(Switching(Arc::new(Mutex::new(Some(switching)))));
@@ -43,25 +43,25 @@ impl Switch {
     }
 
     pub(super) fn complete(self, stream: Stream) {
-        // Without another end, the connection closes.
+        // If the receiver is gone, the connection closes.
         let _ = self.0.send(stream);
     }
 }
 
-/// A connection of HTTP/1, or a stream of HTTP/2, that may speak another protocol from a response on. `None`: it was not asked for.
+/// An HTTP/1 connection or HTTP/2 stream that may switch protocols after a response. `None`: no switch was requested.
 pub struct Switched(Option<oneshot::Receiver<Stream>>);
 
 impl Switched {
-    /// That of a message.
+    /// Takes it from a message's extensions.
     pub fn of(extensions: &mut Extensions) -> Self {
         let switching: Option<Switching> = extensions.remove();
         Self(switching.and_then(|Switching(switching)| switching.lock().unwrap_or_else(PoisonError::into_inner).take()))
     }
 
-    /// The stream, once the response was sent.
+    /// Returns the stream, once the response was sent.
     ///
     /// # Errors
-    /// When the connection ended before, or goes on as it was.
+    /// When the connection ended first, or did not switch.
     pub async fn stream(self) -> io::Result<Stream> {
         let switching = self.0.ok_or(io::ErrorKind::Unsupported)?;
         switching.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
@@ -220,8 +220,9 @@ pub fn to_http1<B>(request: &mut Request<B>) {
     }
 }
 
-/// Sixteen bytes in base64, for an HTTP/2 client, which has no key: it only tells the server's answer from a cached one
-/// (RFC 6455 §1.3). Hexadecimal digits are valid base64; the last character holds the last two bits.
+/// Returns a key of sixteen bytes in base64 for an HTTP/2 client, which sends none. The key only distinguishes the
+/// server's response from a cached one (RFC 6455 §1.3). Hexadecimal digits are valid base64; the last character holds
+/// the last two bits.
 fn key() -> String {
     let (first, rest) = (RandomState::new().hash_one(0), RandomState::new().hash_one(1) >> 44);
     format!("{first:016x}{rest:05x}A==")

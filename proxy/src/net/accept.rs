@@ -80,7 +80,7 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// Where a bound address comes from.
+/// The kind of a bound address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// On an interface of the machine.
@@ -105,13 +105,13 @@ pub struct Accepted {
     pub stream: TcpStream,
     /// The peer's address.
     pub peer: SocketAddr,
-    /// When the listener's tasks end.
+    /// The lifetime of the listener's tasks.
     pub life: Lifetime,
     /// Counts the connection. Every task that takes over the connection must hold it.
     pub permit: ConnectionPermit,
 }
 
-/// When the tasks of a listener end: `drain` asks them to finish; the end of their [`Tasks`] drops them.
+/// The lifetime of a listener's tasks: `drain` asks them to finish; the end of their [`Tasks`] drops them.
 #[derive(Clone, Debug)]
 pub struct Lifetime {
     pub(crate) drain: CancellationToken,
@@ -227,11 +227,11 @@ impl Accepting {
     }
 }
 
-/// What accepts connections: a TCP or Unix socket.
+/// A listening TCP or Unix socket.
 pub trait Listener: Send {
     /// A connection.
     type Stream: Send;
-    /// Its other end.
+    /// The peer's address.
     type Peer: Send;
 
     /// The next connection. Nothing is lost if the wait is cancelled.
@@ -284,7 +284,7 @@ pub async fn accept_each<L: Listener, F: Future<Output = ()>>(
     shutdown.run_until_cancelled(accepting).await;
 }
 
-/// The client gave up while it was queued; not an error of ours.
+/// Whether the client gave up while it was queued, which is not the listener's error.
 fn lost_before_accept(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)

@@ -1,6 +1,6 @@
 //! The server name in a TLS ClientHello (RFC 8446 §4.1.2, RFC 6066 §3): a pure parser.
 //!
-//! It reads only what routing needs, and accepts only one name, a host name, not an address. The rest of the
+//! Reads only what routing needs, and accepts only one name, a host name, not an address. The rest of the
 //! handshake is between the two ends.
 
 /// Bytes of a ClientHello with its record headers. Post-quantum key shares and long ALPN lists fit several

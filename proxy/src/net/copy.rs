@@ -21,8 +21,8 @@ use super::windows::Stalled;
 
 /// A connection without traffic for this long is closed: Envoy's and ztunnel's default for TCP.
 pub const IDLE_MAX: Duration = Duration::from_secs(3600);
-/// The same once one side is gone or refuses writes: its last bytes are on the way then, and the other may wait for it to
-/// read.
+/// The idle timeout once one side is gone or refuses writes: its last bytes are in flight then, and the other side may
+/// be waiting for it to read.
 const BROKEN_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Bytes discarded from a source whose sink refuses writes, after the other direction has ended: as much as may be in flight in
 /// kernel buffers and flow-control windows. A peer that never stops sending, or reads nothing before it has sent more, would keep
@@ -36,16 +36,17 @@ const BUFFER_MIN: usize = 8 * 1024;
 /// more would need another record. Each byte is copied several times, and larger pieces would leave the processor's near cache
 /// between two copies.
 const BUFFER_MAX: usize = 2 * 16 * 1024 - 9;
-/// Reads that may have been single messages.
+/// Reads up to this size may have been single messages.
 const MESSAGE_MAX: usize = 1024;
 /// After this many consecutive fills below a quarter, a buffer is halved.
 const SMALL_FILLS: u8 = 8;
 
-/// What a process keeps of freed memory at least.
+/// The least freed memory that the process keeps, in bytes.
 const KEPT_MEMORY: usize = 1 << 20;
 
-/// Has the process keep freed memory for the next buffers. By default, glibc returns it from 128 KiB on, and a transfer gets it back page by page,
-/// hundreds of times a second. Freeing a larger mapping raises that threshold to twice its size (mallopt(3), `M_MMAP_THRESHOLD`).
+/// Makes the process keep freed memory for the next buffers. By default, glibc returns it to the system from 128 KiB
+/// on, and a transfer faults it back in page by page, hundreds of times a second. Freeing a larger mapping raises that
+/// threshold to twice its size (mallopt(3), `M_MMAP_THRESHOLD`).
 pub fn keep_freed_memory() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(KEPT_MEMORY)));
 }
@@ -65,7 +66,7 @@ where
     copy(pin!(a), pin!(b), idle, None).await
 }
 
-/// The same, and adds the bytes from `a` and from `b` to all `counters` as they pass.
+/// As [`copy_both`], and adds the bytes from `a` and from `b` to all `counters` as they pass.
 ///
 /// # Errors
 /// As [`copy_both`].
@@ -121,7 +122,7 @@ async fn copy(
 /// One direction.
 struct Lane<'a> {
     moved: Progress,
-    /// Where its bytes are counted too.
+    /// Further counters of this direction's bytes.
     counters: Option<[&'a AtomicU64; 2]>,
     buffer: BytesMut,
     /// Bytes that a fill may take.
@@ -129,7 +130,7 @@ struct Lane<'a> {
     small_fills: u8,
     /// Whether the source has given single messages.
     has_messages: bool,
-    /// As long as the sink takes nothing.
+    /// Set while the sink accepts no data.
     stalled: Option<Stalled>,
     /// Bytes already written.
     written: usize,
@@ -233,7 +234,8 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Has a session's stream take in the messages that come while the sink takes nothing: a read without room does that.
+    /// While the sink is stalled, makes a session's stream buffer the small frames that arrive, by reading into an
+    /// empty buffer.
     fn hold(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_stalled: bool) {
         if !is_stalled {
             self.stalled = None;
@@ -452,7 +454,7 @@ mod tests {
         }
     }
 
-    /// A source that gives something and then fails like that, both at once.
+    /// A source that yields its bytes and then fails with the given error, without blocking.
     struct Failing(&'static [u8], io::ErrorKind);
 
     const LAST_WORD: &[u8] = b"the last word";
@@ -475,7 +477,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_came_before_an_error_arrives() {
+    async fn data_before_an_error_is_delivered() {
         let (mut client, left) = duplex(64);
         let mut lane = Lane::new(Progress::default(), None);
         let (mut failing, mut left) = (pin!(Failing(LAST_WORD, RESET)), pin!(left));
@@ -514,7 +516,7 @@ mod tests {
         }
     }
 
-    /// Has one message after the other, and counts reads without room.
+    /// Yields messages without end, and counts reads into an empty buffer.
     struct Chatty(usize);
 
     impl AsyncRead for Chatty {
@@ -583,7 +585,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_somebody_between_breaks_off_ends_both_directions_at_once() {
+    async fn a_local_abort_ends_both_directions_at_once() {
         let (left, _client) = duplex(64);
         let begun = tokio::time::Instant::now();
         let right = tokio::io::join(Failing(LAST_WORD, io::ErrorKind::Other), tokio::io::sink());
@@ -591,7 +593,7 @@ mod tests {
         assert_eq!(begun.elapsed(), Duration::ZERO);
     }
 
-    /// Never stops, and counts what was read.
+    /// Never ends, and counts the bytes read.
     #[derive(Default)]
     struct Endless(usize);
 
@@ -609,25 +611,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_never_stops_is_heard_out_as_far_as_it_may_lose_an_answer() {
+    async fn an_endless_sender_is_drained_only_to_protect_a_response() {
         for (answer, at_least, at_most) in
             [(&b"answer"[..], LINGER_BYTES_MAX, 2 * LINGER_BYTES_MAX), (b"", 0, 2 * LINGER_BYTES_A_TURN)]
         {
-            let (mut endless, mut told) = (Endless::default(), Vec::new());
+            let (mut endless, mut received) = (Endless::default(), Vec::new());
             let (mut server, right) = duplex(64);
             server.write_all(answer).await.expect("written");
             drop(server);
             let begun = tokio::time::Instant::now();
-            let left = tokio::io::join(&mut endless, &mut told);
+            let left = tokio::io::join(&mut endless, &mut received);
             let error = copy_both(left, Decided(right), IDLE_MAX).await.expect_err("it is told");
             assert_eq!((error.kind(), begun.elapsed()), (io::ErrorKind::BrokenPipe, Duration::ZERO));
-            assert_eq!(told, answer);
+            assert_eq!(received, answer);
             assert!((at_least..at_most).contains(&endless.0), "{} bytes", endless.0);
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_left_costs_no_more_than_what_was_on_its_way() {
+    async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
         let ((client, left), (right, mut server)) = (pair().await, pair().await);
         let copying = tokio::spawn(copy_both(left, right, IDLE_MAX));
         let flooding = tokio::spawn(async move {
@@ -638,7 +640,7 @@ mod tests {
             sent
         });
         client.readable().await.expect("it comes");
-        // With something unread, so that it is a reset.
+        // Closed with unread data, which causes a reset.
         drop(client);
         let soon = tokio::time::timeout(BROKEN_IDLE_MAX / 2, copying).await.expect("nothing goes on for nobody");
         assert!(soon.expect("joined").is_err(), "it is told");
@@ -650,7 +652,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_arrives_whole_although_most_of_a_long_question_is_not_taken() {
         const LONG: usize = 4 << 20;
-        // So that the server's own system has it on its way at once.
+        // Small enough for the server's kernel to send it at once.
         const ANSWER: usize = 32 << 10;
         let ((mut client, left), (right, mut server)) = (pair().await, pair().await);
         let copying = tokio::spawn(copy_both(left, right, IDLE_MAX));
@@ -659,7 +661,7 @@ mod tests {
             let answer = vec![1; ANSWER];
             server.write_all(&answer).await.expect("taken");
         });
-        // It reads only once it has sent everything, which the server does not read.
+        // The client reads only after it has sent everything, which the server does not read.
         client.write_all(&vec![0; LONG]).await.expect("taken");
         client.shutdown().await.expect("half closed");
         let mut answer = Vec::new();

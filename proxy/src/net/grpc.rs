@@ -1,4 +1,4 @@
-//! gRPC over a connection that is there already.
+//! gRPC over an established connection.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::service_fn;
 
-/// Any connection. Each type of its own would bring another HTTP/2 client into the binary, of 100 kB.
+/// A type-erased connection. Each concrete type would add another HTTP/2 client of 100 kB to the binary.
 pub(crate) trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}

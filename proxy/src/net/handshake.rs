@@ -48,8 +48,8 @@ impl Unread for Prefixed<TcpStream> {
     }
 }
 
-/// As [`accept`], on a new connection. One that the peer closes before its first byte returns `None` and is not counted:
-/// port probes do that, the gateway's own among them.
+/// As [`accept`], on a new connection. One that the peer closes before its first byte returns `None` and is not
+/// counted: TCP health checks do that, including the gateway's probes.
 pub async fn accept_new<S>(
     tls: &TlsAcceptor,
     stream: S,

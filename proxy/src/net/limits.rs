@@ -145,7 +145,7 @@ impl ConnectionLimit {
         Self(Arc::new(State { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() }))
     }
 
-    /// The same, with the gauge of that direction.
+    /// As [`new`](Self::new), with the connection gauge of `direction`.
     #[must_use]
     pub fn shown(limits: Limits, direction: Direction, metrics: &Metrics) -> Self {
         Self::new(limits, metrics.connections.get_or_create_owned(&DirectionLabels { direction }))
@@ -159,7 +159,7 @@ impl ConnectionLimit {
         self.enter_within(source, &self.0.limits)
     }
 
-    /// The same with other limits. Existing connections count too.
+    /// As [`enter`](Self::enter), with other limits. Existing connections count too.
     ///
     /// # Errors
     /// The limit that was reached.
@@ -281,8 +281,8 @@ impl ConnectionPermit {
         self.pend_within(self.gate.limits.pending_per_source)
     }
 
-    /// The same until a load balancer has named its client: this may take all pending places, but is displaced first. At most half of a
-    /// load balancer's connections may be pending, so that new ones can still enter.
+    /// As [`pend`](Self::pend), until a load balancer has named its client: the load balancer may take all pending
+    /// slots, but is displaced first. At most half of its connections may be pending, so that new ones can still enter.
     #[must_use]
     pub fn pend_for_many(&self) -> PendingConnection {
         let limits = &self.gate.limits;
@@ -447,7 +447,7 @@ mod tests {
         [10, 0, 0, host].into()
     }
 
-    /// How many connections each source has.
+    /// The number of connections of each source.
     fn counted(gate: &ConnectionLimit) -> BTreeMap<IpAddr, usize> {
         gate.0.counts().by_source.iter().map(|(source, count)| (source.0, *count)).collect()
     }
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_opened_within_a_connection_counts_for_the_same_source() {
+    fn nested_connections_count_for_the_same_source() {
         let (gate, open) = gate();
         let outer = gate.enter(ip(1)).expect("room");
         let within = [outer.another().expect("room"), outer.another().expect("room")];
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_burst_waits_for_those_that_make_room_and_none_of_it_is_refused() {
+    async fn a_burst_waits_for_displaced_connections_and_is_not_refused() {
         let gate = ConnectionLimit::new(Limits::by_age(1), Gauge::default());
         let mut served = Vec::new();
         for _ in 0..100 {
@@ -567,7 +567,7 @@ mod tests {
         let (single, first, second) = (other.pend(), one.pend(), one.pend());
         let third = newcomer.pend();
         assert!(first.displaced.is_cancelled(), "not the oldest of all, which is somebody else's only one");
-        // Now each has one: the oldest goes.
+        // Each source has one, so the oldest is displaced.
         let fourth = newcomer.pend();
         assert!(single.displaced.is_cancelled());
         assert!(![&second, &third, &fourth].iter().any(|pending| pending.displaced.is_cancelled()));

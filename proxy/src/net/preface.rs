@@ -36,19 +36,19 @@ pub enum OpeningError {
     /// Not complete in time.
     #[error("what it opens with is not complete in time")]
     Timeout,
-    /// Closed before the first byte, as port probes do.
+    /// Closed before the first byte, as TCP health checks do.
     #[error("the connection closed before its first byte")]
     Nothing,
     /// Closed too early.
     #[error("the connection closed before what it opens with was complete")]
     Closed,
-    /// Complete, without a name.
+    /// The ClientHello is complete, but has no server name.
     #[error("the ClientHello names no server")]
     NoSni,
-    /// Malformed.
+    /// The ClientHello is malformed.
     #[error(transparent)]
     ClientHello(#[from] client_hello::Malformed),
-    /// Malformed.
+    /// The PROXY header is malformed.
     #[error(transparent)]
     ProxyHeader(#[from] proxy_protocol::Malformed),
     /// The connection failed.
@@ -184,14 +184,14 @@ pub struct LoadBalancers {
     /// The setting that lists them.
     setting: &'static str,
     /// Whether a missing header was logged, with no valid one since.
-    is_told: AtomicBool,
+    is_logged: AtomicBool,
 }
 
 impl LoadBalancers {
-    /// Those with an address in `networks`, which the configuration lists as `setting`.
+    /// The load balancers with an address in `networks`, which the configuration lists as `setting`.
     #[must_use]
     pub fn new(networks: &[IpNet], setting: &'static str) -> Self {
-        Self { networks: networks.to_vec(), setting, is_told: AtomicBool::new(false) }
+        Self { networks: networks.to_vec(), setting, is_logged: AtomicBool::new(false) }
     }
 
     /// The client's address: from a listed load balancer's header, else `peer`. The connection counts against it from then on. `None`,
@@ -208,11 +208,11 @@ impl LoadBalancers {
             return Some(peer);
         }
         let pending = entry.pend_for_many();
-        let said = pending.unless_cut(opening.proxy_header(), stop, metrics).await?;
+        let parsed_header = pending.unless_cut(opening.proxy_header(), stop, metrics).await?;
         drop(pending);
-        self.note(peer, &said);
+        self.note(peer, &parsed_header);
         // A load balancer's own health check keeps its address.
-        let Some(client) = usable(said, Reason::ProxyHeader, peer, metrics)? else { return Some(peer) };
+        let Some(client) = usable(parsed_header, Reason::ProxyHeader, peer, metrics)? else { return Some(peer) };
         if let Err(reason) = entry.move_to(client.ip()) {
             metrics.refused.get_or_create(&ReasonLabels { reason }).inc();
             return None;
@@ -229,10 +229,10 @@ impl LoadBalancers {
 
     /// Logs a load balancer that sends no valid header: every connection through it fails. Logged once, because the next
     /// ones fail alike.
-    fn note<T>(&self, peer: SocketAddr, said: &Result<T, OpeningError>) {
-        match said {
-            Ok(_) => self.is_told.store(false, Ordering::Relaxed),
-            Err(OpeningError::ProxyHeader(error)) if !self.is_told.swap(true, Ordering::Relaxed) => {
+    fn note<T>(&self, peer: SocketAddr, parsed_header: &Result<T, OpeningError>) {
+        match parsed_header {
+            Ok(_) => self.is_logged.store(false, Ordering::Relaxed),
+            Err(OpeningError::ProxyHeader(error)) if !self.is_logged.swap(true, Ordering::Relaxed) => {
                 tracing::warn!(
                     load_balancer = %peer, %error,
                     "a connection is closed: have the load balancer send the PROXY protocol, or take its address out of `{}`",
@@ -254,14 +254,14 @@ mod tests {
     const HEADER: &[u8] = b"PROXY TCP4 192.0.2.1 198.51.100.1 56324 443\r\n";
 
     #[tokio::test]
-    async fn who_only_looks_is_told_apart_from_who_breaks_off() {
+    async fn an_empty_connection_is_distinguished_from_a_truncated_one() {
         let read = async |mut bytes: &[u8]| Preface::new(&mut bytes, WITHIN).client_hello().await;
         assert!(matches!(read(b"").await, Err(OpeningError::Nothing)));
         assert!(matches!(read(&[22, 3, 1]).await, Err(OpeningError::Closed)));
     }
 
     #[tokio::test]
-    async fn what_follows_a_header_is_kept_for_the_client_hello() {
+    async fn bytes_after_a_header_are_kept_for_the_client_hello() {
         let read = async |mut bytes: &[u8]| {
             let mut opening = Preface::new(&mut bytes, WITHIN);
             let source = opening.proxy_header().await.expect("a header");

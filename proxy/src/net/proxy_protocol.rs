@@ -1,7 +1,7 @@
 //! The header of the PROXY protocol, versions 1 and 2, in which a load balancer sends its client's address
 //! (<https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>): a pure parser.
 //!
-//! It returns the client's address and the header's length. Additional fields (TLVs) are skipped, except the
+//! Returns the client's address and the header's length. Additional fields (TLVs) are skipped, except the
 //! checksum. Without a valid header there is no address.
 //!
 //! The parser is our own, because a header must be complete, valid and unambiguous, and must not allocate.
@@ -13,11 +13,11 @@ use std::str::FromStr;
 const LINE_LEN_MAX: usize = 107;
 /// The shortest: `PROXY UNKNOWN`.
 const LINE_LEN_MIN: usize = 15;
-/// How a line begins.
+/// The prefix of a version 1 line.
 const LINE_BEGIN: &[u8] = b"PROXY ";
-/// How a line ends.
+/// The terminator of a version 1 line.
 const LINE_END: &[u8] = b"\r\n";
-/// How a header of version 2 begins (§2.2).
+/// The signature of a version 2 header (§2.2).
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// The signature, version and command, family, and the length of the rest.
 const FIXED_LEN: usize = 16;

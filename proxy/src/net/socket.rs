@@ -115,7 +115,7 @@ impl<S> Prefixed<S> {
         !self.prefix.is_empty()
     }
 
-    /// What is unread of the prefix, and the stream.
+    /// Returns the unread rest of the prefix, and the stream.
     pub fn into_parts(self) -> (Bytes, S) {
         (self.prefix, self.stream)
     }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_in_parts_goes_in_one_call() {
+    async fn a_boxed_stream_supports_vectored_writes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let stream: Stream =
             Box::new(TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected"));

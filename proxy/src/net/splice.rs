@@ -76,8 +76,8 @@ pub async fn relay(
     let both = async {
         let both = tokio::try_join!(there.run(), back.run());
         if both.is_err() {
-            there.last_words();
-            back.last_words();
+            there.forward_remaining();
+            back.forward_remaining();
         }
         both
     };
@@ -139,7 +139,7 @@ impl OneWay<'_> {
     }
 
     /// After a failure, passes on the bytes already received: the peer may have sent its reason before closing.
-    fn last_words(&self) {
+    fn forward_remaining(&self) {
         if self.lags.load(Ordering::Relaxed) {
             return;
         }
@@ -160,7 +160,8 @@ impl OneWay<'_> {
         self.metrics.passthrough.inc_by(count);
     }
 
-    /// Copies at least `most` bytes. Returns the number copied and whether the source ended. Holds no buffer while it waits.
+    /// Copies until `most` bytes are reached or the source ends. Returns the number copied and whether the source
+    /// ended. Holds no buffer while it waits.
     async fn copy(&mut self, most: u64) -> io::Result<(u64, bool)> {
         let mut total = 0;
         while total < most {

@@ -1,8 +1,8 @@
-//! Unix sockets that get their mode before they are visible, and gRPC on them for configured users, identified by the kernel for
-//! each connection.
+//! Unix sockets that get their mode before they are visible, and gRPC on them for configured users, identified by the
+//! kernel for each connection.
 //!
-//! Other users get a few short connections, on which they are told why they are refused. The service decides that by the
-//! [`Caller`] in each request's extensions.
+//! Other users get a few short connections, on which they receive the reason for their refusal. The service decides
+//! that by the [`Caller`] in each request's extensions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -50,25 +50,25 @@ pub fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
     if std::fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is something that is not a socket"));
     }
-    let nursery = nursery(path);
-    match std::fs::remove_dir_all(&nursery) {
+    let staging_dir = staging_dir(path);
+    match std::fs::remove_dir_all(&staging_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    std::fs::DirBuilder::new().mode(0o700).create(&nursery)?;
-    let newborn = nursery.join("s");
-    let listener = UnixListener::bind(&newborn)?;
-    std::fs::set_permissions(&newborn, std::fs::Permissions::from_mode(mode))?;
-    std::fs::rename(&newborn, path)?;
-    std::fs::remove_dir(&nursery)?;
+    std::fs::DirBuilder::new().mode(0o700).create(&staging_dir)?;
+    let staged = staging_dir.join("s");
+    let listener = UnixListener::bind(&staged)?;
+    std::fs::set_permissions(&staged, std::fs::Permissions::from_mode(mode))?;
+    std::fs::rename(&staged, path)?;
+    std::fs::remove_dir(&staging_dir)?;
     Ok(listener)
 }
 
-/// Holds a socket until it has its mode.
-fn nursery(path: &Path) -> PathBuf {
-    let mut nursery = path.as_os_str().to_owned();
-    nursery.push(".new");
-    nursery.into()
+/// The temporary directory that holds a socket until it has its mode.
+fn staging_dir(path: &Path) -> PathBuf {
+    let mut staging_dir = path.as_os_str().to_owned();
+    staging_dir.push(".new");
+    staging_dir.into()
 }
 
 /// Whether a process listens on the socket at `path`. Does not wait for it to accept.
@@ -86,8 +86,7 @@ pub fn answers(path: &Path) -> bool {
     }
 }
 
-/// Connections of users that are not listed. They are told so and closed; they never take the place of a listed
-/// user's.
+/// The most connections of unlisted users. They get a refusal and are closed; they never take a listed user's slot.
 pub const STRANGERS_MAX: usize = 8;
 /// Time limit of a connection of a user that is not listed.
 const STRANGER_WITHIN: Duration = Duration::from_secs(2);
@@ -141,7 +140,7 @@ impl Callers {
 pub struct Caller {
     /// The user, when the connection was made.
     pub uid: u32,
-    /// Whether they are listed.
+    /// Whether the user is listed.
     pub admitted: bool,
 }
 
@@ -161,7 +160,7 @@ pub struct Bounds {
 /// Why binding failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// It cannot be made.
+    /// The socket cannot be created.
     #[error("cannot create {}: {source}; does its directory exist, and may this process's user write there?", path.display())]
     Socket {
         /// The configured path.
@@ -169,7 +168,7 @@ pub enum BindError {
         /// The system's error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process listens on the socket.
     #[error("another process answers on {}: each needs a socket of its own", .0.display())]
     Taken(PathBuf),
 }
@@ -198,7 +197,7 @@ impl UnixServer {
         }
     }
 
-    /// Its path.
+    /// The socket's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -248,14 +247,14 @@ impl UnixServer {
         F: Future<Output = Option<()>> + Send + 'static,
     {
         let Self { listener, path, callers, bounds } = self;
-        let (rooms, full) = (Rooms::new(*bounds), AtomicBool::new(false));
+        let (slots, full) = (Slots::new(*bounds), AtomicBool::new(false));
         let admit = |stream: UnixStream| {
             let uid = match stream.peer_cred() {
                 Ok(peer) => peer.uid(),
                 Err(error) => return debug!(%error, socket = %path.display(), "a caller's user is not known"),
             };
             let caller = Caller { uid, admitted: callers.admit(uid) };
-            let Some(place) = rooms.enter(caller) else {
+            let Some(slot) = slots.enter(caller) else {
                 // Logged once, and not at all for unlisted users, who could fill the log.
                 if caller.admitted && !full.swap(true, Ordering::Relaxed) {
                     warn!(uid, socket = %path.display(), "too many connections: further ones are closed");
@@ -270,7 +269,7 @@ impl UnixServer {
             let serving = serve(stream, caller);
             connections.spawn(async move {
                 serving.await;
-                drop(place);
+                drop(slot);
             });
         };
         accept_each(listener, shutdown, async |stream, _| admit(stream)).await;
@@ -279,7 +278,7 @@ impl UnixServer {
 
 /// Counts connections.
 #[derive(Clone, Debug)]
-struct Rooms {
+struct Slots {
     bounds: Bounds,
     taken: Arc<Mutex<Taken>>,
 }
@@ -291,13 +290,13 @@ struct Taken {
     by_user: BTreeMap<u32, usize>,
 }
 
-impl Rooms {
+impl Slots {
     fn new(bounds: Bounds) -> Self {
         Self { bounds, taken: Arc::default() }
     }
 
-    /// A place, if there is one.
-    fn enter(&self, caller: Caller) -> Option<Place> {
+    /// Takes a slot, if one is free.
+    fn enter(&self, caller: Caller) -> Option<Slot> {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if caller.admitted {
             let all: usize = taken.by_user.values().sum();
@@ -311,20 +310,20 @@ impl Rooms {
         } else {
             return None;
         }
-        Some(Place { rooms: self.clone(), caller })
+        Some(Slot { slots: self.clone(), caller })
     }
 }
 
-/// A connection's place, released on drop.
+/// A connection's slot, released on drop.
 #[derive(Debug)]
-struct Place {
-    rooms: Rooms,
+struct Slot {
+    slots: Slots,
     caller: Caller,
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = self.rooms.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.slots.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.caller.admitted {
             taken.strangers -= 1;
         } else if let Some(own) = taken.by_user.get_mut(&self.caller.uid) {
@@ -396,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_that_cannot_be_is_an_error() {
+    async fn an_unusable_path_is_an_error() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(bind(&dir.path().join("missing/api.sock"), 0o600).is_err());
         let file = dir.path().join("notes");
@@ -411,10 +410,10 @@ mod tests {
     }
 
     #[test]
-    fn users_share_the_room_and_strangers_have_their_own() {
-        let rooms = Rooms::new(Bounds { connections: 3, per_user: 2, streams: 1, stream_window: 1 });
-        let listed = |uid| rooms.enter(Caller { uid, admitted: true });
-        let stranger = || rooms.enter(Caller { uid: 1, admitted: false });
+    fn listed_and_unlisted_users_have_separate_limits() {
+        let slots = Slots::new(Bounds { connections: 3, per_user: 2, streams: 1, stream_window: 1 });
+        let listed = |uid| slots.enter(Caller { uid, admitted: true });
+        let stranger = || slots.enter(Caller { uid: 1, admitted: false });
         let strangers: Vec<_> = (0..STRANGERS_MAX).map(|_| stranger().expect("room")).collect();
         assert!(stranger().is_none());
         let mut ones = vec![listed(1).expect("room"), listed(1).expect("room")];
@@ -424,7 +423,7 @@ mod tests {
         ones.pop();
         let again = listed(2).expect("the place that was left");
         drop((ones, other, again, strangers));
-        let taken = rooms.taken.lock().expect("no panic");
+        let taken = slots.taken.lock().expect("no panic");
         assert!(taken.by_user.is_empty() && taken.strangers == 0);
     }
 

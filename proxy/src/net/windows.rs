@@ -1,7 +1,8 @@
 //! Limits the memory of unread data, and shares it between all connections of the process.
 //!
-//! Data are unread when their receiver takes nothing: a slow client, or an application that hangs. Each HTTP/2 stream may have a window of them. The
-//! more streams are stalled, the smaller the windows of all streams are, so that the process stays within its memory and serves the others.
+//! Data stays unread when its receiver stalls: a slow client, or an application that hangs. Each HTTP/2 stream may
+//! buffer one flow-control window. The more streams are stalled, the smaller the windows of all streams are, so that
+//! the process stays within its memory and serves the others.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,14 +17,16 @@ pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 const BUDGET: u32 = 16 * 1024 * 1024;
 /// Enough for messages and for the beginning of a body.
 pub(crate) const WINDOW_MIN: u32 = 16 * 1024;
-/// How long the windows stay small after most streams went on: each change costs a message on every connection.
+/// How long the windows stay small after most streams have resumed: each change costs a SETTINGS frame on every
+/// connection.
 const SMALL_FOR: Duration = Duration::from_secs(1);
-/// When a connection is told again whose peer has not confirmed the last change.
+/// Delay before a change is retried on a connection whose peer has not acknowledged the last one.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// How often streams that wait for data look at their window while windows are small: the longest that one stands still after a change.
+/// How often streams that wait for data check their window while windows are small: the longest that one stalls after a
+/// change.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Streams whose receivers take nothing at present.
+/// The number of streams whose receivers accept no data.
 static STALLED: AtomicUsize = AtomicUsize::new(0);
 /// The window of each stream.
 static WINDOW: LazyLock<watch::Sender<u32>> = LazyLock::new(|| watch::Sender::new(STREAM_WINDOW));
@@ -67,8 +70,8 @@ pub(crate) fn current() -> u32 {
     *WINDOW.borrow()
 }
 
-/// Resolves with the window that a connection's streams should have, once it is another one than they have. `is_pending`: the last change was
-/// refused, because the peer has not confirmed the one before.
+/// Resolves with the window that a connection's streams should have, once it differs from `window`. `is_pending`: the
+/// last change was refused, because the peer has not acknowledged the one before.
 pub(crate) async fn other_than(window: u32, is_pending: bool) -> u32 {
     let mut windows = WINDOW.subscribe();
     if is_pending {

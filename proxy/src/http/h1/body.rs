@@ -1,4 +1,4 @@
-//! Writes a message's body as it comes.
+//! Writes a message's body as it arrives.
 
 use std::fmt::Write;
 use std::task::{Context, Poll, ready};
@@ -14,7 +14,8 @@ use crate::http::Body;
 use crate::http::body::BodyError;
 use crate::http::unsent::{Progress, Supply};
 
-/// Fields that trailers come too late for: they say how to read a message, whom it is for, or who sends it (RFC 9110 §6.5.1).
+/// Fields that are not allowed in trailers, because they control framing, routing, authentication or the reading of the
+/// content (RFC 9110 §6.5.1).
 const NO_TRAILERS: [&str; 12] = [
     "authorization",
     "cache-control",
@@ -30,25 +31,25 @@ const NO_TRAILERS: [&str; 12] = [
     "transfer-encoding",
 ];
 
-/// How a body is written.
+/// The framing of an outgoing body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coding {
-    /// It is not written, as with responses to HEAD.
+    /// No body is written, as in responses to HEAD.
     None,
-    /// So many bytes, as the head says.
+    /// The number of bytes that `Content-Length` announces.
     Length(u64),
     Chunked,
-    /// It ends with the connection.
+    /// The body ends when the connection closes.
     UntilClose,
 }
 
 impl Coding {
-    /// Chooses one for `body`, and writes it into the head. `takes_chunks`: the reader speaks HTTP/1.1.
+    /// Chooses the framing for `body`, and writes it into the head. `takes_chunks`: the peer speaks HTTP/1.1.
     pub(super) fn choose(headers: &mut HeaderMap, body: &Body, takes_chunks: bool) -> Self {
         let length = body.size_hint().exact();
-        // The sender of a stream may have said its length.
-        let told = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-        if let Some(length) = length.or_else(told) {
+        // The sender of a streamed body may have declared its length.
+        let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+        if let Some(length) = length.or_else(declared) {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
             return Self::Length(length);
         }
@@ -64,7 +65,7 @@ impl Coding {
 /// Why a body was not written to its end.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
-    /// It broke off where it comes from.
+    /// The body's source failed.
     #[error("its source broke off: {0}")]
     Source(BodyError),
     #[error("it is not as long as its head says")]
@@ -73,7 +74,7 @@ pub(super) enum SendError {
     Write(std::io::Error),
 }
 
-/// A body that is written.
+/// A body that is being written.
 pub(super) struct Sending {
     supply: Supply,
     coding: Coding,
@@ -89,7 +90,7 @@ impl Sending {
         self.supply.progress()
     }
 
-    /// Writes it to its end, with the head that waits in the channel.
+    /// Writes the whole body, together with the head that is buffered in the channel.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, channel: &Shared) -> Poll<Result<(), SendError>> {
         while !self.is_written {
             let has_room = channel.lock().has_room();
@@ -120,24 +121,24 @@ impl Sending {
                     }
                 },
                 Some(Err(error)) => {
-                    // What came before is as much as there is.
+                    // Flush the data received before the error: no more will follow.
                     let _ = channel.poll_flush(cx);
                     return Poll::Ready(Err(SendError::Source(error)));
                 }
                 None => self.end(None, channel.output())?,
             }
-            // The peer has all that it waits for.
+            // The announced length is complete.
             self.is_written |= self.coding == Coding::Length(0);
         }
         channel.lock().poll_flush(cx).map_err(SendError::Write)
     }
 
-    /// Writes what stands before so many bytes, and returns what stands behind them.
+    /// Writes the prefix for `length` bytes of data, and returns their suffix.
     fn begin(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], SendError> {
         match &mut self.coding {
             Coding::Length(left) => *left = left.checked_sub(length).ok_or(SendError::Length)?,
             Coding::Chunked => {
-                // Memory grows as needed.
+                // Cannot fail: the buffer grows as needed.
                 let _ = write!(out, "{length:X}\r\n");
                 return Ok(b"\r\n");
             }
@@ -177,7 +178,7 @@ mod tests {
     async fn chunks_stay_whole_however_little_is_written_at_a_time() {
         let chunk = [b"1388\r\n", &[b'x'; 5_000][..], b"\r\n"].concat();
         let chunked = [&chunk[..], &chunk, b"0\r\n\r\n"].concat();
-        // Up to the end of the first chunk's line, of its bytes, and into what ends it.
+        // Up to the end of the first chunk's size line, to the end of its data, and into its CRLF.
         for room in [6, 5_006, 5_007, 5_008] {
             let (source, (near, mut far)) = (Shared::new(Box::new(duplex(1).0), &chunked), duplex(room));
             let body = Body::streamed(Incoming::Http1(source.read_body(Framing::Chunked)));

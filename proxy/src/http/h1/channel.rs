@@ -1,5 +1,5 @@
-//! A connection's bytes, read and written by those who have a part in an exchange: the task that serves or sends it, and the reader of a body,
-//! which may be in another task.
+//! A connection's buffered I/O, shared by the task that serves or sends an exchange and the reader of its body, which
+//! may be in another task.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -15,65 +15,65 @@ use tokio_util::io::poll_read_buf;
 use super::framing::{Decoder, Framing, FramingError, Part};
 use crate::net::socket::{Prefixed, Stream};
 
-/// The first read of a message, which has most heads whole.
+/// Bytes of a message's first read, which holds most heads whole.
 const HEAD_READ: usize = 4 * 1024;
-/// The most that is read of a body at once.
+/// The most bytes of a body that are read at once.
 const BODY_READ_MAX: usize = 64 * 1024;
-/// The largest buffer that an idle connection keeps: what most heads need.
+/// The largest buffer that an idle connection keeps, enough for most heads.
 const KEPT_MAX: usize = 1024;
-/// What is written together with what goes before it, instead of by itself.
+/// Data up to this size is copied into the output buffer, and written together with the preceding bytes.
 const COPIED_MAX: usize = 4 * 1024;
 
-/// Why the bytes of a body end too early.
+/// Why a body ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The connection failed.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    /// It is none.
+    /// The body's framing is invalid.
     #[error(transparent)]
     Framing(#[from] FramingError),
 }
 
-/// A connection and what is read and written of it at present.
+/// A connection with its read and write buffers.
 pub(super) struct Channel {
-    /// `None` once it is closed, or another protocol's.
+    /// `None` once the connection is closed or upgraded.
     io: Option<Stream>,
     pub(super) input: BytesMut,
-    /// The peer sends no more.
+    /// Whether the peer has closed its direction.
     is_over: bool,
-    /// Whether much came at once, so that more is to be expected.
+    /// Whether the last read was large, so that more data is expected.
     is_bulk: bool,
     output: BytesMut,
-    /// What follows `output`, and what follows that.
+    /// Body data to write after `output`; `end` follows it.
     data: Bytes,
     end: &'static [u8],
-    /// Of the body that is read.
+    /// The decoder of the incoming body.
     body: Decoder,
-    /// Whether nobody wants the rest of the body.
+    /// Whether the body's reader has stopped reading.
     is_abandoned: bool,
     /// The task that waits for the body to end.
     waiting: Option<Waker>,
-    /// Whether a message is still sent although it was answered.
+    /// Whether a request is still being sent although its response has arrived.
     is_sending: bool,
     /// The tasks that wait until more can be read, and until more can be written.
     reading: Option<Waker>,
     writing: Option<Waker>,
 }
 
-/// Notes that the present task waits.
+/// Registers the current task's waker.
 fn wait(waiting: &mut Option<Waker>, cx: &Context<'_>) {
     if !waiting.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
         *waiting = Some(cx.waker().clone());
     }
 }
 
-/// Those who have a part in an exchange share the channel.
+/// A channel, shared by the participants of an exchange.
 #[derive(Clone)]
 pub(super) struct Shared(Arc<Mutex<Channel>>);
 
 impl Shared {
-    /// `read` was read already.
+    /// Wraps `io`. `read` holds the bytes that were already read from it.
     pub(super) fn new(io: Stream, read: &[u8]) -> Self {
         Self(Arc::new(Mutex::new(Channel {
             io: Some(io),
@@ -126,7 +126,7 @@ impl Channel {
             self.input.reserve(wanted);
             ready!(poll_read_buf(Pin::new(io), cx, &mut self.input))?
         } else {
-            // By way of the stack, so that idle connections keep no buffer.
+            // Read through a stack buffer, so that idle connections keep no heap buffer.
             let mut space = [const { MaybeUninit::uninit() }; HEAD_READ];
             let mut read = ReadBuf::uninit(&mut space);
             ready!(Pin::new(io).poll_read(cx, &mut read))?;
@@ -137,7 +137,7 @@ impl Channel {
         Poll::Ready(Ok(count))
     }
 
-    /// Frees what an idle connection does not need.
+    /// Frees the buffers that an idle connection does not need.
     pub(super) fn rest(&mut self) {
         self.is_bulk = false;
         for buffer in [&mut self.input, &mut self.output] {
@@ -152,12 +152,12 @@ impl Channel {
         !self.output.is_empty()
     }
 
-    /// Where heads are written.
+    /// The buffer into which heads are written.
     pub(super) fn output(&mut self) -> &mut BytesMut {
         &mut self.output
     }
 
-    /// Adds bytes of a body, and what follows them. Only after [`poll_flush`](Self::poll_flush) was ready, or after a head.
+    /// Queues body data and its suffix. Call it only after [`poll_flush`](Self::poll_flush) was ready, or after a head.
     pub(super) fn put(&mut self, data: Bytes, end: &'static [u8]) {
         if data.len() <= COPIED_MAX {
             self.output.extend_from_slice(&data);
@@ -167,12 +167,12 @@ impl Channel {
         }
     }
 
-    /// Whether more can be put.
+    /// Whether more data can be queued.
     pub(super) fn has_room(&self) -> bool {
         self.data.is_empty() && self.end.is_empty() && self.output.len() < BODY_READ_MAX
     }
 
-    /// Writes all that waits.
+    /// Writes all queued data.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = self.poll_write(cx);
         if flushed.is_pending() {
@@ -221,7 +221,7 @@ impl Channel {
         self.body.is_ended()
     }
 
-    /// Ready when nobody reads the body any more.
+    /// Ready once the body has ended or its reader is dropped.
     pub(super) fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_abandoned || self.body.is_ended() {
             return Poll::Ready(());
@@ -230,23 +230,24 @@ impl Channel {
         Poll::Pending
     }
 
-    /// Discards some of a body that nobody reads. Ready with whether there is more.
+    /// Discards part of an abandoned body. Ready with whether there is more.
     pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ReadError>> {
         ready!(self.poll_unread(cx));
         Poll::Ready(Ok(ready!(self.poll_part(cx))?.is_some()))
     }
 
-    /// Ready when the peer has left although it waits for a response. What it sends meanwhile is kept, as far as there is room.
+    /// Ready when the peer disconnects while it waits for a response. Data that it sends meanwhile is buffered, up to a
+    /// limit.
     pub(super) fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.body.is_ended() {
-            // Whoever reads the body notices it.
+            // The body's reader notices a disconnect.
             wait(&mut self.waiting, cx);
             return Poll::Pending;
         }
         while self.input.len() < BODY_READ_MAX {
             match ready!(self.poll_fill(cx)) {
                 Ok(1..) => {}
-                // What it has sent before may be all that it says through a tunnel.
+                // A half-close: the buffered bytes may be all that the peer sends through a tunnel.
                 Ok(0) if !self.input.is_empty() => return Poll::Pending,
                 Ok(0) | Err(_) => return Poll::Ready(()),
             }
@@ -264,8 +265,8 @@ impl Channel {
             && !self.is_over
     }
 
-    /// Whether it can take another message: the peer has not closed it either, and has sent nothing unasked, which would be taken for the next
-    /// response.
+    /// Whether the connection can take another message: the last one is done, and the peer has neither closed nor sent
+    /// unsolicited data, which would be mistaken for the next response.
     pub(super) fn is_idle(&mut self) -> bool {
         self.is_done() && self.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
     }
@@ -274,19 +275,19 @@ impl Channel {
         self.is_sending = is_sending;
     }
 
-    /// Ends the connection for all who have a part in it.
+    /// Closes the connection and wakes all tasks that wait on it.
     pub(super) fn close(&mut self) {
         self.io = None;
         let tasks = [self.waiting.take(), self.reading.take(), self.writing.take()];
         tasks.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Says that nothing more is written.
+    /// Shuts down the write direction.
     pub(super) fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.io()?.poll_shutdown(cx)
     }
 
-    /// The stream, for another protocol, with what was read of that.
+    /// Takes the stream for an upgraded protocol, with the bytes already read put back.
     pub(super) fn take(&mut self) -> Option<Stream> {
         let io = self.io.take()?;
         Some(Box::new(Prefixed::new(self.input.split().freeze(), io)))

@@ -24,13 +24,13 @@ pub enum NoResponse {
     /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Before it said anything.
+    /// The application closed the connection before it responded.
     #[error("it closed the connection")]
     Closed,
-    /// What it said is no response.
+    /// The response head is invalid.
     #[error(transparent)]
     Head(#[from] HeadError),
-    /// Of the request.
+    /// The request's body failed.
     #[error("the request broke off: {0}")]
     Source(BodyError),
 }
@@ -43,7 +43,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// On a stream that carries nothing else.
+    /// Creates a connection on a stream that carries nothing else.
     #[must_use]
     pub fn new(stream: Stream) -> Self {
         Self { channel: Shared::new(stream, b""), persists: true }
@@ -54,24 +54,24 @@ impl Connection {
         self.persists && self.channel.lock().is_done()
     }
 
-    /// The same, and whether the application is still there.
+    /// As [`is_done`](Self::is_done), and checks that the application has not closed the connection.
     pub fn is_ready(&self) -> bool {
         self.persists && self.channel.lock().is_idle()
     }
 
-    /// Closes it, even while it is in use.
+    /// Closes the connection, even while it is in use.
     pub fn close(&self) {
         self.channel.lock().close();
     }
 
-    /// Sends a request in the form that HTTP/1.1 has for it, and returns the response once its head has come. The rest of a request that is
-    /// answered early is sent meanwhile.
+    /// Sends a request that is in HTTP/1.1 form, and returns the response once its head has arrived. After an early
+    /// response, the rest of the request is sent in the background.
     pub async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, NoResponse> {
         let (mut parts, body) = request.into_parts();
         let (method, headers) = (parts.method, &mut parts.headers);
         let coding = if body.is_end_stream() {
-            // The application would take any other length from the next request. Where a body is usual, this says that there is none
-            // (RFC 9110 §8.6).
+            // With any other length, the application would read the next request as the body. Methods that usually have
+            // a body state that it is empty (RFC 9110 §8.6).
             if matches!(method, Method::POST | Method::PUT | Method::PATCH) || headers.contains_key(CONTENT_LENGTH) {
                 headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
             }
@@ -89,7 +89,7 @@ impl Connection {
         let mut sending = Some(Sending::new(body, coding));
         let ResponseHead { response, framing, persists } =
             self.response(&method, &mut sending, &mut hold, interims).await?;
-        // What is held back is not sent any more, and the application would take another request for it.
+        // A body that is still held back is never sent, and the application would mistake the next request for it.
         self.persists &= persists && !hold.is_on();
         let answering = sending.filter(|_| !hold.is_on()).map(|sending| {
             self.channel.lock().set_sending(true);
@@ -134,7 +134,7 @@ impl Connection {
         .await
     }
 
-    /// Sends what can be sent.
+    /// Sends as much of the request as possible without blocking.
     fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
@@ -142,7 +142,7 @@ impl Connection {
         hold: &mut Hold,
     ) -> Result<(), NoResponse> {
         if !hold.is_over(cx) {
-            // The head goes without the body.
+            // The head is sent without the body.
             let _ = self.channel.lock().poll_flush(cx)?;
         } else if let Some(Poll::Ready(sent)) = sending.as_mut().map(|sending| sending.poll(cx, &self.channel)) {
             *sending = None;
@@ -150,12 +150,12 @@ impl Connection {
                 Ok(()) => {}
                 Err(SendError::Source(error)) => return Err(NoResponse::Source(error)),
                 Err(error) => {
-                    // The application would take the next request for the rest of this one.
+                    // The application would mistake the next request for the rest of this one.
                     self.persists = false;
                     if matches!(error, SendError::Length) {
                         return Err(NoResponse::Source(BodyError::Broken(error.into())));
                     }
-                    // It reads no more, and may have answered.
+                    // The application has stopped reading, and may have responded.
                     tracing::debug!(%error, "a request was not sent whole");
                 }
             }
@@ -185,7 +185,7 @@ impl Rest for Unsent {
         self.sending.poll(cx, &self.channel).map(|sent| {
             self.is_awaited = matches!(sent, Err(SendError::Source(_) | SendError::Length));
             match sent {
-                // Before it is dropped, which is what others wait for.
+                // Cleared before the body is dropped, which is the event that other tasks wait for.
                 Ok(()) => self.channel.lock().set_sending(false),
                 Err(error) => tracing::debug!(%error, "the rest of a request was not sent"),
             }

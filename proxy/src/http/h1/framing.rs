@@ -1,4 +1,4 @@
-//! Where a body ends (RFC 9112 §6 and §7). What could be read in two ways is an error, so that nobody behind finds another message in it.
+//! Finds the end of a body (RFC 9112 §6 and §7). Ambiguous framing is an error, to prevent request smuggling.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::HeaderMap;
@@ -7,18 +7,18 @@ use super::head::{HeadError, parse_trailers};
 
 /// Bytes of all chunks' extensions in one body.
 const EXTENSIONS_MAX: usize = 16 * 1024;
-/// Digits of a chunk's size: those of 64 bits.
+/// The most hexadecimal digits of a chunk's size: 64 bits.
 const SIZE_DIGITS_MAX: usize = 16;
 /// Bytes of the trailers.
 pub(super) const TRAILERS_MAX: usize = 16 * 1024;
 
-/// How the end of a body is found.
+/// The framing of an incoming body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Framing {
-    /// So many bytes.
+    /// A fixed number of bytes.
     Length(u64),
     Chunked,
-    /// It ends with the connection: responses only.
+    /// The body ends when the connection closes: responses only.
     UntilClose,
 }
 
@@ -27,7 +27,7 @@ impl Framing {
     pub(super) const NONE: Self = Self::Length(0);
 }
 
-/// Why a body is none.
+/// Why a body's framing is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FramingError {
     /// The connection ended first.
@@ -36,7 +36,7 @@ pub enum FramingError {
     /// Not hexadecimal digits, or too many.
     #[error("a chunk's size is no number")]
     Size,
-    /// Something else stands where a line has to end.
+    /// A CRLF is missing.
     #[error("a chunk does not end where its size says")]
     End,
     /// More than [`EXTENSIONS_MAX`].
@@ -54,7 +54,7 @@ pub(super) enum Part {
     Trailers(HeaderMap),
 }
 
-/// Finds a body in what is read.
+/// Decodes a body from the input buffer.
 #[derive(Debug)]
 pub(super) struct Decoder {
     state: State,
@@ -66,11 +66,11 @@ pub(super) struct Decoder {
 enum State {
     /// Bytes that are left.
     Length(u64),
-    /// A chunk's size comes.
+    /// A chunk's size line is next.
     Size,
     /// Bytes of a chunk that are left.
     Chunk(u64),
-    /// The line's end behind a chunk's bytes.
+    /// The CRLF after a chunk's data is next.
     ChunkEnd,
     Trailers,
     UntilClose,
@@ -92,7 +92,7 @@ impl Decoder {
         self.state == State::Ended
     }
 
-    /// How many bytes are left, if that is known.
+    /// The number of remaining bytes, if known.
     pub(super) fn remaining(&self) -> Option<u64> {
         match self.state {
             State::Length(length) => Some(length),
@@ -101,7 +101,7 @@ impl Decoder {
         }
     }
 
-    /// How many bytes can be read at once without going beyond the present part.
+    /// The number of bytes that can be read at once without going beyond the current part.
     pub(super) fn wanted(&self) -> usize {
         match self.state {
             State::Length(length) | State::Chunk(length) => usize::try_from(length).unwrap_or(usize::MAX),
@@ -110,7 +110,7 @@ impl Decoder {
         }
     }
 
-    /// The next part, if `buffer` has it. `is_over`: nothing more comes.
+    /// Returns the next part, if `buffer` has it. `is_over`: the input has ended.
     pub(super) fn decode(&mut self, buffer: &mut BytesMut, is_over: bool) -> Result<Option<Part>, FramingError> {
         loop {
             match self.state {
@@ -198,7 +198,7 @@ impl Decoder {
     }
 }
 
-/// More is needed, and may come or not.
+/// The result for incomplete input: an error if the input has ended.
 fn missing<T>(is_over: bool) -> Result<Option<T>, FramingError> {
     if is_over { Err(FramingError::Truncated) } else { Ok(None) }
 }
@@ -207,7 +207,8 @@ fn missing<T>(is_over: bool) -> Result<Option<T>, FramingError> {
 mod tests {
     use super::*;
 
-    /// What a body decodes to if it comes in pieces of `step` bytes, and what is left behind it.
+    /// Decodes a body that arrives in pieces of `step` bytes. Returns its data, the number of trailers, and the bytes
+    /// after it.
     fn decode(framing: Framing, bytes: &[u8], step: usize) -> Result<(Vec<u8>, usize, Vec<u8>), FramingError> {
         let (mut decoder, mut buffer) = (Decoder::new(framing), BytesMut::new());
         let (mut data, mut trailers) = (Vec::new(), 0);
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_chunk_is_refused_however_it_comes() {
+    fn invalid_chunks_are_refused_at_any_read_size() {
         let long = format!("5;{}\r\nhello\r\n0\r\n\r\n", "a".repeat(EXTENSIONS_MAX));
         for (body, expected) in [
             ("0x5\r\nhello\r\n0\r\n\r\n", FramingError::Size),

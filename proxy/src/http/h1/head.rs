@@ -1,4 +1,4 @@
-//! Heads of messages: read with limits, and written.
+//! Parses message heads within limits, and writes them.
 
 use std::fmt::Write;
 use std::mem::MaybeUninit;
@@ -16,10 +16,10 @@ use crate::http::server::{FIELDS_MAX, HEAD_BYTES_MAX};
 /// Why a head is refused. The text is sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeadError {
-    /// Not as RFC 9112 has it.
+    /// The head violates RFC 9112.
     #[error("the message is malformed: {0}")]
     Malformed(httparse::Error),
-    /// Its target is no URI.
+    /// The target is not a URI.
     #[error("the request's target is no valid URI")]
     Target,
     /// Longer than `http::Uri` takes.
@@ -28,16 +28,16 @@ pub enum HeadError {
     /// More than [`FIELDS_MAX`] fields or [`HEAD_BYTES_MAX`] bytes.
     #[error("the message has more than {FIELDS_MAX} header fields or {HEAD_BYTES_MAX} bytes of them")]
     TooLarge,
-    /// A coding beside a length, or in HTTP/1.0, or another one than `chunked`.
+    /// A transfer coding together with a length, in HTTP/1.0, or other than `chunked`.
     #[error("the only transfer coding understood is a single chunked, without a Content-Length")]
     TransferCoding,
-    /// Not one number.
+    /// `Content-Length` is not a single number.
     #[error("the message's Content-Length is not one number")]
     Length,
 }
 
 impl HeadError {
-    /// The status that tells a client of it.
+    /// The status of the response to the client.
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::TooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
@@ -53,13 +53,13 @@ impl From<httparse::Error> for HeadError {
     }
 }
 
-/// Where a field's name and value are in the head.
+/// The start and end offsets of a field's name and value in the head.
 type Place = [u32; 4];
 
-/// Space for the fields of a head, without filling it first.
+/// Uninitialized space for the fields of a head.
 type Fields<'a> = [MaybeUninit<Header<'a>>; FIELDS_MAX];
 
-/// What a parsed head says beside its fields.
+/// The parts of a parsed head other than its fields.
 struct Line<T> {
     /// The length of the head.
     length: usize,
@@ -67,14 +67,14 @@ struct Line<T> {
     version: u8,
 }
 
-/// Reads heads, each once it may be whole: parsing one again for each byte that comes would take quadratic time.
+/// Reads heads. Parses only when a head may be complete: parsing again after each byte would take quadratic time.
 #[derive(Debug, Default)]
 pub(super) struct HeadReader {
-    /// Bytes without an end.
+    /// Bytes already searched for the end of the head.
     searched: usize,
 }
 
-/// A request's head, and what it says about the connection.
+/// A request's head, with its framing and connection options.
 #[derive(Debug)]
 pub(super) struct RequestHead {
     pub(super) request: Request<()>,
@@ -196,7 +196,7 @@ impl HeadReader {
             if version == 0 {
                 return Err(HeadError::TransferCoding);
             }
-            // A length beside it is none (RFC 9112 §6.3). Other codings are refused by those who read the response.
+            // `Content-Length` is ignored then (RFC 9112 §6.3). The response's consumers refuse other codings.
             Framing::Chunked
         } else {
             framing(response.headers(), Version::HTTP_11, Lists::Taken)?.unwrap_or(Framing::UntilClose)
@@ -208,11 +208,11 @@ impl HeadReader {
 
 fn place_of(buffer: &[u8], part: &[u8]) -> [u32; 2] {
     let from = part.as_ptr().addr().saturating_sub(buffer.as_ptr().addr());
-    // Heads are much shorter.
+    // Heads are much shorter than 4 GiB.
     [from, from + part.len()].map(|place| u32::try_from(place).unwrap_or(u32::MAX))
 }
 
-/// Notes where the fields are: they borrow the buffer, out of which the head is to be taken.
+/// Records the fields' offsets: the fields borrow the buffer, from which the head is about to be split.
 fn locate(buffer: &[u8], fields: &[Header<'_>], places: &mut [Place; FIELDS_MAX]) -> usize {
     for (place, field) in places.iter_mut().zip(fields) {
         let ([a, b], [c, d]) = (place_of(buffer, field.name.as_bytes()), place_of(buffer, field.value));
@@ -222,7 +222,7 @@ fn locate(buffer: &[u8], fields: &[Header<'_>], places: &mut [Place; FIELDS_MAX]
 }
 
 fn headers(head: &Bytes, places: &[Place]) -> Result<HeaderMap, HeadError> {
-    // With room for those that are added on the way.
+    // Leaves room for the fields that the proxy adds.
     let mut headers = HeaderMap::with_capacity(places.len() + 3);
     for [from, to, value_from, value_to] in places.iter().map(|place| place.map(|at| at as usize)) {
         let name = HeaderName::from_bytes(&head[from..to]);
@@ -241,13 +241,14 @@ fn target(text: Bytes) -> Result<Uri, HeadError> {
     })
 }
 
-/// Encodes what must not stand in a URI (RFC 3986 §2) and clients write nevertheless: `?query=up{job="api"}`. Servers decode it to the same.
+/// Percent-encodes characters that a URI must not contain (RFC 3986 §2) but clients send anyway:
+/// `?query=up{job="api"}`. Servers decode the result to the same target.
 fn encode(target: &[u8]) -> Bytes {
     let mut encoded = BytesMut::with_capacity(target.len() + 16);
     for byte in target {
         match byte {
             b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' => {
-                // Memory grows as needed.
+                // Cannot fail: the buffer grows as needed.
                 let _ = write!(encoded, "%{byte:02X}");
             }
             byte => encoded.put_u8(*byte),
@@ -256,14 +257,15 @@ fn encode(target: &[u8]) -> Bytes {
     encoded.freeze()
 }
 
-/// Whether equal lengths in one field are one (RFC 9110 §8.6): for some servers send them, but no client that means well does.
+/// Whether a list of equal lengths in one `Content-Length` is accepted (RFC 9110 §8.6). Some servers send one, but no
+/// well-behaved client does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lists {
     Taken,
     Refused,
 }
 
-/// How a message's body is framed, if its head says it (RFC 9112 §6).
+/// Returns a body's framing, if the head declares it (RFC 9112 §6).
 fn framing(headers: &HeaderMap, version: Version, lists: Lists) -> Result<Option<Framing>, HeadError> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let length = lengths.next();
@@ -274,7 +276,7 @@ fn framing(headers: &HeaderMap, version: Version, lists: Lists) -> Result<Option
         return if is_understood && is_clear { Ok(Some(Framing::Chunked)) } else { Err(HeadError::TransferCoding) };
     }
     let Some(length) = length else { return Ok(None) };
-    // Several equal fields are one.
+    // Several equal fields count as one.
     let is_separator = |byte: &u8| lists == Lists::Taken && *byte == b',';
     let mut numbers = [length].into_iter().chain(lengths).flat_map(|length| length.as_bytes().split(is_separator));
     let first = numbers.next().unwrap_or_default().trim_ascii();
@@ -317,7 +319,7 @@ pub(super) fn parse_trailers(buffer: &mut BytesMut) -> Result<Option<HeaderMap>,
         None if buffer.len() > TRAILERS_MAX => Err(HeadError::TooLarge),
         None => Ok(None),
         Some((length, _)) if length > TRAILERS_MAX => Err(HeadError::TooLarge),
-        // Others read on behind a line that ends so.
+        // Other parsers do not end a line at a bare LF.
         Some((length, _)) if has_bare_line_feed(&buffer[..length]) => {
             Err(HeadError::Malformed(httparse::Error::NewLine))
         }
@@ -333,11 +335,11 @@ fn has_bare_line_feed(text: &[u8]) -> bool {
     text.starts_with(b"\n") || text.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r')
 }
 
-/// A response's reason phrase, if it is not the usual one.
+/// A response's reason phrase, if it is not the canonical one.
 #[derive(Clone)]
 struct Reason(Bytes);
 
-/// Writes the fields and the empty line behind them.
+/// Writes the fields and the empty line after them.
 pub(super) fn write_fields(headers: &HeaderMap, out: &mut BytesMut) {
     for (name, value) in headers {
         out.extend_from_slice(name.as_str().as_bytes());
@@ -377,7 +379,7 @@ pub(super) fn write_request_line(method: &Method, target: &Uri, out: &mut BytesM
 mod tests {
     use super::*;
 
-    /// What a head is read as if it comes in pieces of `step` bytes.
+    /// Parses a head that arrives in pieces of `step` bytes.
     fn read(text: &[u8], step: usize) -> Result<Option<RequestHead>, HeadError> {
         let (mut reader, mut buffer) = (HeadReader::default(), BytesMut::new());
         for piece in text.chunks(step) {
@@ -405,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_framed_in_two_ways_is_refused() {
+    fn ambiguous_framing_is_refused() {
         let framing = |fields: &str| {
             let head = read(format!("POST / HTTP/1.1\r\n{fields}\r\n").as_bytes(), usize::MAX)?;
             Ok(head.expect("whole").framing)

@@ -22,18 +22,18 @@ use crate::http::{Interims, Received, date, reply};
 use crate::net::socket::{Prefixed, Stream};
 use crate::on_wake::OnWake;
 
-/// How long a client may go on sending a body that nobody wants before its connection is closed: nginx's `lingering_time`.
+/// How long a client may keep sending an unwanted body before its connection is closed: nginx's `lingering_time`.
 const LINGER_WITHIN: Duration = Duration::from_secs(30);
 /// How long it may pause meanwhile: nginx's `lingering_timeout`.
 const LINGER_QUIET: Duration = Duration::from_secs(5);
 
-/// How long the end of a connection without requests may take.
-const LAST_WORD_WITHIN: Duration = Duration::from_secs(1);
+/// Time limit for writing a refusal, and for shutting a connection down.
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("keep-alive");
 
-/// Ends the connection for whoever still reads a body of it.
+/// Closes the connection on drop, also for tasks that still read a body from it.
 struct Closing(Shared);
 
 impl Drop for Closing {
@@ -42,11 +42,11 @@ impl Drop for Closing {
     }
 }
 
-/// What comes of waiting for a request.
+/// The outcome of waiting for a request.
 enum Next {
     Request(Box<RequestHead>),
     Refused(HeadError),
-    /// The client has left, or nothing came of it in time.
+    /// The client has disconnected, or sent no request in time.
     End,
 }
 
@@ -70,7 +70,7 @@ pub async fn serve(
             if Pin::new(&mut late).poll(cx).is_ready() {
                 return Poll::Ready(Next::End);
             }
-            // Once it is ready, it is polled no more.
+            // The future must not be polled again once it is ready.
             let is_draining = drain.is_cancelled() || Pin::new(&mut draining).poll(cx).is_ready();
             poll_request(cx, &channel, &mut reader, is_draining)
         });
@@ -107,7 +107,7 @@ fn poll_request(cx: &mut Context<'_>, channel: &Shared, reader: &mut HeadReader,
     }
 }
 
-/// Answers what is no request. What follows is where nobody knows it to be.
+/// Responds to an invalid request and closes, because the start of the next request is unknown.
 async fn refuse(channel: &Shared, error: HeadError) {
     tracing::debug!(%error, "a request is refused");
     let (mut parts, body) = reply::text(error.status(), &error.to_string()).into_parts();
@@ -115,7 +115,7 @@ async fn refuse(channel: &Shared, error: HeadError) {
     parts.headers.insert(CONNECTION, CLOSE);
     write_head(channel, parts);
     let mut sending = Sending::new(body, coding);
-    if let Ok(Ok(())) = timeout(LAST_WORD_WITHIN, poll_fn(|cx| sending.poll(cx, channel))).await {
+    if let Ok(Ok(())) = timeout(CLOSE_WITHIN, poll_fn(|cx| sending.poll(cx, channel))).await {
         drop(channel.read_body(Framing::UntilClose));
         shut_down(channel).await;
         discard(channel).await;
@@ -140,7 +140,7 @@ async fn answer(
     let interims = Interims::default();
     let body = body.reporting(interims.clone(), expects);
     let mut answering = handle(Request::from_parts(parts, body));
-    // Such a client may send the body nevertheless, or another request.
+    // A client that gets no `100 Continue` may send either the body or another request.
     let mut is_uninvited = expects;
     let answered = poll_fn(|cx| {
         let answer = answering.as_mut().poll(cx);
@@ -196,9 +196,9 @@ async fn answer(
     (has_read_body || discard(channel).await) && persists
 }
 
-/// Says that nothing more will come, for which TLS has a message of its own.
+/// Shuts down the write direction, which sends `close_notify` in TLS.
 async fn shut_down(channel: &Shared) {
-    let _ = timeout(LAST_WORD_WITHIN, poll_fn(|cx| channel.lock().poll_shutdown(cx))).await;
+    let _ = timeout(CLOSE_WITHIN, poll_fn(|cx| channel.lock().poll_shutdown(cx))).await;
 }
 
 fn write_head(channel: &Shared, mut parts: http::response::Parts) {
@@ -208,8 +208,8 @@ fn write_head(channel: &Shared, mut parts: http::response::Parts) {
     write_fields(&parts.headers, channel.output());
 }
 
-/// Sends a response's body, unless the client leaves. Meanwhile, what comes of a request that nobody reads is discarded: a client may read only
-/// when it has sent everything.
+/// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
+/// client may read only after it has sent everything.
 async fn send(channel: &Shared, mut sending: Sending) -> Result<(), SendError> {
     poll_fn(|cx| {
         let sent = sending.poll(cx, channel);
@@ -220,7 +220,7 @@ async fn send(channel: &Shared, mut sending: Sending) -> Result<(), SendError> {
                 match ready!(channel.poll_discard(cx)) {
                     Ok(_) => {}
                     Err(ReadError::Io(_) | ReadError::Framing(FramingError::Truncated)) => return has_left(),
-                    // It may read the response nevertheless.
+                    // The client may still read the response.
                     Err(ReadError::Framing(_)) => return Poll::Pending,
                 }
             }
@@ -235,7 +235,7 @@ async fn send(channel: &Shared, mut sending: Sending) -> Result<(), SendError> {
 /// Discards the rest of a request: unread bytes would turn the close into a reset, and the client would lose the response. Returns whether it has
 /// ended in time.
 async fn discard(channel: &Shared) -> bool {
-    // Somebody may still pass it on.
+    // Another task may still be forwarding the body.
     poll_fn(|cx| channel.lock().poll_unread(cx)).await;
     let mut is_body = true;
     let discarding = async {
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_waits_to_be_told_is_not_waited_for() {
+    async fn a_refused_client_that_expects_100_continue_is_closed_at_once() {
         let mut client = refused();
         let head = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n";
         client.write_all(head).await.expect("written");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_is_invited_in_the_middle_of_a_response() {
+    async fn no_100_continue_is_sent_within_a_response() {
         let (mut client, server) = duplex(1024);
         let long = "x".repeat(16 * 1024);
         let answer = long.clone();

@@ -1,4 +1,4 @@
-//! Bodies on a stream: read, and sent.
+//! Reads and sends the bodies of HTTP/2 streams.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,34 +17,35 @@ use crate::http::Body;
 use crate::http::body::BodyError;
 use crate::http::unsent::{Progress, Supply};
 
-/// What is sent without waiting for room, if nothing follows it.
+/// A final piece up to this size is sent without waiting for flow-control capacity.
 const SMALL_MAX: usize = 4 * 1024;
-/// Delay between a body's last bytes and a reset for an error: `h2` drops what is unwritten then, and needs a moment to write it.
+/// Delay between a body's last bytes and a reset for an error: `h2` drops unwritten data on a reset, and needs a moment
+/// to write it.
 const FLUSH_WITHIN: Duration = Duration::from_millis(20);
 
 /// A body as it arrives.
 pub struct BodyReader {
     data: Data,
-    /// What is still to come, if the message tells its length.
+    /// The remaining bytes, if the message declares its length.
     remaining: Option<u64>,
 }
 
 impl BodyReader {
     pub(super) fn new(stream: RecvStream, headers: &HeaderMap, heard: Option<Heard>) -> Self {
-        // `h2` compares the length with what comes.
-        let told = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-        let remaining = if stream.is_end_stream() { Some(0) } else { told() };
+        // `h2` checks the length against the data received.
+        let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+        let remaining = if stream.is_end_stream() { Some(0) } else { declared() };
         Self { data: Data::new(stream, heard), remaining }
     }
 
-    /// Takes in messages that come while nobody reads.
+    /// Buffers small frames that arrive while the body is not being read.
     pub(crate) fn gather(&mut self, cx: &mut Context<'_>) {
         self.data.join(cx);
     }
 
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         if let Some(data) = ready!(self.data.poll(cx)?) {
-            // The reader limits what it has at once.
+            // The reader limits how much it holds at once.
             self.data.release(data.len());
             self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
             return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -64,7 +65,7 @@ impl BodyReader {
 /// Why a body was not sent to its end.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
-    /// It broke off where it comes from.
+    /// The body's source failed.
     #[error("its source broke off: {0}")]
     Source(BodyError),
     #[error(transparent)]
@@ -73,11 +74,11 @@ pub(super) enum SendError {
     Closed,
 }
 
-/// A body that is sent.
+/// A body that is being sent.
 pub(super) struct Sending {
     supply: Supply,
     stream: SendStream<Bytes>,
-    /// What waits for room, and whether nothing follows it.
+    /// Data that waits for flow-control capacity, and whether it is the last.
     data: Option<(Bytes, bool)>,
     broken: Option<Box<Broken>>,
 }
@@ -134,7 +135,8 @@ impl Sending {
                                 return Poll::Ready(Ok(()));
                             }
                         } else {
-                            // Only now: room that a stream has reserved is missing on the others. `h2` reserves the rest by itself.
+                            // Reserved only when there is data, because other streams cannot use reserved capacity.
+                            // `h2` reserves the rest by itself.
                             self.stream.reserve_capacity(1);
                             self.data = Some((data, is_last));
                         }
@@ -163,10 +165,10 @@ impl Sending {
     }
 }
 
-/// What the peer is told about a body that broke off: the same as was told here. Whoever needs no more of a request breaks off without an error,
-/// but what has come of it is not the whole.
+/// Returns the reset code for a failed body: the code that its source sent. `NO_ERROR`, from a peer that needs no more
+/// of a request, becomes `INTERNAL_ERROR`, because the body is incomplete.
 fn reason(error: &BodyError) -> Reason {
     let BodyError::Broken(cause) = error else { return Reason::INTERNAL_ERROR };
-    let told = cause.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
-    told.filter(|reason| *reason != Reason::NO_ERROR).unwrap_or(Reason::INTERNAL_ERROR)
+    let received = cause.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
+    received.filter(|reason| *reason != Reason::NO_ERROR).unwrap_or(Reason::INTERNAL_ERROR)
 }

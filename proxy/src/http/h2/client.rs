@@ -1,4 +1,4 @@
-//! Sends requests on a connection, all at once.
+//! Sends concurrent requests on an HTTP/2 connection.
 
 use std::mem::replace;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ use crate::on_wake::OnWake;
 pub(crate) enum NoResponse {
     /// The peer has not processed the request.
     NotSent(h2::Error),
-    /// It may have.
+    /// The peer may have processed the request.
     Broken(h2::Error),
     /// The request broke off.
     Source(BodyError),
@@ -58,7 +58,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Drives it to its end, which is there when the last [`Sender`] was dropped and all streams have ended.
+    /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
         let Self { mut connection, ping_every, mut window } = self;
         let pings = ping_every.and_then(|_| connection.ping_pong());
@@ -83,7 +83,7 @@ impl Connection {
 pub(crate) struct Sender(SendRequest<Bytes>);
 
 impl Sender {
-    /// Begins a connection. `set` has the settings that are not the same for all.
+    /// Opens a connection. `set` applies the settings that differ between callers.
     pub(crate) async fn open(
         io: Stream,
         ping_every: Option<Duration>,
@@ -109,16 +109,16 @@ impl Sender {
         matches!(self.0.poll_ready(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
     }
 
-    /// How many requests the peer allows at a time, as far as it has said so.
+    /// The number of concurrent requests that the peer allows, as far as it has announced it.
     pub(crate) fn streams_max(&self) -> usize {
         self.0.current_max_send_streams()
     }
 
-    /// Sends a request. Further ones wait until the peer allows them.
+    /// Sends a request. Above the peer's stream limit, it is queued.
     pub(crate) fn send(mut self, request: Request<Body>) -> Result<Exchange, NoResponse> {
         let (mut parts, body) = request.into_parts();
         let is_over = body.is_end_stream();
-        // Says that there is none where one is usual (RFC 9110 §8.6).
+        // Methods that usually have a body state that it is empty (RFC 9110 §8.6).
         let has_length = !is_over || matches!(parts.method, Method::POST | Method::PUT | Method::PATCH);
         if let Some(length) = body.size_hint().exact().filter(|_| has_length) {
             parts.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
@@ -137,18 +137,18 @@ impl Sender {
     }
 }
 
-/// What is still to be sent.
+/// The unsent part of a request.
 enum Outgoing {
     Nothing,
     Body(Box<Sending>),
     Tunnel(SendStream<Bytes>),
 }
 
-/// A request that was sent. To drop it tells the peer that nobody waits for the response.
+/// A request that was sent. Dropping it cancels the stream.
 pub(crate) struct Exchange {
     response: ResponseFuture,
     outgoing: Outgoing,
-    /// Until the peer allows the request's stream.
+    /// Set until the peer's limit allows the request's stream.
     queued: Option<SendRequest<Bytes>>,
     hold: Hold,
     interims: Option<Interims>,
@@ -168,7 +168,7 @@ impl Future for Exchange {
                 Poll::Pending => break false,
             }
         };
-        // Before that, another connection may take the request with its body.
+        // While the request is queued its body stays unread, so that another connection can still take it.
         if queued.is_none()
             && hold.is_over(cx)
             && let Outgoing::Body(sending) = outgoing
@@ -178,7 +178,7 @@ impl Future for Exchange {
             match sent {
                 Ok(()) => {}
                 Err(SendError::Source(error)) => return Poll::Ready(Err(NoResponse::Source(error))),
-                // The response tells why, if there is one.
+                // The response, if there is one, gives the reason.
                 Err(error) => tracing::debug!(%error, "a request was not sent whole"),
             }
         }

@@ -1,4 +1,4 @@
-//! The data that come on a stream.
+//! The incoming data of an HTTP/2 stream.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,19 +11,19 @@ use super::ping::Heard;
 use crate::net::windows::{self, WINDOW_MIN};
 use crate::on_wake::OnWake;
 
-/// Frames that cost `h2` more than their bytes while they wait.
+/// Frames up to this size cost `h2` more than their bytes while they are queued.
 const MESSAGE_MAX: usize = 1024;
 
 /// The data of a stream, and its trailers.
 pub(super) struct Data {
     stream: RecvStream,
-    /// The messages that have come while nobody read.
+    /// Small frames that arrived while the stream was not being read.
     joined: BytesMut,
     /// Whether there have been small frames.
     has_messages: bool,
-    /// How the data ended, until that is told.
+    /// The end of the data or its error, until it is returned to the reader.
     end: Option<Result<(), h2::Error>>,
-    /// Told of what comes.
+    /// Counts received frames for the keepalive.
     heard: Option<Heard>,
     /// Bytes that were released.
     released: usize,
@@ -43,8 +43,8 @@ impl Data {
         }
     }
 
-    /// Joins small frames that come while nobody reads: `h2` ends a connection on which too many wait. The peer gets no more room for them until
-    /// they are read.
+    /// Joins small frames that arrive while the stream is not being read: `h2` closes a connection on which too many
+    /// are queued. Their flow-control capacity is released only when they are read.
     pub(super) fn join(&mut self, cx: &mut Context<'_>) {
         while self.has_messages && self.end.is_none() {
             let Poll::Ready(data) = self.poll_stream(cx) else { return };
@@ -56,7 +56,7 @@ impl Data {
         }
     }
 
-    /// The next data. The peer may send more once they are [released](Self::release).
+    /// Returns the next data. The peer may send more once it is [released](Self::release).
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         if !self.joined.is_empty() {
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze())));
@@ -73,8 +73,8 @@ impl Data {
         Poll::Ready(self.end.replace(Ok(())).and_then(Result::err).map(Err))
     }
 
-    /// `h2` tells the peer of released bytes only when they are a third of the window, and only as they are released. After the window has
-    /// shrunk below them, the peer could send nothing, and nothing would be released again.
+    /// `h2` sends a `WINDOW_UPDATE` only when the released bytes reach a third of the window, and checks that only on a
+    /// release. If the window shrinks below them, the peer could send nothing, and nothing would be released again.
     fn keep_window_open(&mut self, cx: &mut Context<'_>) {
         while self
             .small_windows
@@ -97,14 +97,14 @@ impl Data {
         Poll::Ready(data)
     }
 
-    /// Lets the peer send as much again.
+    /// Releases `count` bytes of flow-control capacity.
     pub(super) fn release(&mut self, count: usize) {
         self.released = self.released.saturating_add(count);
-        // Fails when the stream is over, which the next read tells.
+        // Fails when the stream has ended, which the next read reports.
         let _ = self.stream.flow_control().release_capacity(count);
     }
 
-    /// What follows the data.
+    /// Returns the trailers, after the data.
     pub(super) fn poll_trailers(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<HeaderMap, h2::Error>>> {
         self.stream.poll_trailers(cx).map(Result::transpose)
     }

@@ -1,4 +1,4 @@
-//! Pings, which tell a peer that is gone from one that has nothing to say.
+//! Keepalive pings, which distinguish a dead peer from an idle one.
 
 use std::future::pending;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::http::server::{PING_EVERY, PONG_WITHIN};
 
-/// Counts what comes of a peer, beside its answers to pings.
+/// Counts the data frames received from a peer, as signs of life besides its answers to pings.
 #[derive(Clone, Default)]
 pub(super) struct Heard(Arc<AtomicU64>);
 
@@ -45,7 +45,7 @@ pub(super) async fn until_silent(pings: Option<PingPong>, heard: Heard) {
     }
 }
 
-/// Has the peer say something `every` so often. Never resolves.
+/// Pings the peer at the interval `every`, so that it keeps sending. Never resolves.
 pub(super) async fn keep_talking(pings: Option<PingPong>, every: Duration) {
     if let Some(mut pings) = pings {
         while pings.ping(Ping::opaque()).await.is_ok() {

@@ -1,4 +1,4 @@
-//! Serves a client's requests, or those of many that a data plane sends on.
+//! Serves HTTP/2 requests: those of one client, or those of many that a data plane forwards.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::on_wake::OnWake;
 /// The open streams of one client's connection.
 struct Streams {
     open: AtomicUsize,
-    /// Since the last one ended.
+    /// The time since the last stream ended.
     waiting: Waiting,
     heard: Heard,
 }
@@ -43,7 +43,7 @@ struct Streams {
 pub(super) struct Open(Arc<Streams>);
 
 impl Open {
-    /// Counts what comes on the connection.
+    /// The connection's counter of received frames.
     pub(super) fn heard(&self) -> Heard {
         self.0.heard.clone()
     }
@@ -135,7 +135,7 @@ pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Outpu
                 }
                 was_idle = true;
                 connection.graceful_shutdown();
-                // A stream opened meanwhile gets its time.
+                // A stream that is opened meanwhile gets the full timeout.
                 streams.waiting.begin();
                 idle = OnWake::new(streams.clone().idle(carries));
                 continue;
@@ -167,7 +167,7 @@ pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Outpu
 /// A request that waits for its response.
 struct Exchange {
     respond: SendResponse<Bytes>,
-    /// What a CONNECT is waiting for, and what comes after it.
+    /// For a CONNECT: the recipient of the tunnel, and the incoming stream.
     tunnel: Option<(Switch, RecvStream)>,
     is_head: bool,
     interims: Interims,
@@ -188,7 +188,7 @@ impl Exchange {
         (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
     }
 
-    /// Sends the response once it is there, unless the client does not want it any more.
+    /// Sends the response when it is ready, unless the client resets the stream.
     async fn answer(mut self, mut answering: Answering, open: Open) {
         let answered = poll_fn(|cx| {
             let answer = answering.as_mut().poll(cx);

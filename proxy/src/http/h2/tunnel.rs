@@ -1,4 +1,4 @@
-//! A stream that a CONNECT opened, as bytes.
+//! A CONNECT stream as a byte stream.
 
 use std::io;
 use std::pin::Pin;
@@ -13,13 +13,13 @@ use super::data::Data;
 use super::server::Open;
 use crate::net::socket::ByteStream;
 
-/// Both directions of the stream. To drop it before they have ended resets the stream.
+/// Both directions of the stream. Dropping it before they have ended resets the stream.
 pub(super) struct Tunnel {
     outgoing: SendStream<Bytes>,
     incoming: Data,
-    /// What has come and was not read.
+    /// Data received but not yet read.
     unread: Bytes,
-    /// At the server.
+    /// Counts the stream as open, on the server side.
     _open: Option<Open>,
 }
 
@@ -38,7 +38,7 @@ impl Tunnel {
     }
 }
 
-/// A reset is what a peer of a TCP connection sends, whatever its reason.
+/// Maps a stream reset with any reason to a TCP connection reset.
 fn to_io(error: h2::Error) -> io::Error {
     if error.is_io() {
         error.into_io().unwrap_or_else(|| io::ErrorKind::ConnectionReset.into())

@@ -56,17 +56,17 @@ async fn connections_are_accepted_without_nagles_delay() {
     let _client = TcpStream::connect(listener.local_addr()).await.expect("connected");
     let (metrics, shutdown) =
         (Metrics::register(&mut prometheus_client::registry::Registry::default()), CancellationToken::new());
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let stop = shutdown.clone();
     let handle = |accepted: Accepted| {
-        let (tell, stop) = (tell.clone(), stop.clone());
+        let (sender, stop) = (sender.clone(), stop.clone());
         async move {
-            tell.send(accepted.stream.nodelay()).expect("heard");
+            sender.send(accepted.stream.nodelay()).expect("heard");
             stop.cancel();
         }
     };
     listener.run(&metrics, shutdown, handle).await;
-    assert!(told.recv().await.expect("accepted").expect("an open socket"), "its listener's option is its own");
+    assert!(receiver.recv().await.expect("accepted").expect("an open socket"), "its listener's option is its own");
 }
 
 #[tokio::test]

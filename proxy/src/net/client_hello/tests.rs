@@ -68,7 +68,7 @@ fn every_prefix_asks_for_more_but_never_for_too_much() {
 }
 
 #[test]
-fn no_name_is_told_apart_from_bad_names() {
+fn a_missing_name_is_distinguished_from_invalid_names() {
     assert_eq!(sni(&records(&message(&[extension(43, &[2, 3, 4])]), 1000)), Ok(Progress::NoSni));
     for name in [
         &b""[..],
@@ -98,7 +98,7 @@ fn no_name_is_told_apart_from_bad_names() {
 }
 
 #[test]
-fn what_is_not_a_client_hello_is_refused_at_once() {
+fn other_data_than_a_client_hello_is_refused_at_once() {
     assert_eq!(sni(b"G"), Err(Malformed::NotTls));
     assert_eq!(sni(b"GET / HTTP/1.1\r\n"), Err(Malformed::NotTls));
     assert_eq!(sni(&[0; 16]), Err(Malformed::NotTls));

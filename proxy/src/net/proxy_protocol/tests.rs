@@ -29,7 +29,7 @@ fn whole(source: Option<&str>, bytes: &[u8]) -> Result<Progress, Malformed> {
     Ok(Progress::Header(Header { source, len: bytes.len() }))
 }
 
-/// Headers that are good, and what they say.
+/// Valid headers, with their source addresses.
 fn good() -> Vec<(Vec<u8>, Option<&'static str>)> {
     let longest = "PROXY UNKNOWN ffff:f...f:ffff ffff:f...f:ffff 65535 65535";
     let (four, six) = (Some("192.0.2.1:56324"), Some("[2001:db8::1]:56324"));
@@ -64,7 +64,7 @@ fn good() -> Vec<(Vec<u8>, Option<&'static str>)> {
 }
 
 #[test]
-fn what_load_balancers_write_is_read() {
+fn valid_headers_are_parsed() {
     for (bytes, source) in good() {
         assert_eq!(header(&bytes), whole(source, &bytes), "{}", bytes.escape_ascii());
         for followed in [&b"\x16\x03\x01\x02\x00"[..], b"\r\n", b"PROXY UNKNOWN\r\n", SIGNATURE] {
@@ -96,7 +96,7 @@ fn panic_at(bytes: &[u8], progress: Result<Progress, Malformed>) -> ! {
 }
 
 #[test]
-fn what_is_no_header_is_refused_at_its_first_wrong_byte() {
+fn other_data_is_refused_at_its_first_wrong_byte() {
     for bytes in
         [&b"\x16\x03\x01"[..], b"GET / HTTP/1.1\r\n\r\n", b"P ", b"PROXY\t", b"proxy TCP4", b"\r\n\r\nQ", b"\0"]
     {
@@ -193,7 +193,7 @@ fn a_checksum_that_is_there_has_to_be_right() {
     // The check value of CRC-32C, over the digits 1 to 9.
     assert_eq!(!b"123456789".iter().fold(u32::MAX, crc32c), 0xE306_9283);
     let (checked, _) = good().swap_remove(9);
-    // A checksum under another name is none.
+    // A checksum under another field type is not verified.
     let name = checked.len() - 5 - 4 - 3;
     for index in (FIXED_LEN..checked.len()).filter(|index| *index != name) {
         let mut bent = checked.clone();
