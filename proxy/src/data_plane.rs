@@ -1,4 +1,4 @@
-//! State shared by all listeners: the view, the identity, and what outlives requests.
+//! State shared by all listeners: the view, the identity, and the pools and counters that outlive requests.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -49,7 +49,7 @@ impl EmptyServices {
         }
     }
 
-    /// Those that have no instance still.
+    /// Returns the recorded services that still have no instance.
     #[must_use]
     pub fn current(&self, view: &View) -> Vec<ServiceName> {
         let mut called = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -210,7 +210,7 @@ impl DataPlane {
         &self.0.metrics
     }
 
-    /// What sees requests on their way.
+    /// The plug-ins that process requests.
     #[must_use]
     pub fn plugins(&self) -> &Plugins {
         &self.0.metrics.plugins
@@ -227,7 +227,7 @@ impl DataPlane {
         self.0.observer.telemetry()
     }
 
-    /// The calls that were counted since this was last asked, and how long ago that was.
+    /// Returns the calls counted since the previous invocation, and the time since then.
     #[must_use]
     pub fn take_calls(&self) -> (Duration, Vec<(Edge, Tally)>) {
         self.0.metrics.pairs.take_calls()
@@ -268,18 +268,18 @@ impl DataPlane {
         &self.0.tls_applications
     }
 
-    /// What rate limits have counted.
+    /// The counters of local rate limits.
     pub(crate) fn limiter(&self) -> &RateLimiter {
         &self.0.limiter
     }
 
-    /// What is counted of limits for the whole federation.
+    /// The counters of federation-wide rate limits.
     #[must_use]
     pub fn federated_limits(&self) -> &FederatedLimits {
         &self.0.federated_limits
     }
 
-    /// A place for a copy of a request, if there is one.
+    /// Takes a permit for a mirrored request, if one is free.
     pub(crate) fn enter_copy(&self) -> Option<OwnedSemaphorePermit> {
         self.0.copies.clone().try_acquire_owned().ok()
     }
@@ -298,7 +298,7 @@ impl DataPlane {
         self.find(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
-    /// As [`find_host`](Self::find_host), by address, with this patience.
+    /// As [`find_host`](Self::find_host), by address, waiting at most `patience`.
     pub async fn find_address(&self, address: SocketAddr, patience: Duration) -> Lookup {
         self.find(patience, |view| view.find_address(address)).await
     }

@@ -1,10 +1,12 @@
-//! The data plane: what carries requests between workloads. The same code runs in a sidecar and in a gateway.
+//! The data plane, which carries requests between workloads. The same code runs in a sidecar and in a gateway.
 //!
-//! Follow a request through the modules: [`listeners`] accept its connection, [`pipeline`] has the stages, and [`upstream`] chooses an
-//! endpoint and keeps sessions and connections to them. [`http`] and [`net`] hold what a stage needs of the protocols. [`data_plane`] is what
-//! all listeners share: the watched [`View`](isthmus_model::view::View), the identity and the pools.
+//! Follow a request through the modules: [`listeners`] accept its connection, [`pipeline`] has the stages, and
+//! [`upstream`] chooses an endpoint and pools sessions and connections. [`http`] and [`net`] implement the protocols.
+//! [`data_plane`] is the state that all listeners share: the watched [`View`](isthmus_model::view::View), the identity
+//! and the pools.
 //!
-//! A sidecar gets its view and identity through [`agent`]; [`workload_api`] hands the identity to applications that do their TLS themselves.
+//! A sidecar gets its view and identity through [`agent`]; [`workload_api`] hands the identity to applications that do
+//! their TLS themselves.
 
 pub mod agent;
 pub mod app;

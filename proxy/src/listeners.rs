@@ -1,4 +1,4 @@
-//! The data plane's listeners: who reaches each of them, and what its connections are for.
+//! The data plane's listeners: the clients of each, and the purpose of its connections.
 //!
 //! | role | peer | destination from | `X-Forwarded-*` |
 //! | --- | --- | --- | --- |
@@ -10,7 +10,7 @@
 //! | the same in plaintext | address | original port | written anew |
 //! | east-west port, for instances without a sidecar | SPIFFE ID | server name and `:authority` | as inbound |
 //!
-//! What a proxy says that the operator trusts is kept.
+//! The `X-Forwarded-*` fields from a proxy that the operator trusts are kept.
 
 mod serve;
 
@@ -55,7 +55,7 @@ impl BoundListener {
         Ok(Self { accepting, plane, role, trusted_proxies: Vec::new(), port, ready: None })
     }
 
-    /// Has its connections count at `limit`, together with those of other listeners.
+    /// Counts its connections against `limit`, together with those of other listeners.
     #[must_use]
     pub fn sharing(self, limit: ConnectionLimit) -> Self {
         Self { accepting: self.accepting.sharing(limit), ..self }

@@ -1,10 +1,10 @@
-//! The way of every connection and request, stage by stage. Read this file first, then one file a stage.
+//! The path of every connection and request, stage by stage. Read this file first, then one file a stage.
 //!
 //! ```text
 //!  connection   accept ─▶ identify ─▶ classify ─┬─ bytes: resolve ─▶ authorize ─▶ tunnel
 //!                                        ▲      └─ HTTP:  read ─▶ resolve ─▶ extend ─▶ route ─▶ limit ─▶ filter ─▶ forward ─▶ observe
 //!                                        │                     └▶ authenticate ─▶ authorize ─▶ forward ─▶ observe    (landing side)
-//!                                        └── what a CONNECT opened, once         any error ─▶ respond ─▶ observe
+//!                                        └── a CONNECT's content, once           any error ─▶ respond ─▶ observe
 //! ```
 //!
 //! The caller's side resolves a service, follows its routes and forwards to an upstream. The landing side authorizes the caller and forwards
@@ -64,8 +64,9 @@ use crate::http::{Body, Received};
 
 /// Answers one request.
 ///
-/// The exchange stays where it is, and the stages borrow it: memory for the whole future is allocated and copied for each request. Futures on
-/// this way are boxed where a request seldom goes, and where one would grow beyond 1 KiB, which is what allocators keep at hand.
+/// The stages borrow the exchange instead of moving it, because memory for the whole future is allocated and copied for
+/// each request. Futures are boxed on rare paths, and where one would grow beyond 1 KiB, the size that allocators
+/// cache.
 pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -> Answering {
     let record = Record::new(connection.clone(), &mut request);
     let mut underway = Underway { exchange: Exchange::new(request), record };
@@ -182,13 +183,13 @@ async fn call(
         let called = Called { scheme: Scheme::Http, host: &host, port };
         apply(connection, routes.find(&head), &exchange.request, &head, &called)?
     };
-    // What the client speaks to a port that is known to speak HTTP/1 says nothing about another one.
+    // The client's version on a port declared as HTTP/1 says nothing about another port.
     exchange.prefers_http2 &= called.port.protocol != AppProtocol::Http || is_grpc(exchange.request.headers());
     let port = CalledPort { extent: called.extent, port };
     follow(connection, matched, port, Some(&called), exchange, record).await
 }
 
-/// Writes the path as it was judged, and asks the services that have to permit the request too.
+/// Sets the path to the form that was authorized, and runs the external authorization checks.
 async fn settle(connection: &Connection, permitted: Permitted, exchange: &mut Exchange) -> Result<Verdict, Error> {
     let checks = permitted.checks().to_vec();
     exchange.audited = permitted.audited().cloned();
@@ -201,10 +202,10 @@ async fn settle(connection: &Connection, permitted: Permitted, exchange: &mut Ex
     }
 }
 
-/// What a rule has a request do.
+/// The action of a matched rule.
 enum Matched<'a> {
     Answer(Box<Response<Body>>),
-    /// With another target, or the one that it has.
+    /// Forwards the request, with a new target if the rule rewrites it.
     Forward(&'a Rule, Option<Box<Uri>>),
 }
 
@@ -321,7 +322,7 @@ async fn land(
         return Ok(reply);
     }
     if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target()) {
-        // What was judged must be what arrives.
+        // The application must get the request as it was authorized.
         let permitted = authorize_landing(connection, exchange, record)?.permitted;
         match settle(connection, permitted, exchange).await? {
             Verdict::Admitted(headers) => added = headers,

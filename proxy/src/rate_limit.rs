@@ -12,17 +12,19 @@ use std::time::{Duration, Instant};
 use http::HeaderMap;
 use isthmus_model::rules::http::RateLimit;
 
-/// Counts that are kept. Beyond it, the namespace with the most loses some to others, and its new values share one for each limit.
+/// The maximum number of counters. Beyond it, the namespace with the most loses some to others, and its new values
+/// share one counter per limit.
 const COUNTS_MAX: usize = 16_384;
-/// How often to look for counts that are over while there are too many.
+/// How often to look for expired counters while the table is full.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// What makes two limits the same. One that is changed begins anew: what is left of a day says nothing about a second.
+/// The identity of a limit. A changed limit starts from zero: the remainder of a daily limit says nothing about a
+/// per-second one.
 fn identity(limit: &RateLimit) -> (&str, u32, Duration) {
     (&limit.name, limit.requests, limit.period)
 }
 
-/// What was counted.
+/// The counters of local rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
     keys: RandomState,
@@ -44,7 +46,7 @@ struct Period {
 }
 
 impl RateLimiter {
-    /// Under what a request counts. `None` if it lacks a header that is counted by.
+    /// Returns the key of a request's counter. `None` if the request lacks a header that is part of the key.
     pub(crate) fn key(&self, limit: &RateLimit, headers: &HeaderMap, client: Option<IpAddr>) -> Option<u64> {
         // Data planes have to agree about the keys that they share.
         let mut hasher = if limit.federated { DefaultHasher::new() } else { self.keys.build_hasher() };
@@ -65,7 +67,7 @@ impl RateLimiter {
 }
 
 impl Counts {
-    /// `shared` is the key of all values of a limit for which there is no place.
+    /// `shared` returns the fallback key for the values of a limit that do not fit in the table.
     fn take(
         &mut self,
         keys: &[(u64, &RateLimit)],
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_limit_refuses_counts_for_no_other() {
+    fn a_request_refused_by_one_limit_counts_for_no_other() {
         let (limiter, now) = (RateLimiter::default(), Instant::now());
         let (narrow, wide) = (limit(1, Duration::from_secs(1)), limit(2, Duration::from_secs(1)));
         assert_eq!(limiter.take(&[(1, &narrow), (2, &wide)], now), Ok(()));

@@ -1,4 +1,4 @@
-//! Where requests go: the choice of an upstream, sessions to other data planes, and connections to applications.
+//! Upstreams: load balancing, sessions to other data planes, and connections to applications.
 
 pub mod application;
 pub mod balance;

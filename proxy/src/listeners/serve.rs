@@ -1,4 +1,4 @@
-//! What each kind of listener does with a connection, until its requests enter the pipeline.
+//! Connection handling for each kind of listener, until requests enter the pipeline.
 
 use std::io;
 use std::net::SocketAddr;
@@ -67,8 +67,8 @@ impl Listener {
         }
     }
 
-    /// Serves a connection. Each way is boxed by itself, so that a connection holds no more than its own takes: idle ones are most of a
-    /// data plane's memory.
+    /// Serves a connection. Each branch is boxed separately, so that a connection allocates only for its own: idle
+    /// connections are most of a data plane's memory.
     pub(super) fn handle(self: Arc<Self>, plane: DataPlane, is_ready: bool, accepted: Accepted) -> Serving {
         give_up_unread(&accepted.stream, self.role.unread_max());
         let client = Peer::Address(accepted.peer.ip().to_canonical());
@@ -105,7 +105,7 @@ impl Listener {
             }
             Role::Inbound(workload) => {
                 let workload = *workload;
-                // Data planes come to this very port. What was redirected was on its way to the application.
+                // Data planes connect to this port directly. A redirected connection was meant for the application.
                 if workload.inbound == Inbound::Permissive
                     && let Some(original) = original_destination(&accepted.stream)
                 {
@@ -231,8 +231,8 @@ impl Listener {
         tunnel::serve(connection, destination, Box::new(stream))
     }
 
-    /// A plaintext connection that was on its way to `original`, where the application listens. It comes to the ports that it could come
-    /// to without the sidecar, and to none of the sidecar's own.
+    /// Serves a plaintext connection redirected from `original`, where the application listens. It can reach the ports
+    /// that it could reach without the sidecar, and none of the sidecar's own.
     fn plaintext(
         self: Arc<Self>,
         plane: DataPlane,
@@ -269,7 +269,7 @@ impl Listener {
         };
         let Some(tls) = handshake else { return };
         let (site, permit) = (LandingSite::Workload(workload), Some(Arc::new(permit)));
-        // Boxed, so that a connection that has not shown who it is costs no more than its handshake.
+        // Boxed, so that an unauthenticated connection costs no more than its handshake.
         Box::pin(self.session(tls, plane, site, life, permit, peer)).await;
     }
 
@@ -290,7 +290,7 @@ impl Listener {
             Err(error) => {
                 tracing::debug!(%error, peer = %address, "session refused");
                 plane.metrics().handshake_failed(error.reason());
-                // So that the peer knows that nothing of what it sent meanwhile was read, and may send it elsewhere.
+                // A clean close shows the peer that none of its requests was read, so it may retry them elsewhere.
                 if let Err(error) = tls.shutdown().await {
                     tracing::debug!(%error, peer = %address, "a refused session broke");
                 }

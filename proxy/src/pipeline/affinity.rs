@@ -1,4 +1,4 @@
-//! What keeps the requests of one client with one instance (consistent hashing).
+//! Session affinity: keeps the requests of one client on one instance (consistent hashing).
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
@@ -12,15 +12,15 @@ use crate::http::{Body, Received};
 
 /// The client of a request.
 pub(super) struct Client {
-    /// Stands for it among others.
+    /// The hash key that identifies the client.
     pub(super) key: u64,
-    /// The cookie that it gets, because it has none.
+    /// The cookie to set, if the client has none.
     cookie: Option<Box<HeaderValue>>,
 }
 
 impl Client {
-    /// `None` if the request does not say what clients are told apart by. `address` is the client's, or a number if it is beside this sidecar.
-    /// `random` becomes the value of a new cookie.
+    /// Returns `None` if the request lacks the value that identifies clients. `address` is the client's, or a number
+    /// for the local workload. `random` becomes the value of a new cookie.
     pub(super) fn of(
         affinity: &Affinity,
         request: &Request<Received>,
@@ -47,14 +47,14 @@ impl Client {
     }
 
     /// Gives the client its cookie.
-    pub(super) fn tell(self, response: &mut Response<Body>) {
+    pub(super) fn set_cookie(self, response: &mut Response<Body>) {
         if let Some(cookie) = self.cookie {
             response.headers_mut().append(SET_COOKIE, *cookie);
         }
     }
 }
 
-/// The same in all data planes of a release.
+/// Hashes a value, with the same result in all data planes of a release.
 fn key(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);

@@ -1,7 +1,7 @@
-//! The tokens of requests (`RequestAuthentication`): every token that a rule knows a place for has to be valid.
+//! Validates the JWTs of requests (`RequestAuthentication`): every token at a location that a rule names must be valid.
 //!
-//! An application might read another one of several tokens than the one that was checked, so that one that is not valid is enough for a
-//! refusal.
+//! One invalid token is enough for a refusal, because the application might read a different token than the one that
+//! was checked.
 
 use http::header::COOKIE;
 use http::uri::PathAndQuery;
@@ -22,11 +22,11 @@ struct Found<'a> {
     place: &'a TokenPlace,
 }
 
-/// Checks the tokens of a request by the `rules` that apply to it, and returns what the first one says. The request gets what the rules write,
-/// and loses the tokens that they do not pass on.
+/// Validates the tokens of a request against `rules`, and returns the claims of the first. Adds the headers that the
+/// rules specify, and removes the tokens that they do not forward.
 pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> Result<Option<Token>, Error> {
     for rule in rules {
-        // The application believes what is in these headers.
+        // The application trusts these headers.
         let written = rule.claim_headers.iter().map(|claim| &claim.header).chain(&rule.payload_header);
         for name in written {
             let headers = request.headers_mut();
@@ -97,7 +97,7 @@ pub(super) fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterato
     cookies.filter(move |(known, _)| *known == name).map(|(_, value)| value)
 }
 
-/// Whether a parameter has this name. Applications decode what is percent-encoded.
+/// Whether a parameter has this name after percent-decoding, which applications do.
 fn is_named(written: &str, name: &str) -> bool {
     let mut rest = written.as_bytes();
     let decoded = std::iter::from_fn(|| {
@@ -122,7 +122,7 @@ pub(super) fn parameters<'a>(target: &'a Uri, name: &'a str) -> impl Iterator<It
     pairs.filter(move |(known, value)| is_named(known, name) && !value.is_empty()).map(|(_, value)| value)
 }
 
-/// The rule by which a token is valid, and what the token says.
+/// Returns the rule that accepts a token, and the token's claims.
 fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token), Error> {
     let header = decode_header(text).map_err(refused)?;
     // Before any signature is checked: only keys of its issuer can have signed it.
@@ -150,7 +150,7 @@ fn check(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonweb
         PublicKey::P256(x, y) | PublicKey::P384(x, y) => DecodingKey::from_ec_components(x, y),
         PublicKey::Ed25519(x) => DecodingKey::from_ed_components(x),
     }?;
-    // The token says how it was signed, and the key whether that is possible.
+    // The token names its algorithm, which must fit the key's type.
     let is_possible = match &key.key {
         PublicKey::Rsa(..) => true,
         PublicKey::P256(..) => algorithm == Algorithm::ES256,
@@ -164,7 +164,7 @@ fn check(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonweb
     let mut validation = Validation::new(algorithm);
     validation.validate_nbf = true;
     validation.set_issuer(&[&rule.issuer]);
-    // As in Istio, one without an end is valid for ever.
+    // As in Istio, a token without `exp` never expires.
     validation.set_required_spec_claims(&["iss"]);
     validation.validate_aud = !rule.audiences.is_empty();
     if validation.validate_aud {
@@ -193,7 +193,7 @@ fn take_out<T>(request: &mut Request<T>, found: &Found<'_>) -> Result<(), Error>
     Ok(())
 }
 
-/// Writes what the rule has the application get.
+/// Writes the headers that the rule specifies for the application.
 fn write(headers: &mut HeaderMap, rule: &JwtRule, found: &Found<'_>, token: &Token) {
     let mut write = |name: &str, value: &str| {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {

@@ -44,13 +44,13 @@ pub enum Inbound {
     Permissive,
 }
 
-/// The workload that a sidecar stands beside.
+/// The workload of a sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload {
     /// The address by which the cluster's endpoints know it.
     pub address: IpAddr,
-    /// Where the application is connected to: the same, or a loopback address if it listens there only, and sees its callers
-    /// there.
+    /// The address to connect to the application at: `address`, or a loopback address if it listens only there. It then
+    /// sees its callers as loopback too.
     pub application: IpAddr,
     /// Which callers it admits.
     pub inbound: Inbound,
@@ -59,7 +59,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// One that is known by `address`, listens there, and admits only peers of the federation.
+    /// A workload that is known by `address`, listens there, and admits only peers of the federation.
     #[must_use]
     pub fn at(address: IpAddr) -> Self {
         Self { address, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
@@ -72,10 +72,10 @@ impl Workload {
     }
 }
 
-/// Where the requests of a session land.
+/// The destination of a session's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LandingSite {
-    /// At the workload that the sidecar stands beside.
+    /// The sidecar's workload.
     Workload(Workload),
     /// At any ready instance of the own cluster that has no sidecar.
     Gateway,
@@ -87,20 +87,20 @@ pub(crate) struct PlaintextApplication {
     pub(crate) services: Vec<ServiceName>,
     /// The address by which the cluster knows the workload.
     pub(crate) address: IpAddr,
-    /// Where it listens.
+    /// The application's listening address.
     pub(crate) application: SocketAddr,
     pub(crate) protocol: AppProtocol,
 }
 
-/// A call that may go on.
+/// The endpoints for an authorized call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LocalEndpoints {
-    /// Where the application listens, best first. Never empty.
+    /// The application's addresses, best first. Never empty.
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) protocol: AppProtocol,
-    /// How it is called if it speaks TLS: one without a sidecar may.
+    /// The TLS settings, if the application speaks TLS, as one without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
-    /// What its policies say further.
+    /// Further requirements of its policies.
     pub(super) permitted: Permitted,
 }
 
@@ -109,7 +109,7 @@ impl From<membership::Denial> for Error {
         use membership::Denial::{NoSuchPort, NotExported, NotHere, NotMember};
         match denial {
             NotMember(_) | NotExported(_) => Self::denied(denial),
-            // The caller's view is older or newer than this one: another place may do.
+            // The caller's view is older or newer than this one: another upstream may accept the request.
             NoSuchPort(..) | NotHere(_) => {
                 let error = Self::new(StatusCode::MISDIRECTED_REQUEST, denial.to_string());
                 Self { delivery: DeliveryStatus::NotSent, ..error }
@@ -129,7 +129,7 @@ impl From<authorization::Denial> for Error {
     }
 }
 
-/// What is known of a caller beside its identity.
+/// A caller's attributes other than its identity.
 #[derive(Clone, Copy, Default)]
 struct Caller<'a> {
     region: Option<&'a str>,
@@ -138,7 +138,8 @@ struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// Of a session. Callers in other clusters come through gateways, which hide their addresses. A gateway tells for whom it calls.
+    /// The caller of a session. Callers in other clusters come through gateways, which hide their addresses. A gateway
+    /// reports the client that it calls for.
     fn of_session(view: &'a View, connection: &Connection, peer: &SpiffeId, exchange: &Exchange) -> Self {
         if view.authorizations.is_empty() {
             return Self::default();
@@ -280,7 +281,7 @@ pub(super) fn connection_at_ingress(
     only_requests(&judge(connection.plane.view().access_rules_for(PolicyTarget::Ingress(gateways)), &request)?)
 }
 
-/// The address of a client that nobody vouches for, also behind trusted proxies.
+/// The address of an unauthenticated client, also behind trusted proxies.
 pub(super) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
     let trusts = |proxy| connection.listener.trusts(proxy);
     connection.peer.address().map(|peer| client_address(headers, peer, trusts))
@@ -311,7 +312,7 @@ pub(super) fn of_session(
     let selection = session.selection.as_ref();
     let caller = Caller::of_session(&view, connection, peer, exchange);
     let judged = JudgedRequest { exchange, scheme: Scheme::Http };
-    // What a tunnel carries is judged as bytes.
+    // A tunnel's content is authorized as opaque bytes.
     let http = (!exchange.is_connect).then_some(&judged as &dyn HttpRequest);
     let call = Call { peer, caller, service, selection, port: called.port, http, own, random };
     let endpoints = match (call.authorize(&view, site), site) {
@@ -328,7 +329,7 @@ pub(super) fn of_session(
         (authorized, _) => authorized?,
     };
     if exchange.is_connect && endpoints.protocol.is_http() {
-        // The application believes what requests say about their caller, because it is written here.
+        // The application trusts the caller headers of requests, because they are written here.
         let reason = format!("port {} of {service} speaks HTTP: it takes requests, and no CONNECT", called.port);
         return Err(Error::denied(reason));
     }
@@ -343,7 +344,7 @@ fn is_at(view: &View, service: &ServiceName, address: IpAddr) -> bool {
     service.is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.address == address))
 }
 
-/// What a peer calls.
+/// A peer's call to authorize.
 struct Call<'a> {
     peer: &'a SpiffeId,
     caller: Caller<'a>,
@@ -364,7 +365,7 @@ impl Call<'_> {
         let Self { peer, service, port, .. } = *self;
         let called = view.services.get(service);
         let known = called.and_then(|service| service.port(port));
-        // To a port that speaks no HTTP, a request is bytes: nothing that it says as one may admit it.
+        // On a non-HTTP port a request is opaque bytes: its HTTP attributes must not admit it.
         let is_tcp = known.is_some_and(|known| known.protocol == AppProtocol::Tcp);
         let call = &Self { http: self.http.filter(|_| !is_tcp), ..*self };
         let (addresses, permitted) = match site {
@@ -380,7 +381,8 @@ impl Call<'_> {
         Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, permitted })
     }
 
-    /// The same for a service that the workload has just left: by the view that it was there in `last`, and by the present policies too.
+    /// Authorizes a call of a service that the workload has just left: by `last`, the last view that had it there, and
+    /// by the current policies too.
     fn authorize_late(&self, last: &View, view: &View, workload: Workload) -> Result<LocalEndpoints, Error> {
         if last.plugins.keys().any(|name| !view.plugins.contains_key(name)) {
             // One of them may have protected the service.
@@ -423,7 +425,7 @@ impl Call<'_> {
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
         let is_bare = |endpoint: &Endpoint| endpoint.accepts_traffic() && endpoint.sidecar_port.is_none();
         let bare = || endpoints.iter().filter(|endpoint| is_bare(endpoint));
-        // A failed probe is a hint: without another instance, those that do not answer are tried.
+        // A failed probe is only a hint: if no instance answers, the silent ones are tried.
         let some_answer = bare().any(|endpoint| endpoint.answers(port));
         let bare = bare().filter(|endpoint| !some_answer || endpoint.answers(port));
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
@@ -455,7 +457,7 @@ impl Call<'_> {
 }
 
 impl PlaintextApplication {
-    /// Authorizes a plaintext request, or bytes if there is none. Nobody vouches for the caller.
+    /// Authorizes a plaintext request, or opaque bytes if there is no request. The caller is unauthenticated.
     pub(super) fn authorize(
         &self,
         plane: &DataPlane,
@@ -487,7 +489,7 @@ impl PlaintextApplication {
     }
 }
 
-/// Services decide about requests, so that bytes do not pass where one has to be asked.
+/// Refuses opaque bytes if an external authorization check applies, since those decide only about requests.
 fn only_requests(permitted: &Permitted) -> Result<(), Error> {
     if permitted.checks().is_empty() {
         return Ok(());

@@ -1,10 +1,10 @@
-//! What a service that was asked about a message changes of its headers (`HeaderValueOption` in Envoy).
+//! Header changes requested by an external service (`HeaderValueOption` in Envoy).
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use isthmus_model::rules::http::valid;
 use isthmus_wire::ext_authz::{AppendAction, HeaderValueOption};
 
-/// Changes of headers. Those that data planes vouch for are never among them.
+/// Header changes. Never includes the headers that data planes vouch for.
 #[derive(Default)]
 pub(super) struct Changes {
     remove: Vec<HeaderName>,
@@ -20,7 +20,7 @@ pub(super) enum Change {
 }
 
 impl Changes {
-    /// The same change with each of these.
+    /// Applies the same `change` to each of `headers`.
     pub(super) fn listed(change: Change, headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let put = headers.into_iter().map(|(name, value)| (change, name, value)).collect();
         Self { remove: Vec::new(), put }
@@ -44,7 +44,7 @@ impl Changes {
         Self { remove: Vec::new(), put }
     }
 
-    /// The same for a response that is not there yet: nobody knows whether it has a header.
+    /// Adapts the changes to a future response, whose headers are not known yet.
     pub(super) fn for_later(mut self) -> Self {
         for (change, ..) in &mut self.put {
             if matches!(change, Change::SetIfPresent | Change::AddIfAbsent) {
@@ -59,7 +59,7 @@ impl Changes {
         self.put.into_iter().map(|(_, name, value)| (name, value)).collect()
     }
 
-    /// The same, and these headers are removed before.
+    /// Also removes these headers, before the other changes.
     pub(super) fn without(self, removed: &[String]) -> Self {
         Self { remove: removed.iter().filter_map(|name| writable(name)).collect(), ..self }
     }

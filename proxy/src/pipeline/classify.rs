@@ -31,7 +31,7 @@ pub const PAUSE_MAX: Duration = Duration::from_millis(500);
 const METHOD_BYTES_MAX: usize = 24;
 /// The client connection preface of HTTP/2 (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// What follows the length in the head of a SETTINGS frame without flags (RFC 9113 §4.1).
+/// The bytes after the length in the header of a SETTINGS frame without flags (RFC 9113 §4.1).
 const SETTINGS: [u8; 6] = [4, 0, 0, 0, 0, 0];
 /// Bytes that are read at a time.
 const READ_BYTES: usize = 1_024;
@@ -42,10 +42,10 @@ pub fn protocol(read: &[u8]) -> Option<Protocol> {
     FirstLine::default().scan(read)
 }
 
-/// How far a client's first line was scanned. Each byte is looked at once, however small the pieces are in which it arrives.
+/// The scan state of a client's first line. Each byte is examined once, however the line is fragmented.
 #[derive(Debug, Default)]
 struct FirstLine {
-    /// Where it begins: empty lines may come before a request (RFC 9112 §2.2).
+    /// The line's offset: empty lines may precede a request (RFC 9112 §2.2).
     start: usize,
     scanned: usize,
     /// Whether the method has ended.
@@ -53,7 +53,7 @@ struct FirstLine {
 }
 
 impl FirstLine {
-    /// Scans on in `read`, which begins with what was scanned before.
+    /// Continues the scan. `read` begins with the bytes scanned before.
     fn scan(&mut self, read: &[u8]) -> Option<Protocol> {
         match is_http2(read) {
             Some(true) => return Some(Protocol::Http2),
@@ -128,13 +128,13 @@ pub(crate) struct Detector {
     protocol: Option<Protocol>,
 }
 
-/// What was found out, and the bytes to put back.
+/// The detected protocol, and the bytes to put back.
 #[derive(Debug)]
 pub(crate) struct Detected {
     pub(crate) protocol: Protocol,
-    /// The client's.
+    /// The bytes read from the client.
     pub(crate) read: Bytes,
-    /// The server's.
+    /// The bytes read from the server.
     pub(crate) said: Bytes,
 }
 
@@ -207,7 +207,7 @@ impl Detector {
         C: AsyncRead + Unpin,
         S: AsyncRead + Unpin,
     {
-        // Of servers of HTTP only those of HTTP/2 may speak first. Then the client's turn comes.
+        // Among HTTP servers, only HTTP/2 ones may speak first. The client's bytes then decide.
         let mut server_may_decide = true;
         let (idle_end, mut deadline) = (Instant::now() + IDLE_MAX, None);
         let mut pause_end = Instant::now() + PAUSE_MAX;
@@ -242,7 +242,7 @@ impl Detector {
         self.protocol = if count == 0 { Some(Protocol::Bytes) } else { self.first_line.scan(&self.read) };
     }
 
-    /// What was found out. What never became clear is bytes.
+    /// Returns the result. An undetected protocol counts as opaque bytes.
     pub(crate) fn detected(self) -> Detected {
         let protocol = self.protocol.unwrap_or(Protocol::Bytes);
         Detected { protocol, read: self.read.freeze(), said: self.said.freeze() }
@@ -290,7 +290,7 @@ mod tests {
     }
 
     proptest! {
-        /// How the bytes are cut does not matter.
+        /// Fragmentation does not change the result.
         #[test]
         fn more_bytes_change_nothing(text in "(\r\n)?(GET|PRI|\\*|[a-z]{0,3}) ?[ -~\r\n]{0,30}(HTTP/[12]\\.[01])?\r?\n?", more in "[ -~\r\n]{0,9}") {
             let whole = [text.as_bytes(), more.as_bytes()].concat();

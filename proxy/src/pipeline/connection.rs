@@ -1,4 +1,4 @@
-//! A connection as the stages see it, and its way to its first request.
+//! A connection as the stages see it, and its handling up to the first request.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,7 +56,8 @@ pub(crate) struct Connection {
     pub(crate) is_within_connect: bool,
     pub(crate) private: PrivateUpstream,
     pub(crate) life: Lifetime,
-    /// Its place among the listener's connections; also held by tunnels that outlive it. `None` where somebody else counts.
+    /// Its permit from the listener's connection limit; also held by tunnels that outlive it. `None` if it is counted
+    /// elsewhere.
     pub(crate) permit: Option<Arc<ConnectionPermit>>,
 }
 

@@ -1,4 +1,4 @@
-//! Which pages of other origins may use a service, as the Fetch standard's CORS protocol tells browsers.
+//! CORS (Fetch standard): tells browsers which other origins may use a service.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
@@ -11,8 +11,8 @@ use isthmus_model::rules::text::TextMatch;
 
 use crate::http::{Body, reply};
 
-/// Says in a response whether a page of `origin` may use it, in place of what the application says. Without CORS in the rule, the application's
-/// own words stay.
+/// Writes whether a page of `origin` may use the response, replacing the application's CORS headers. If the rule has no
+/// CORS policy, those stay.
 pub(super) fn permit(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(cors) = cors else { return };
     for name in [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_EXPOSE_HEADERS] {
@@ -21,7 +21,7 @@ pub(super) fn permit(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers:
     if !write_origin(cors, origin, headers) {
         return;
     }
-    // With credentials, `*` would mean itself.
+    // With credentials, `*` is taken literally.
     let names = headers.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ");
     let names = HeaderValue::try_from(names).ok().filter(|_| cors.credentials);
     write_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, &cors.exposed, names.as_ref());

@@ -1,11 +1,11 @@
 //! Ends sessions when a sidecar's workload leaves a service, or a gateway of its cluster stops.
 //!
-//! Callers in other clusters keep their sessions, which come through a gateway unopened: only this sidecar can tell them to open new ones,
-//! which that gateway, or another one, leads elsewhere. Requests that are under way are answered. Callers of the own cluster see each
-//! instance, and leave by themselves.
+//! Callers in other clusters keep their sessions, which a gateway passes through without terminating them. Only this
+//! sidecar can make them open new ones, which a gateway then routes elsewhere. Requests in flight are answered. Callers
+//! in the own cluster see each instance, and leave by themselves.
 //!
-//! Callers learn a moment later than this sidecar that its workload left a service. What they send until then is still served, by the rules
-//! that held when the workload was there.
+//! Callers learn a moment later than this sidecar that its workload left a service. Their requests until then are still
+//! served, by the rules that applied before it left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ use crate::http::Body;
 const SERVED_FOR: Duration = Duration::from_secs(2);
 /// How long a caller may be ahead of this sidecar's view, which does not have its workload as ready yet.
 const READY_WITHIN: Duration = Duration::from_secs(2);
-/// Services that are remembered for having been left. Of more, the first are forgotten.
+/// The maximum number of remembered services that the workload has left. The oldest are forgotten first.
 const LEFT_MAX: usize = 64;
 /// The host of a request by which a gateway ends the sessions that come through it. No session is for such a service, so that sidecars that do
 /// not know it refuse the request.
@@ -39,7 +39,7 @@ const HOST: &str = "retire.isthmus";
 /// How long a sidecar may take to answer that.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// What sessions from other clusters depend on.
+/// The state that sessions from other clusters depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Presence {
     /// The services that the workload takes work for.
@@ -57,7 +57,7 @@ struct Left {
     at: Instant,
 }
 
-/// Where a sidecar's workload is present, and where it was a moment ago.
+/// The services that a sidecar's workload is in, and those that it has just left.
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
     presence: watch::Sender<Presence>,
@@ -75,7 +75,7 @@ impl Departures {
         self.presence.send_modify(|presence| presence.services = all);
         loop {
             let has_left = self.has_left.load(Ordering::Acquire);
-            // Views are large, and nobody else may ask any more.
+            // Views are large, so drop the old one in time even if no request looks it up.
             let longest = if has_left { SERVED_FOR } else { Duration::MAX };
             match timeout(longest, views.changed()).await {
                 Ok(Ok(())) => {
@@ -216,7 +216,7 @@ impl DataPlane {
         // The sidecar of an instance that has left all services has ended them by itself.
         let Some((endpoint, service)) = endpoint else { return };
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
-        let telling = async {
+        let notifying = async {
             let lease = self.sessions().lease(&destination, &key, &service, &view.site).await;
             let lease = lease.map_err(|error| error.to_string())?;
             let mut request = Request::new(Body::empty());
@@ -224,8 +224,8 @@ impl DataPlane {
             *request.uri_mut() = format!("http://{HOST}/").parse().expect("a URI");
             lease.send(request, None).await.map(drop).map_err(|error| error.to_string())
         };
-        let told = timeout(ANSWER_WITHIN, telling).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
-        if let Err(error) = told {
+        let notified = timeout(ANSWER_WITHIN, notifying).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
+        if let Err(error) = notified {
             tracing::debug!(%sidecar, error, "a sidecar does not know that this gateway stops");
         }
     }

@@ -1,8 +1,8 @@
-//! Tries whether a call works, without a request: the side of the application answers after its policies and a TCP connection to the
-//! application. A diagnosis must not buy a book.
+//! Dry runs: tests whether a call would work, without sending the application a request. The landing side answers after
+//! applying its policies and connecting to the application by TCP. A diagnosis must have no side effects.
 //!
-//! Between data planes, a probe has a host that no session is for. Sidecars of earlier versions therefore refuse it before their application
-//! hears of it.
+//! Between data planes, a dry run uses a host that no session is for. Sidecars of earlier versions therefore refuse it
+//! before it reaches their application.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,22 +37,22 @@ use crate::upstream::application::CONNECT_WITHIN;
 
 /// Services that an operator is shown at most.
 const KNOWN_MAX: usize = 1_000;
-/// The host of a probe between data planes.
+/// The host of a dry run between data planes.
 const DRY_RUN_HOST: &str = "probe.isthmus";
-/// How long a probe may take.
+/// The timeout of a dry run.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long the machine's resolver may take. Some ask a silent server for longer than anybody waits for a diagnosis.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
-/// The call works if a service agrees that decides about such requests. That one is not asked.
+/// The status for a call that depends on external authorization. A dry run does not ask that service.
 const DEPENDS: StatusCode = StatusCode::ACCEPTED;
 
-/// On a request that is a probe.
+/// The extension that marks a request as a dry run.
 #[derive(Clone, Copy)]
 struct IsDryRun;
 
 impl DataPlane {
-    /// Runs the requested probes one after the other, until the sender of requests is dropped. `needs_names`: whether the workload calls services
-    /// by addresses that its resolver finds, and not through a proxy.
+    /// Performs the requested dry runs in sequence, until the sender of requests is dropped. `needs_names`: whether the
+    /// workload calls services by addresses that its resolver finds, and not through a proxy.
     pub async fn answer_dry_runs(&self, mut requests: watch::Receiver<DryRunRequest>, needs_names: bool) {
         while requests.changed().await.is_ok() {
             let request = requests.borrow_and_update().clone();
@@ -103,7 +103,7 @@ impl DataPlane {
         }
         let (began, mut other) = (Instant::now(), OtherEnd::default());
         let mut dry_run_result = DryRunResult { number: dry_run.number, ..DryRunResult::default() };
-        match self.send_probe(dry_run, &mut dry_run_result, &mut other).await {
+        match self.send_dry_run(dry_run, &mut dry_run_result, &mut other).await {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
             Err(error) => {
                 dry_run_result.set_cause(match error.flag {
@@ -125,7 +125,7 @@ impl DataPlane {
     }
 
     /// Returns the status that a request gets. Notes in `dry_run_result` where its route leads.
-    async fn send_probe(
+    async fn send_dry_run(
         &self,
         dry_run: &DryRun,
         dry_run_result: &mut DryRunResult,
@@ -149,7 +149,8 @@ impl DataPlane {
         Ok(if depends && !dry_run.is_sent { DEPENDS } else { status })
     }
 
-    /// Where a request goes, changed as its route says, and whether another service decides about it. `None` if a rule responds itself.
+    /// Applies the route to a request. Returns its destination, and whether external authorization applies. `None` if a
+    /// rule responds itself.
     async fn follow_route(
         &self,
         called: &ServiceDestination,
@@ -169,7 +170,7 @@ impl DataPlane {
         };
         let Action::Forward(backends) = &rule.action else { return Ok(None) };
         let called_port = CalledPort { extent: called.extent, port };
-        // Requests are shared between them: all have to be there.
+        // Requests are split between the backends, so all must exist.
         for backend in backends.iter().filter(|backend| backend.weight > 0) {
             Box::pin(route::for_requests(self, backend, called_port)).await?;
         }
@@ -204,17 +205,17 @@ fn head(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<Re
     Ok(head)
 }
 
-/// Whether a request that goes out is a probe.
+/// Whether an outgoing request is a dry run.
 pub(super) fn is_dry_run<B>(request: &Request<B>) -> bool {
     request.extensions().get::<IsDryRun>().is_some()
 }
 
-/// The authority of a probe between data planes, in place of the service's.
+/// The authority of a dry run between data planes, in place of the service's.
 pub(super) fn authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
     format!("{DRY_RUN_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
 }
 
-/// Whether a request that arrives is a probe. If so, it gets the authority of the service.
+/// Whether an incoming request is a dry run. If so, restores the service's authority.
 pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
     let (Scope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else { return Ok(false) };
     // Every request comes by here, and taking an authority apart costs more than this.
@@ -227,7 +228,7 @@ pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<
     Ok(true)
 }
 
-/// Answers a probe that may reach the application: when that takes a connection.
+/// Answers an authorized dry run, with success if the application accepts a connection.
 pub(super) async fn answer(plane: &DataPlane, endpoints: &LocalEndpoints) -> Result<Response<Body>, Error> {
     let connecting = async {
         let mut last = Error::unavailable("no instance takes a connection");

@@ -18,7 +18,7 @@ use super::{Connection, apply, authorize, cors, extend, follow, settle};
 use crate::http::Body;
 use crate::http::fields::set_called;
 
-/// Why a request is refused that policies or plug-ins changed so much.
+/// The reason for refusing a request that policies or plug-ins moved to another Gateway's route.
 const OTHER_GATEWAY: &str = "the request matches a route of another Gateway after its policies were applied";
 
 pub(super) async fn enter(
@@ -37,7 +37,7 @@ pub(super) async fn enter(
         return Err(Error::new(StatusCode::MISDIRECTED_REQUEST, "this connection is for another host"));
     }
     let routes = connection.plane.view().routes.clone();
-    // Policies and services judge what the application gets.
+    // Policies and external services must see the headers that the application gets.
     exchange.introduce(connection);
     set_called(exchange.request.headers_mut(), &called.host, called.port);
     // The Gateways whose policies and plug-ins were applied to the request.
@@ -54,7 +54,7 @@ pub(super) async fn enter(
             return Ok(reply);
         }
         let is_first = phase == Phase::Authorization;
-        // What was judged must be what arrives.
+        // The application must get the request as it was authorized.
         let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target());
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
             let (verdict, gateways) =
@@ -76,12 +76,12 @@ pub(super) async fn enter(
         return Err(Error::denied(OTHER_GATEWAY));
     }
     let found = found.map(|(matched, _)| matched);
-    // The port that the client called says nothing about where anybody listens.
+    // The port that the client called says nothing about the backend's port.
     let matched = {
         let called = Called { scheme, host: &|| called.host.clone(), port: listener.port() };
         apply(connection, found, &exchange.request, &head, &called)?
     };
-    // What the client speaks with this gateway says nothing about the application.
+    // The client's HTTP version says nothing about the application's.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
     let followed = Box::pin(follow(connection, matched, called, None, exchange, record)).await;
@@ -103,8 +103,8 @@ fn route_at_ingress<'r>(
     routes.find(scheme, host, &head).ok_or_else(route::no_match)
 }
 
-/// Judges a request from outside by the policies for the Gateways that take its route, which are returned. Browsers that ask whether they may
-/// send a request show no credentials, so that the route answers them. `is_first`: its token was not checked before.
+/// Authorizes an external request by the policies of the Gateways that take its route, and returns those Gateways. CORS
+/// preflights carry no credentials, so the route answers them. `is_first`: the token has not been checked yet.
 async fn admit<'r>(
     connection: &Connection,
     server_name: Option<&str>,

@@ -1,5 +1,5 @@
-//! Sends spans to the collector, on the same ways as requests: a collector in the mesh gets them over mutual TLS. These requests are not traced,
-//! and this side does not log them.
+//! Sends spans to the collector by the same path as requests: a collector in the mesh gets them over mutual TLS. These
+//! requests are not traced, and this side does not log them.
 
 use std::time::Duration;
 
@@ -36,9 +36,9 @@ const LAST_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a collector did not take spans.
 enum Refusal {
-    /// It may take them later.
+    /// A temporary failure: the spans can be retried.
     Later(String),
-    /// It never will, because of what they say.
+    /// A permanent failure: the collector rejects their content.
     Never(String),
 }
 
@@ -157,7 +157,7 @@ async fn answer(
             let called = CalledPort { extent: Extent::Clusterset, port: port.port };
             Box::pin(request.send(plane, &backend, called)).await?
         }
-        // It may be in the mesh, and must not get spans in plaintext then.
+        // The collector may be in the mesh, and must then not get spans in plaintext.
         Lookup::NotRequested(_) => return Err("the gateway does not say whether the collector is in the mesh".into()),
         _ => {
             let mut found = tokio::net::lookup_host((host.as_str(), *port)).await?;

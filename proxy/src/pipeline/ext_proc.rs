@@ -17,7 +17,7 @@ use isthmus_model::view::Extent;
 use isthmus_wire::ext_authz::HeaderValue as Header;
 use isthmus_wire::ext_proc::body_mutation::Mutation;
 use isthmus_wire::ext_proc::processing_request::Request as Sent;
-use isthmus_wire::ext_proc::processing_response::Response as Told;
+use isthmus_wire::ext_proc::processing_response::Response as ResponseKind;
 use isthmus_wire::ext_proc::{
     CommonResponse, HttpBody, HttpHeaders, ImmediateResponse, PartResponse, ProcessingRequest, ProcessingResponse,
     ResponseStatus,
@@ -53,7 +53,7 @@ pub(super) struct Processing(Vec<Stream>);
 struct Stream {
     processor: Processor,
     outbox: mpsc::Sender<Bytes>,
-    /// Until the first answer.
+    /// The pending call, until the first answer.
     opening: Option<Opening>,
     body: Body,
     input: BytesMut,
@@ -61,13 +61,13 @@ struct Stream {
     is_over: bool,
 }
 
-/// What a service says about a message.
+/// A service's answer to a message.
 enum Answer {
     Change(CommonResponse),
     Reply(ImmediateResponse),
 }
 
-/// Shows a request to services. Gives the response, if one of them does.
+/// Sends a request to the processors. Returns a response if one of them answers the request itself.
 pub(super) async fn begin(
     connection: &Connection,
     processors: &[Processor],
@@ -87,7 +87,7 @@ pub(super) async fn begin(
 }
 
 impl Processing {
-    /// Shows the response to them, the last one first.
+    /// Sends the response to the processors, in reverse order.
     pub(super) async fn respond(mut self, mut response: Response<Body>) -> Result<Response<Body>, Error> {
         while let Some(mut stream) = self.0.pop() {
             let (mut parts, body) = response.into_parts();
@@ -107,7 +107,7 @@ impl Processing {
 
 /// Why there is no answer.
 enum Fault {
-    /// The service does not give one.
+    /// The service failed to answer.
     Failed(String),
     /// The message cannot be sent.
     Refused(Error),
@@ -138,7 +138,7 @@ impl Stream {
         let (plane, port) = (connection.plane.clone(), processor.port);
         let backend = Backend::new(processor.service.clone(), port, 1);
         let opening: Opening = Box::pin(async move {
-            // It may begin with the response only.
+            // The service may process only the response.
             let deadline = Instant::now() + within;
             let request = OwnRequest { head, body, is_http2: true, client: None, deadline };
             request.send(&plane, &backend, CalledPort { extent: Extent::Clusterset, port }).await
@@ -168,7 +168,7 @@ impl Stream {
         let message = ProcessingRequest { request: Some(sent) }.encode_to_vec();
         let within = self.processor.timeout;
         let asking = async {
-            // It may have ended the stream, and says so in its answer.
+            // The service may have ended the stream; its answer shows that.
             let _ = self.outbox.send(grpc::framed(&message)).await;
             self.answer().await
         };
@@ -193,13 +193,13 @@ impl Stream {
                 Err(last) => return self.ended(&last.into_trailers().unwrap_or_default()),
             }
         };
-        let told = ProcessingResponse::decode(message)?.response.ok_or("its answer is empty")?;
-        Ok(match told {
-            Told::RequestHeaders(PartResponse { response })
-            | Told::ResponseHeaders(PartResponse { response })
-            | Told::RequestBody(PartResponse { response })
-            | Told::ResponseBody(PartResponse { response }) => Answer::Change(response.unwrap_or_default()),
-            Told::ImmediateResponse(reply) => Answer::Reply(reply),
+        let decoded = ProcessingResponse::decode(message)?.response.ok_or("its answer is empty")?;
+        Ok(match decoded {
+            ResponseKind::RequestHeaders(PartResponse { response })
+            | ResponseKind::ResponseHeaders(PartResponse { response })
+            | ResponseKind::RequestBody(PartResponse { response })
+            | ResponseKind::ResponseBody(PartResponse { response }) => Answer::Change(response.unwrap_or_default()),
+            ResponseKind::ImmediateResponse(reply) => Answer::Reply(reply),
         })
     }
 
@@ -240,7 +240,7 @@ impl Stream {
             }
             Answer::Reply(reply) => return Ok(Some(reply_of(reply))),
         }
-        // What follows a request for another protocol is no body.
+        // The bytes after an upgrade request are not a body.
         if self.processor.request == Processed::Headers || is_ended(request.body()) || exchange.upgrade.is_some() {
             return Ok(None);
         }
@@ -262,7 +262,7 @@ impl Stream {
         }
     }
 
-    /// Returns the response's body, or another response. With a fault comes the body as it was.
+    /// Returns the response's body, or a replacement response. An error carries the original body.
     async fn process_response(
         &mut self,
         parts: &mut response::Parts,

@@ -1,8 +1,8 @@
-//! Shows requests and responses to plug-ins, and does what these say.
+//! Passes requests and responses through plug-ins, and applies their decisions.
 //!
-//! A request passes the plug-ins in the order of their phases, and its response comes back the other way. A plug-in that responds itself sees its
-//! response, too. Responses of this data plane, such as 503, pass none: they are no application's. The bytes of a body stay here until a
-//! plug-in wants to read them.
+//! A request passes the plug-ins in the order of their phases, and its response in reverse. A plug-in that responds
+//! itself sees that response too. This data plane's own responses, such as 503, skip the plug-ins because they are not
+//! the application's. Body bytes stay in this process until a plug-in asks to read them.
 
 mod body;
 mod call;
@@ -36,7 +36,7 @@ use crate::plugins::link::{Link, Properties};
 pub(super) struct Extensions {
     passed: Vec<Session>,
     ahead: VecDeque<Arc<Running>>,
-    /// Whether one of those that saw it last has changed its target, method or host.
+    /// Whether a plug-in of the last pass changed the target, method or host.
     has_other_target: bool,
 }
 
@@ -46,14 +46,14 @@ struct Session {
     response: crate::plugins::link::Inbox,
 }
 
-/// What both sides of a request share.
+/// The state shared by a request and its response.
 struct Visit {
     link: Arc<Link>,
     number: u32,
     running: Arc<Running>,
     /// Whether the plug-in has seen the end of the response.
     is_over: AtomicBool,
-    /// What it led to while the request was on its way already: a response, or an error.
+    /// A response or error that the plug-in produced after the request was forwarded.
     outcome: Mutex<Option<Result<Reply, Error>>>,
 }
 
@@ -88,7 +88,7 @@ fn is_sent(connection: &Connection) -> Option<bool> {
     }
 }
 
-/// Finds them at a sidecar, whose plug-ins are all for its workload. `port` is called.
+/// Selects the plug-ins at a sidecar, where all are for its workload. `port` returns the called port.
 pub(super) fn begin_for_workload(connection: &Connection, exchange: &mut Exchange, port: impl Fn() -> u16) {
     if let Some(is_sent) = is_sent(connection) {
         begin(connection, exchange, |running| running.plugin.sees(is_sent, port()));
@@ -101,7 +101,7 @@ pub(super) fn sees(connection: &Connection, port: u16) -> bool {
     running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
 }
 
-/// Finds them at the ingress, for the Gateways that take the request's route.
+/// Selects the plug-ins at the ingress, for the Gateways that take the request's route.
 pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchange, gateways: &[NamespacedName]) {
     let view = connection.plane.view();
     let about = view.plugins_for(PolicyTarget::Ingress(gateways));
@@ -144,7 +144,7 @@ async fn show(
         let (is_over, outcome) = Default::default();
         let visit = Arc::new(Visit { link, number, running, is_over, outcome });
         let session = Session { visit: visit.clone(), response: of_response };
-        // What follows a request for another protocol is no body.
+        // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
         let body = if is_bare { Received::ended() } else { take_body(exchange) };
         let (interims, may_be_read) = (body.interims(), !body.is_awaiting_invitation());
@@ -181,7 +181,7 @@ fn take_body(exchange: &mut Exchange) -> Received {
 }
 
 impl Extensions {
-    /// Whether the plug-ins that saw the request last had it lead elsewhere, so that it has to be judged again.
+    /// Whether the last pass of plug-ins changed the request's destination, so that it must be authorized again.
     pub(super) fn has_other_target(&self) -> bool {
         self.has_other_target
     }

@@ -24,11 +24,12 @@ use crate::http::head::Authority;
 
 /// How long the resolver may take: its own attempts, twice.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(5);
-/// Names that are being resolved at once. Each is a thread, of those that the registry's file is written by too.
+/// The maximum of concurrent lookups. Each takes a thread from the blocking pool, which also writes the registry's
+/// file.
 const RESOLVING_MAX: usize = 64;
-/// How long an answer is used. Short: the resolver does not tell how long it is good for.
+/// How long an answer is cached. Short, because the resolver does not report the TTL.
 const KEPT_FOR: Duration = Duration::from_secs(5);
-/// Names that are kept.
+/// The maximum number of cached names.
 const KEPT_MAX: usize = 1_024;
 /// Addresses of a name that are tried.
 const ADDRESSES_TRIED_MAX: usize = 4;
@@ -41,17 +42,17 @@ pub(crate) struct ExternalDestination {
     pub(super) host: String,
     /// The host as its ServiceEntry names it.
     pub(crate) name: Arc<str>,
-    /// Where to connect to, best first. Not empty.
+    /// The addresses to connect to, best first. Not empty.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(super) protocol: AppProtocol,
-    /// How its requests are sent, if that is over TLS.
+    /// The TLS settings, if its requests are sent over TLS.
     pub(super) tls: Option<Arc<ServerTls>>,
 }
 
 /// The entries whose hosts may be called on `port`, each with the port to connect to.
 fn entries_on(view: &View, port: u16) -> impl Iterator<Item = (&ExternalHost, u16)> {
     view.outside.entries().filter_map(move |(_, entry)| {
-        // What goes on over TLS has to be read as requests.
+        // Traffic for which TLS is originated must be parsed as requests.
         let known = entry.ports.iter().find(|known| known.number == port && known.tls.is_none())?;
         Some((&**entry, known.target))
     })
@@ -65,7 +66,7 @@ struct State {
     allow_loopback: bool,
     /// Whether it is a sidecar's, whose workload speaks with the host itself.
     is_sidecar: bool,
-    /// Refusals.
+    /// The refusals already logged.
     logged: Mutex<HashSet<String>>,
     resolving: Arc<Semaphore>,
     kept: Mutex<HashMap<String, Resolved>>,
@@ -75,13 +76,13 @@ struct State {
 type Resolved = (Instant, Arc<[IpAddr]>);
 
 impl ExternalResolver {
-    /// One that gives loopback addresses only if `allow_loopback`.
+    /// Creates a resolver that returns loopback addresses only if `allow_loopback`.
     pub(crate) fn new(allow_loopback: bool, is_sidecar: bool) -> Self {
         let (resolving, kept, logged) = (Arc::new(Semaphore::new(RESOLVING_MAX)), Mutex::default(), Mutex::default());
         Self(Arc::new(State { allow_loopback, is_sidecar, logged, resolving, kept }))
     }
 
-    /// Where a request for `authority` goes, if it may go there.
+    /// Resolves `authority`, if it may be called.
     pub(crate) async fn resolve(
         &self,
         view: &View,
@@ -119,7 +120,7 @@ impl ExternalResolver {
         })
     }
 
-    /// Where a connection to `original` goes, if that is one of the addresses with which an entry fixes where its hosts are.
+    /// Returns the destination of a connection to `original`, if that is a static address of a ServiceEntry.
     pub(crate) fn fixed_address(&self, view: &View, original: SocketAddr) -> Option<SocketAddr> {
         let there = view.outside.entries().filter(|(_, entry)| entry.addresses.contains(&original.ip()));
         let ports = there.flat_map(|(_, entry)| &entry.ports).filter(|known| known.number == original.port());
@@ -197,7 +198,7 @@ impl ExternalResolver {
         let name = format!("{host}.");
         let looking = spawn_blocking(move || {
             let found = (name.as_str(), 0).to_socket_addrs();
-            // The thread is the turn, however long it goes on after nobody waits for it.
+            // The permit is held until the thread finishes, even if the caller has stopped waiting.
             drop(turn);
             found
         });

@@ -1,4 +1,4 @@
-//! What a rule changes: headers of requests and responses, the path, and redirects.
+//! A rule's filters: request and response headers, path rewrites, and redirects.
 
 use http::header::{HOST, LOCATION};
 use http::uri::PathAndQuery;
@@ -12,7 +12,7 @@ use super::route::RouteMatch;
 use crate::http::{Body, reply};
 use crate::upstream::balance::Balancer;
 
-/// What the client called: where a redirect leads that does not say otherwise.
+/// The URL that the client called, which supplies a redirect's defaults.
 pub(super) struct Called<'a> {
     pub(super) scheme: Scheme,
     pub(super) host: &'a dyn Fn() -> String,
@@ -51,7 +51,7 @@ fn location(route: &RouteMatch<'_, '_>, to: &Redirect, called: &Called<'_>) -> R
     location.map_err(|_| Error::bad_request("the location cannot be written"))
 }
 
-/// The request's target as the rule has it; `None` if that is the one that it has.
+/// Returns the request's target as the rule rewrites it; `None` if unchanged.
 pub(super) fn target(route: &RouteMatch<'_, '_>) -> Result<Option<Uri>, Error> {
     if route.head.is_about_server() {
         return Ok(None);
@@ -117,7 +117,7 @@ pub(super) fn response(rule: &Rule, response: &mut Response<Body>) {
     change(response.headers_mut(), &rule.response_headers);
 }
 
-/// Changes what one backend answered.
+/// Applies a backend's changes to the response headers.
 pub(super) fn backend_response(backend: Option<&BackendHeaders>, response: &mut Response<Body>) {
     if let Some(backend) = backend {
         change(response.headers_mut(), &backend.response);

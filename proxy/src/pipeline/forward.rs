@@ -1,6 +1,6 @@
 //! Sends a request: at the caller's side to an upstream of the service, at the landing side to the application.
 //!
-//! | what happened to an attempt | another attempt ([`Attempts`] says where) |
+//! | outcome of an attempt | another attempt ([`Attempts`] says where) |
 //! | --- | --- |
 //! | not delivered (no connection, refused stream, the landing side says so) | always, if the body is still whole |
 //! | delivered, and no response came (reset) | once, and only for idempotent methods |
@@ -61,7 +61,7 @@ use crate::upstream::balance::outliers::Failure;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
-/// Sessions that one attempt may find closing: all that there usually are, and a new one.
+/// The sessions that one attempt may find closing: the usual number, and a new one.
 pub(super) const SESSIONS_PER_ATTEMPT: usize = SESSIONS_USUAL + 1;
 
 /// A request as it is sent, again if need be.
@@ -69,20 +69,20 @@ struct Outgoing<'a> {
     /// With `Host`, and in this data plane's form if it asks for a protocol. Its body was taken out.
     head: &'a Request<Received>,
     body: Replay,
-    /// Where interim responses go.
+    /// The receiver of interim responses.
     interims: Option<Interims>,
     /// Whether the application gets it as HTTP/2.
     is_http2: bool,
     private: Option<&'a PrivateUpstream>,
-    /// Until when its response has to have begun.
+    /// The deadline for the response to begin.
     deadline: Option<Deadline>,
-    /// How long an attempt may take until then.
+    /// The same limit for each attempt.
     attempt_timeout: Option<Duration>,
-    /// When it is sent again, if its route says so.
+    /// The route's retry policy.
     retry: Option<&'a Retry>,
     /// The client, if its requests stay with one instance.
     client: Option<u64>,
-    /// The address of a client that nobody vouches for.
+    /// The address of an unauthenticated client.
     client_address: Option<IpAddr>,
     /// Whether the present attempt has a connection, so that an upstream may have seen the request.
     is_sent: AtomicBool,
@@ -90,7 +90,7 @@ struct Outgoing<'a> {
     trace: Option<&'a Trace>,
     /// The span of a further attempt. 0: the one that `head` has.
     span: AtomicU64,
-    /// When and how the last attempt failed, if requests are traced.
+    /// The time, status and reason of the last failed attempt, if requests are traced.
     failure: Mutex<Option<(SystemTime, u16, String)>>,
 }
 
@@ -156,14 +156,14 @@ impl<'a> Outgoing<'a> {
     async fn read(&mut self, received: Received) -> Result<(), BodyError> {
         let reading = Replay::prepare(received);
         self.body = match self.deadline {
-            // It is the client who is slow.
+            // The client is the slow side.
             Some(deadline) => timeout_at(deadline, reading).await.unwrap_or(Err(BodyError::Idle))?,
             None => reading.await?,
         };
         Ok(())
     }
 
-    /// Whether it may be seen twice. A protocol is asked for by a safe method, whatever form that has here.
+    /// Whether the request may be delivered twice. An upgrade uses a safe method, whatever form it has here.
     fn is_idempotent(&self) -> bool {
         match self.head.extensions().get::<OriginalMethod>() {
             Some(OriginalMethod(method)) => method.is_idempotent(),
@@ -184,8 +184,8 @@ impl<'a> Outgoing<'a> {
         self.head.extensions().get::<Protocol>().is_some()
     }
 
-    /// Whether it waits until the peer has accepted the session: what cannot be sent a second time. So does a request for a protocol,
-    /// because the peer's settings say whether it takes one.
+    /// Whether the request waits until the peer has accepted the session. A request that cannot be replayed does, and
+    /// so does an upgrade, because the peer's settings say whether it supports one.
     fn needs_settings(&self) -> bool {
         self.asks_for_protocol() || !matches!(self.body, Replay::Whole(..))
     }
@@ -274,15 +274,16 @@ impl<'a> Outgoing<'a> {
         let method = request.extensions_mut().remove::<OriginalMethod>().map(|OriginalMethod(method)| method);
         let is_http2 = (port == AppProtocol::Detect).then_some(self.is_http2);
         let (is_private, client) = (self.private.is_some(), self.client_address);
-        let told = PeerFields { authority: host, method, is_http2, is_private, client, peer };
-        told.write(request.headers_mut());
+        let peer_fields = PeerFields { authority: host, method, is_http2, is_private, client, peer };
+        peer_fields.write(request.headers_mut());
         let authority = if is_dry_run { dry_run::authority(authority)? } else { authority.clone() };
         *request.uri_mut() = absolute(authority, std::mem::take(request.uri_mut()))?;
         Ok(request)
     }
 }
 
-/// Whether an application at a port of this `protocol` gets HTTP/2. Of one that declares none, all that is known is what the client speaks.
+/// Whether an application at a port of this `protocol` gets HTTP/2. If the port declares none, the client's version
+/// decides.
 fn speaks_http2(protocol: AppProtocol, client_does: bool) -> bool {
     match protocol {
         AppProtocol::Detect => client_does,
@@ -309,7 +310,7 @@ pub(super) async fn to_service(
         Outgoing::new(connection, exchange, destination.port.protocol, &|| authority.to_string());
     outgoing.client_address = client_address;
     outgoing.follow(rule);
-    // What is dropped here needs no room while the request is under way.
+    // Dropped here, so that it takes no memory while the request is in flight.
     if received.is_end_stream() {
         drop(received);
     } else {
@@ -328,7 +329,7 @@ pub(super) async fn to_service(
     let to = ServiceTarget { destination, traffic: &traffic, authority: &authority };
     let mut response = deliver(plane, client, to, &outgoing, protocol, &mut record.other).await?;
     if let Some(client) = kept {
-        client.tell(&mut response);
+        client.set_cookie(&mut response);
     }
     Ok(response)
 }
@@ -393,7 +394,7 @@ async fn deliver(
             }
             Err(AttemptError::Failed { delivery, status, fault, reason, cause }) => {
                 other.failed_at = cause;
-                // What a probe finds out says nothing about requests.
+                // A dry run does not count for outlier detection.
                 (delivery, status, fault.filter(|_| !is_dry_run), reason)
             }
         };
@@ -410,7 +411,7 @@ async fn deliver(
         let may_repeat = outgoing.body.is_intact()
             && (delivery != Delivery::Delivered
                 || ((outgoing.is_idempotent() || outgoing.is_retried_after(status)) && attempts.take_retry()));
-        // That an upstream saw it is what the client has to know.
+        // The client must learn that an upstream saw the request.
         let seen = if delivery == Delivery::Abandoned { Delivery::Delivered } else { delivery };
         last = last.filter(|(delivery, ..)| *delivery == Delivery::Delivered).or(Some((seen, status, reason)));
         if !may_repeat {
@@ -458,7 +459,7 @@ pub(super) async fn to_application(
     let (mut outgoing, received) = Outgoing::new(connection, exchange, protocol, host);
     let over_tls = outgoing.over_tls(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
-    // By HTTP/2 it may have to be sent again, when it was on its way already.
+    // HTTP/2 may require resending a request that is already in flight.
     outgoing.body = if outgoing.is_http2 { Box::pin(Replay::prepare(received)).await? } else { Replay::once(received) };
     let Outgoing { body, is_http2, private, .. } = &outgoing;
     // The client is logged in at one of them.

@@ -1,7 +1,8 @@
-//! Who is at the other end of a connection: the own workload, a peer of the federation, or a client of which only the address is known.
+//! Identifies the other end of a connection: the own workload, a peer of the federation, or a client known only by its
+//! address.
 //!
-//! A sidecar's outbound port serves its own machine or pod. Requests that come in there leave with the workload's identity, so the
-//! operator must list clients on other machines.
+//! A sidecar's outbound port serves its own machine or pod. Requests that come in there leave with the workload's
+//! identity, so the operator must list clients on other machines.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +57,7 @@ impl ClientSources {
     pub(crate) fn admit(&self, peer: SocketAddr, stream: &TcpStream) -> bool {
         let arrived_at = stream.local_addr().map(|address| address.ip());
         let admitted = self.contains(peer.ip())
-            // Cheaper than the question to the routing table, and true of most that are not on loopback.
+            // Cheaper than a routing table lookup, and true of most local clients that are not on loopback.
             || arrived_at.is_ok_and(|own| own.to_canonical() == peer.ip().to_canonical())
             || is_own(peer);
         if !admitted && !self.is_logged.swap(true, Ordering::Relaxed) {
@@ -92,7 +93,7 @@ fn is_own(peer: SocketAddr) -> bool {
     chosen.is_ok_and(|chosen| chosen.ip() == peer.ip())
 }
 
-/// Who is at the other end of a connection.
+/// The other end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) enum Peer {
     /// The workload beside this sidecar.
@@ -113,7 +114,7 @@ impl Peer {
         }
     }
 
-    /// The address of a client that nobody vouches for.
+    /// The address of an unauthenticated client.
     pub(super) fn address(&self) -> Option<IpAddr> {
         match self {
             Self::Address(address) => Some(*address),
@@ -144,13 +145,13 @@ impl SessionError {
 
 /// An authenticated session of another data plane.
 pub(crate) struct PeerSession {
-    /// Judged again whenever trust changes.
+    /// Verified again whenever trust changes.
     pub(crate) peer: Arc<isthmus_identity::Peer>,
-    /// What its SNI named: the only service that it may ask for here.
+    /// The service named by the SNI: the only one that the session may call.
     pub(crate) service: ServiceName,
     /// Which instances it named; `None` for all.
     pub(crate) selection: Option<Selection>,
-    /// What the application is told about the peer.
+    /// The cached `X-Forwarded-Client-Cert` value for the application.
     client_certificate: OnceLock<HeaderValue>,
     last_pair: SessionPair,
     /// Ends the session, gracefully, when its peer is no longer trusted.
@@ -178,25 +179,25 @@ impl PeerSession {
         self.client_certificate.get_or_init(written).clone()
     }
 
-    /// What the next response says about the own workload.
-    pub(super) fn tell(&self, plane: &DataPlane) -> Option<HeaderValue> {
+    /// Returns the description of the own workload to send with the next response.
+    pub(super) fn describe_own(&self, plane: &DataPlane) -> Option<HeaderValue> {
         self.last_pair.tell(plane.observer())
     }
 
-    /// The pair that a request is counted in. `told` is what the peer says about its workload.
+    /// The pair that a request is counted in. `description` is the peer's description of its workload.
     pub(super) fn pair(
         &self,
         plane: &DataPlane,
         site: LandingSite,
-        told: Option<HeaderValue>,
+        description: Option<HeaderValue>,
         protocol: Protocol,
     ) -> Arc<Pair> {
         let stands_in = matches!(site, LandingSite::Gateway);
-        let find = |told: Option<&_>| {
-            let (called, caller) = (Called::Service(self.service.clone()), End::of_peer(self.peer.id(), told));
+        let find = |description: Option<&_>| {
+            let (called, caller) = (Called::Service(self.service.clone()), End::of_peer(self.peer.id(), description));
             plane.observer().incoming(protocol, called, caller, stands_in)
         };
-        self.last_pair.get(told, protocol, find)
+        self.last_pair.get(description, protocol, find)
     }
 
     /// Whether the peer would still be admitted. When not, the session is asked to end: an honest peer comes back with a newer
@@ -224,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_loopback_and_listed_networks_need_no_further_question() {
+    fn only_loopback_and_listed_networks_skip_the_route_lookup() {
         let sources = ClientSources::new(vec!["172.17.0.0/16".parse().expect("valid")]);
         for (peer, expected) in [
             ("127.0.0.9", true),
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_this_machine_is_told_from_others() {
+    fn local_addresses_are_distinguished_from_others() {
         // RFC 5737 and RFC 3849: documentation, so no machine has them.
         for (peer, expected) in [("127.0.0.1:1", true), ("192.0.2.1:1", false), ("[2001:db8::1]:1", false)] {
             assert_eq!(is_own(peer.parse().expect("an address")), expected, "{peer}");

@@ -34,7 +34,7 @@ pub(crate) const UNREAD_PEER_MAX: Duration = Duration::from_secs(30);
 /// The wait for an address that is outside the networks of services. The gateway answers within milliseconds.
 const OTHERS_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// How a listener for clients from outside speaks HTTP.
+/// The transport security of a listener for external clients.
 #[derive(Clone, Debug)]
 pub enum Security {
     /// Over TLS, with these certificates.
@@ -49,21 +49,22 @@ pub enum OutboundPolicy {
     /// Any.
     #[default]
     AllowAny,
-    /// Those that a ServiceEntry lists.
+    /// Only the hosts that a ServiceEntry lists.
     RegistryOnly {
         /// Whether they may be on loopback addresses.
         allow_loopback: bool,
     },
 }
 
-/// What a listener's connections are for.
+/// The purpose of a listener's connections.
 #[derive(Clone, Debug)]
 pub enum Role {
     /// Any service of the federation, for the workload beside it: by original destination, or as a forward proxy.
     Outbound {
         /// The clients that may call with the workload's identity.
         sources: Arc<ClientSources>,
-        /// Where services have their addresses. Connections there never go on in plaintext for want of a gateway's answer.
+        /// The networks of service addresses. Connections to them never fall back to plaintext when the gateway does
+        /// not answer.
         service_cidrs: Arc<[IpNet]>,
         /// Which other destinations it may call.
         policy: OutboundPolicy,
@@ -86,11 +87,11 @@ pub enum Role {
     Inbound(Workload),
     /// Clients from outside, by the rules of HTTPRoutes.
     Ingress {
-        /// How it speaks HTTP.
+        /// TLS or plaintext.
         security: Security,
         /// Load balancers in front of it.
         load_balancers: Arc<LoadBalancers>,
-        /// How long nothing may move on a request and its response.
+        /// The idle timeout of a request and its response.
         idle_timeout: Duration,
     },
 }
@@ -132,11 +133,11 @@ pub(crate) struct Listener {
     port: u16,
     trusted_proxies: Vec<IpNet>,
     pub(crate) tls: Option<TlsAcceptor>,
-    /// The requests of the public that are under way.
+    /// The limit on concurrent external requests.
     requests: Option<ConnectionLimit>,
     pub(crate) external: Option<ExternalResolver>,
     pub(crate) passthrough: Passthrough,
-    /// Of the workload beside it.
+    /// The services that the sidecar's workload has left.
     pub(crate) departures: Departures,
     /// Time from a request to its response headers.
     pub(crate) latency: Histogram,
@@ -183,7 +184,7 @@ impl Listener {
         }
     }
 
-    /// How its clients speak HTTP.
+    /// The scheme that its clients use.
     pub(crate) fn scheme(&self) -> Scheme {
         match &self.role {
             Role::Ingress { security: Security::Tls(_), .. } => Scheme::Https,
@@ -206,7 +207,7 @@ impl Listener {
         }
     }
 
-    /// A place among the requests of the public, where those are limited.
+    /// Takes a permit for an external request, if those are limited.
     pub(crate) fn request_permit(&self, peer: &Peer) -> Result<Option<Arc<ConnectionPermit>>, Error> {
         let (Some(requests), Peer::Address(source)) = (&self.requests, peer) else { return Ok(None) };
         let permit = requests.enter(*source);

@@ -1,4 +1,4 @@
-//! One record for each request: what it was, what became of it, and what is counted of it.
+//! One record for each request: its attributes, its outcome, and its metrics.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::observe::pairs::{Called, End, Outcome, Pair, Protocol};
 use crate::observe::telemetry::Details;
 use crate::observe::trace::SpanId;
 
-/// A request with what is noted about it. If its client leaves before the response begins, it is counted when this is dropped.
+/// A request with its record. If the client leaves before the response begins, the request is counted on drop.
 pub(super) struct Underway {
     pub(super) exchange: Exchange,
     pub(super) record: Record,
@@ -63,7 +63,7 @@ impl Drop for Underway {
     }
 }
 
-/// What the stages note about a request.
+/// The facts that the stages record about a request.
 pub(crate) struct Record {
     connection: Arc<Connection>,
     started: Instant,
@@ -78,14 +78,14 @@ pub(crate) struct Record {
     service: Called,
     /// The port that was called.
     port: u16,
-    /// Who responded, or at the landing side who called.
+    /// The responder, or on the landing side the caller.
     pub(super) other: OtherEnd,
-    /// Why it failed, if the response is another's.
+    /// The failure flag, if the response is not this data plane's own.
     flag: &'static str,
     /// Whether its connection speaks another protocol from the response on.
     pub(super) is_upgraded: bool,
     is_finished: bool,
-    /// Whether it is a probe. Only those that are refused count.
+    /// Whether it is a dry run. Only refused dry runs are counted.
     pub(super) is_dry_run: bool,
 }
 
@@ -95,12 +95,12 @@ pub(super) struct OtherEnd {
     pub(super) cluster: Option<ClusterName>,
     /// The pair that the request is counted in, if there is another data plane.
     pub(super) pair: Option<Arc<Pair>>,
-    /// Where the request was last sent to.
+    /// The address that the request was last sent to.
     pub(super) upstream: Option<SocketAddr>,
     pub(super) attempts: u8,
     /// The span of the last attempt, if there were several.
     pub(super) span: Option<(SpanId, SystemTime)>,
-    /// At which step of its way the last attempt failed.
+    /// The step at which the last attempt failed.
     pub(super) failed_at: Cause,
 }
 
@@ -113,7 +113,7 @@ impl OtherEnd {
 }
 
 impl Connection {
-    /// How what it carries is counted if only bytes are known of that.
+    /// Returns the ends under which the connection's opaque bytes are counted.
     pub(super) fn ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
         ConnectionEnds {
             pair,
@@ -152,7 +152,7 @@ impl Record {
         (self.service, self.port) = (Called::Service(service.clone()), port);
     }
 
-    /// Where an application takes the request.
+    /// Records the address of the application that gets the request.
     pub(super) fn set_application(&mut self, address: SocketAddr) {
         (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
     }
@@ -219,13 +219,13 @@ impl Record {
         let code = class(error.map_or(status, |error| error.status));
         connection.counted.count(metrics, RequestLabels { direction: listener.direction(), service, cluster, code });
         if let Scope::Session(session, LandingSite::Workload(_)) = &connection.scope
-            && let Some(own) = session.tell(&connection.plane)
+            && let Some(own) = session.describe_own(&connection.plane)
         {
             set_peer(response.headers_mut(), own);
         }
         let flag = error.map_or(self.flag, |error| error.flag);
         if self.is_connect {
-            // What it opened is counted as a connection.
+            // The tunnel is counted as a connection.
             if !status.is_success() {
                 self.connection.ends(self.pair(), self.other.upstream, self.port).fail(flag);
             }
@@ -249,7 +249,7 @@ impl Record {
         })
     }
 
-    /// What has to be kept of the request for the access log and for traces.
+    /// Collects the request's details for the access log and for traces.
     fn details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
         let telemetry = self.connection.plane.telemetry();
         let (audited, mut trace) = (exchange.audited.take(), exchange.trace.take());

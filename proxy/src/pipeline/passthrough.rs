@@ -1,9 +1,10 @@
-//! Redirected connections that are not the federation's: they go where they were going, or to the listed host that they name.
+//! Redirected connections that are not for the federation: they go to their original destination, or to the listed host
+//! that they name.
 //!
-//! A redirection that catches the proxy's own connections too leads each of them back to the proxy, which opens the next one, until no
-//! descriptor is left. What is passed through is therefore known by source and destination, which two sockets cannot share: a client
-//! that has those of one of our own sockets is that socket, and the loop is cut. Which of the two is noted first depends on scheduling, so
-//! each looks for the other.
+//! A redirection that also catches the proxy's own connections leads each back to the proxy, which opens the next one,
+//! until no descriptor is left. Flows are therefore recorded by source and destination, which two sockets cannot share:
+//! a client with the flow of one of our own sockets is that socket, and the loop is cut. Scheduling decides which of
+//! the two is recorded first, so each checks for the other.
 
 use std::collections::HashSet;
 use std::io;
@@ -20,7 +21,8 @@ use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Protocol};
 use crate::upstream::application::CONNECT_WITHIN;
 
-/// How long the original destination may take to accept. The client waits for itself; this only keeps abandoned ones from piling up.
+/// The connect timeout for the original destination. The client has its own timeout; this only keeps abandoned
+/// connections from piling up.
 const REDIRECTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The connections of one listener that go elsewhere; the listener's limit bounds them.
@@ -31,18 +33,18 @@ pub(crate) struct Passthrough(Arc<Mutex<Ends>>);
 struct Ends {
     clients: HashSet<Flow>,
     own: HashSet<Flow>,
-    /// Whether a circle was told of: the next ones are of the same rule.
-    told: bool,
+    /// Whether a loop was logged. Later ones come from the same redirection rule.
+    is_loop_logged: bool,
 }
 
-/// Where a connection comes from, and where it is meant to go.
+/// A connection's source and original destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Flow {
     source: SocketAddr,
     original: SocketAddr,
 }
 
-/// Whose socket a flow is.
+/// The owner of a flow's socket.
 #[derive(Clone, Copy, Debug)]
 enum Side {
     Client,
@@ -99,7 +101,7 @@ impl Passthrough {
     }
 
     /// # Errors
-    /// When the flow is of the other side too: it is led in a circle.
+    /// When the other side has the same flow, which means a redirection loop.
     fn note(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
         let mut ends = self.ends();
         let other = match side {
@@ -110,7 +112,7 @@ impl Passthrough {
             ends.of(side).insert(flow);
             return Ok(Noted { passthrough: self, side, flow });
         }
-        if !std::mem::replace(&mut ends.told, true) {
+        if !std::mem::replace(&mut ends.is_loop_logged, true) {
             tracing::warn!(
                 "the proxy's own connections are redirected to itself and are cut; \
                  exempt its user from the redirection (isthmus-proxy redirect --uid)"
@@ -120,7 +122,7 @@ impl Passthrough {
     }
 
     fn ends(&self) -> MutexGuard<'_, Ends> {
-        // Sets of plain values are whole whatever panicked.
+        // A panic cannot leave these sets inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_cut_whichever_end_is_seen_first() {
+    fn a_loop_is_cut_whichever_end_is_seen_first() {
         let passthrough = Passthrough::default();
         let there = flow("10.0.0.1:40000", "10.9.9.9:80");
         for (first, second) in [(Side::Client, Side::Own), (Side::Own, Side::Client)] {

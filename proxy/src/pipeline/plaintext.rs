@@ -40,7 +40,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplicati
     }
 }
 
-/// Copies opaque bytes until both sides ended; first those that the application has `said` already.
+/// Copies opaque bytes until both sides have ended, starting with `said`, the bytes already read from the application.
 async fn copy(
     connection: &Arc<Connection>,
     target: &PlaintextApplication,

@@ -28,9 +28,9 @@ pub(crate) struct Exchange {
     /// Its `Host` is the authority as the client wrote it, whatever the version and form. HTTP/1.0 may have none.
     pub(crate) request: Request<Received>,
     pub(crate) is_connect: bool,
-    /// Its place among the requests of the public, until the response has ended.
+    /// The permit of an external request, held until the response has ended.
     pub(super) permit: Option<Arc<ConnectionPermit>>,
-    /// Whether the client asks for another protocol, and waits.
+    /// The upgrade that the client is waiting for, if any.
     pub(crate) upgrade: Option<PendingUpgrade>,
     /// Whether it has to go on the client's own upstream connection.
     pub(crate) is_private: bool,
@@ -38,7 +38,7 @@ pub(crate) struct Exchange {
     pub(crate) prefers_http2: bool,
     /// The headers of its copies for mirrors, if they differ.
     pub(super) headers_of_copies: Option<Box<HeaderMap>>,
-    /// What its token says, if it has a valid one.
+    /// The claims of its token, if it has a valid one.
     pub(super) token: Option<Box<Token>>,
     /// The client for whom a gateway sent it, as that gateway says.
     pub(super) client_address: Option<IpAddr>,
@@ -53,7 +53,7 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// Of a request that is still to be [read].
+    /// Wraps a request that is still to be [read].
     pub(super) fn new(request: Request<Received>) -> Self {
         Self {
             request,
@@ -127,29 +127,29 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     if request.extensions().get::<Protocol>().is_some_and(|protocol| !may_pass(protocol.as_ref())) {
         return Err(Error::bad_request("the requested protocol carries requests: send them as they are"));
     }
-    // Only a data plane is believed what it says about a request.
+    // Only a data plane's peer fields are trusted.
     let is_session = matches!(connection.scope, Scope::Session(..));
-    let mut told = if is_session { PeerFields::take(request.headers_mut())? } else { PeerFields::default() };
+    let mut peer_fields = if is_session { PeerFields::take(request.headers_mut())? } else { PeerFields::default() };
     if let Scope::Session(session, site) = &connection.scope {
-        let pair = session.pair(&connection.plane, *site, told.peer.take(), record.protocol());
+        let pair = session.pair(&connection.plane, *site, peer_fields.peer.take(), record.protocol());
         record.other.pair = Some(pair);
     }
     exchange.prefers_http2 =
-        if is_session { told.is_http2 == Some(true) } else { request.version() == Version::HTTP_2 };
-    exchange.is_private = told.is_private || connection.private.is_needed(request);
-    if let Some(method) = told.method {
+        if is_session { peer_fields.is_http2 == Some(true) } else { request.version() == Version::HTTP_2 };
+    exchange.is_private = peer_fields.is_private || connection.private.is_needed(request);
+    if let Some(method) = peer_fields.method {
         request.extensions_mut().insert(OriginalMethod(method));
     }
     exchange.upgrade = if exchange.is_connect { None } else { PendingUpgrade::take(request, is_session) };
     let headers = request.headers_mut();
     strip(headers);
-    if let Some(host) = told.authority.or(absolute) {
+    if let Some(host) = peer_fields.authority.or(absolute) {
         headers.insert(HOST, host);
     }
     if let Some(length) = headers.remove(CONTENT_LENGTH) {
         headers.insert(CONTENT_LENGTH, length);
     }
-    exchange.client_address = told.client;
+    exchange.client_address = peer_fields.client;
     Ok(())
 }
 

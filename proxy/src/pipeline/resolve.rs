@@ -16,7 +16,7 @@ use super::respond::Error;
 use super::{Connection, Scope};
 use crate::data_plane::DataPlane;
 
-/// Where a request goes.
+/// A request's destination.
 pub(super) enum Destination {
     Service(ServiceDestination),
     External(ExternalDestination),
@@ -35,25 +35,25 @@ impl Destination {
 /// A service and one of its ports.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceDestination {
-    /// As calls of its extent see it.
+    /// The service, restricted to the call's extent.
     pub(crate) service: Arc<Service>,
     pub(crate) port: ServicePort,
     pub(crate) extent: Extent,
 }
 
 impl ServiceDestination {
-    /// The same for calls of that extent.
+    /// Restricts the destination to `extent`.
     pub(crate) fn within(self, extent: Extent) -> Self {
         Self { service: self.service.within(extent), extent, ..self }
     }
 
-    /// The same as the backend of a rule, for calls of that extent.
+    /// Restricts a rule's backend to the cluster, if it is local for calls of the extent `called`.
     pub(super) fn kept_within(self, called: Extent) -> Self {
         if self.service.is_local_backend(called) { self.within(Extent::Cluster) } else { self }
     }
 
-    /// The same as the present view has it, if that is another one by now: reading a request may take a while. What is gone
-    /// stays as it was.
+    /// Returns the destination from the current view if it has changed, since reading a request may take a while. A
+    /// destination that is gone stays as it was.
     pub(super) fn refreshed(&self, view: &View) -> Option<Self> {
         let present = view.services.get(&self.service.name)?;
         let present = match &self.service.subset {

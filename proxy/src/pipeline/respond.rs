@@ -1,4 +1,4 @@
-//! What a client is told when its request is not served.
+//! The error response to a request that is not served.
 //!
 //! | cause | HTTP | gRPC | flag |
 //! | --- | --- | --- | --- |
@@ -13,7 +13,7 @@
 //! | client too slow / service too slow | 408 / 504 | 4 DEADLINE_EXCEEDED | `SI` / `UT` |
 //!
 //! gRPC clients get 200 with `grpc-status`, because a bare 503 makes them repeat calls that may have run. Clients outside the mesh do not
-//! learn what went wrong inside. The calling data plane gets the cause in `x-isthmus-outcome`.
+//! learn the internal cause. The calling data plane gets the cause in `x-isthmus-outcome`.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -44,9 +44,9 @@ pub(super) const FAULT_INJECTED: &str = "FI";
 #[error("{reason}")]
 pub(crate) struct Error {
     pub(crate) status: StatusCode,
-    /// What the calling data plane may conclude.
+    /// The delivery status for the calling data plane.
     pub(crate) delivery: DeliveryStatus,
-    /// What to check, for the reader of the response or log.
+    /// The explanation, with what to check, for the response or log.
     pub(crate) reason: Cow<'static, str>,
     /// In how many seconds the client may try again, if that is known.
     pub(crate) retry_after: Option<u64>,
@@ -85,7 +85,7 @@ impl Error {
         Self { delivery: DeliveryStatus::NotSent, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason) }
     }
 
-    /// The same, and nobody is to blame: there is no capacity at the moment.
+    /// The request was not delivered for lack of capacity, which is not the upstream's fault.
     pub(crate) fn busy(reason: impl Into<Cow<'static, str>>) -> Self {
         Self { delivery: DeliveryStatus::Busy, flag: NO_CAPACITY, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason) }
     }
@@ -120,7 +120,7 @@ impl Error {
         }
     }
 
-    /// The same for a client that must not learn what went wrong inside.
+    /// Hides the internal cause from an external client.
     pub(super) fn for_public(self) -> Self {
         tracing::debug!(status = %self.status, reason = %self.reason, "a request from outside was not served");
         let reason = self.status.canonical_reason().unwrap_or("not served").to_lowercase();
@@ -161,7 +161,7 @@ pub(super) fn respond(connection: &Connection, record: &Record, error: &Error) -
     if is_for_data_plane {
         set_delivery_status(response.headers_mut(), error.delivery, &error.reason);
     }
-    // What follows on the connection may be no request.
+    // The following bytes on the connection may not be a request.
     let is_broken_off = matches!(error.status, StatusCode::BAD_REQUEST | StatusCode::REQUEST_TIMEOUT);
     if is_broken_off || record.ends_connection {
         reply::close_after(&mut response, record.version);
@@ -169,7 +169,7 @@ pub(super) fn respond(connection: &Connection, record: &Record, error: &Error) -
     response
 }
 
-/// What gRPC clients get in place of a status of HTTP.
+/// Maps an HTTP status to a gRPC status.
 pub(super) fn grpc_code(status: StatusCode) -> u8 {
     match status {
         StatusCode::UNAUTHORIZED => 16,

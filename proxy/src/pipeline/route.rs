@@ -1,4 +1,5 @@
-//! Which rule holds for a request, and which backend it gets. The rules are the model's; here a request is shown to them.
+//! Matches a request to a rule, and chooses its backend. The rules are in the model; this module adapts requests to
+//! them.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -19,11 +20,11 @@ use crate::data_plane::DataPlane;
 use crate::http::Received;
 use crate::http::upgrade::original_method;
 
-/// A rule that holds for a request.
+/// A rule that matches a request.
 #[derive(Clone, Copy)]
 pub(super) struct RouteMatch<'r, 'h> {
     pub(super) rule: &'r Rule,
-    /// Which path it holds by.
+    /// The path condition that matched.
     pub(super) matched: &'r PathMatch,
     pub(super) head: &'h MatchedHead<'h>,
 }
@@ -35,7 +36,7 @@ pub(super) struct MatchedHead<'a> {
     path: Option<RequestPath<'a>>,
     /// The port that the client called. At the ingress also the one that its scheme stands for.
     ports: [u16; 2],
-    /// The query's parameters, of several of a name the first. Taken apart when a rule asks for one, and once.
+    /// The query's parameters; the first wins for a repeated name. Parsed once, when a rule needs one.
     parameters: OnceLock<HashMap<&'a str, &'a str>>,
 }
 
@@ -93,7 +94,7 @@ impl rules::http::Request for MatchedHead<'_> {
     }
 
     fn has_header(&self, name: &str, value: &TextMatch) -> bool {
-        // RFC 9110 §5.3, and RFC 9113 §8.2.3 for what HTTP/2 takes apart.
+        // RFC 9110 §5.3, and RFC 9113 §8.2.3 for cookies that HTTP/2 splits.
         let separator: &[u8] = if name == "cookie" { b"; " } else { b"," };
         let mut fields = self.request.headers().get_all(name).iter().map(HeaderValue::as_bytes);
         let Some(first) = fields.next() else { return false };
@@ -123,14 +124,14 @@ fn leads_astray(backend: &Backend, why: &str) -> Error {
     Error::new(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
 
-/// What the client called, as far as backends refer to it.
+/// The called port and extent, which backends may refer to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CalledPort {
     pub(super) extent: Extent,
     pub(super) port: u16,
 }
 
-/// Where a rule sends a request, and what is changed for it there. `called_service` is what was called, if it was a service.
+/// Chooses a rule's backend for a request, with its header changes. `called_service` is the called service, if any.
 pub(super) async fn backend<'a>(
     plane: &DataPlane,
     rule: &'a Rule,
@@ -153,7 +154,7 @@ fn leads_to(backend: &Backend, called: &ServiceDestination) -> bool {
         && called.port.protocol != AppProtocol::Tcp
 }
 
-/// Where a connection to a service goes. `server_name` is that of the client's TLS handshake, if a route needs it.
+/// Chooses the destination of a connection to a service. `server_name` is the client's SNI, if a route needs it.
 pub(super) async fn of_connection(
     plane: &DataPlane,
     called: &ServiceDestination,
@@ -163,7 +164,7 @@ pub(super) async fn of_connection(
     connection_backend(plane, rule, CalledPort { extent: called.extent, port: called.port.port }).await
 }
 
-/// Where a rule sends a connection.
+/// Chooses a rule's backend for a connection.
 pub(super) async fn connection_backend(
     plane: &DataPlane,
     rule: &Rule,

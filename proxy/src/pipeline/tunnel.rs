@@ -1,6 +1,6 @@
-//! Bytes: ports that do not speak HTTP, and what a CONNECT opens.
+//! Opaque bytes: ports that do not speak HTTP, and CONNECT tunnels.
 //!
-//! At the caller's side, bytes go through one CONNECT stream to the first upstream that takes it.
+//! On the caller's side, bytes go through one CONNECT stream to the first upstream that accepts it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -45,20 +45,20 @@ use crate::upstream::balance::{Load, Pick};
 use crate::upstream::dial::DialError;
 use crate::upstream::session::Lease;
 
-/// One type for all, because what a CONNECT opens is served by the stages again.
+/// A boxed future, because the stages serve a tunnel's content recursively.
 pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A byte stream to an instance of a service.
 pub(super) struct Opened {
-    way: Way,
-    /// How it is counted, once bytes are copied.
+    transport: Transport,
+    /// The ends under which it is counted, once bytes are copied.
     ends: ConnectionEnds,
     _load: Load,
     _permit: Permit,
     _place: Option<ConnectionPermit>,
 }
 
-enum Way {
+enum Transport {
     /// A stream of a session, which stays leased.
     Session(Stream, Lease),
     /// A connection to an instance without a sidecar.
@@ -68,30 +68,33 @@ enum Way {
 impl Opened {
     /// Finds out what `client` and the instance speak.
     async fn detect<S: AsyncRead + Unpin>(&mut self, detector: &mut Detector, client: &mut S) -> io::Result<()> {
-        match &mut self.way {
-            Way::Session(stream, _) => detector.both(client, stream).await,
-            Way::Direct(stream) => detector.both(client, stream).await,
+        match &mut self.transport {
+            Transport::Session(stream, _) => detector.both(client, stream).await,
+            Transport::Direct(stream) => detector.both(client, stream).await,
         }
     }
 
-    /// Copies to and from `client` until both sides ended; first what the instance has `said` already.
+    /// Copies to and from `client` until both sides have ended, starting with `said`, the bytes already read from the
+    /// instance.
     async fn copy<S>(self, said: Bytes, client: S) -> io::Result<()>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let flow = self.ends.begin();
-        match self.way {
-            Way::Session(stream, lease) => {
+        match self.transport {
+            Transport::Session(stream, lease) => {
                 let copied = copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await;
                 drop(lease);
                 copied
             }
-            Way::Direct(stream) => copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await,
+            Transport::Direct(stream) => {
+                copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await
+            }
         }
     }
 }
 
-/// How one upstream did not take the stream. None of the client's bytes was sent, so that there is always another attempt.
+/// An upstream's failure to open the stream. None of the client's bytes was sent, so a retry is always safe.
 enum NotOpened {
     Failed(Delivery, Option<Failure>, String),
     Denied(String),
@@ -143,11 +146,11 @@ pub(super) async fn open(
         };
         drop(pending);
         match opened {
-            Ok((way, pair)) => {
+            Ok((transport, pair)) => {
                 pick.succeeded(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
-                return Ok(Opened { way, ends, _load: pick.into_load(), _permit: permit, _place: place });
+                return Ok(Opened { transport, ends, _load: pick.into_load(), _permit: permit, _place: place });
             }
             Err(NotOpened::Denied(reason)) => {
                 pick.succeeded(Instant::now());
@@ -174,18 +177,18 @@ async fn open_at(
     site: &Arc<Site>,
     pick: &mut Pick,
     silence: &Notify,
-) -> Result<(Way, Arc<Pair>), NotOpened> {
+) -> Result<(Transport, Arc<Pair>), NotOpened> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
     {
         let stream = connect(*address, CONNECT_WITHIN).await.map_err(|error| NotOpened::not_reached(&error))?;
         let pair = observer.outgoing(CallProtocol::Tcp, Called::Service(name.clone()), observer.local_instance());
-        return Ok((Way::Direct(stream), pair));
+        return Ok((Transport::Direct(stream), pair));
     }
     let authority =
         plane.balancer().traffic(&destination.service, destination.port.port).authority(destination.port.port);
-    let mut over = String::new();
+    let mut last_error = String::new();
     for _ in 0..SESSIONS_PER_ATTEMPT {
         let lease = plane.sessions().lease(&pick.destination, pick.key(), &destination.service.name, site);
         let lease = lease.await.map_err(|error: DialError| {
@@ -196,13 +199,13 @@ async fn open_at(
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());
-        PeerFields { client, peer: lease.tell(observer), ..PeerFields::default() }.write(request.headers_mut());
+        PeerFields { client, peer: lease.describe_own(observer), ..PeerFields::default() }.write(request.headers_mut());
         // None of the client's bytes is on its way before the response: a CONNECT that is lost is repeated elsewhere.
         let mut response = match lease.send(request, Some(silence)).await {
             Ok(response) => response,
             // The session was just closing: the next is tried.
             Err(error) if plane.sessions().may_try_another(&lease, &error, pick.key(), name) => {
-                over = error.to_string();
+                last_error = error.to_string();
                 continue;
             }
             Err(error) => return Err(NotOpened::not_reached(&error)),
@@ -211,11 +214,11 @@ async fn open_at(
             (StatusCode::OK, _) => {
                 let pair = lease.pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
                 let stream = Switched::of(response.extensions_mut()).stream().await;
-                return Ok((Way::Session(stream.map_err(|error| NotOpened::not_reached(&error))?, lease), pair));
+                return Ok((Transport::Session(stream.map_err(|error| NotOpened::not_reached(&error))?, lease), pair));
             }
             (_, Some((DeliveryStatus::SessionOver, reason))) => {
                 lease.retire();
-                over = reason;
+                last_error = reason;
             }
             (_, Some((DeliveryStatus::Denied, reason))) => return Err(NotOpened::Denied(reason)),
             (_, Some((DeliveryStatus::Busy, reason))) => {
@@ -225,7 +228,7 @@ async fn open_at(
             (status, None) => return Err(NotOpened::not_reached(&format!("CONNECT was answered with {status}"))),
         }
     }
-    Err(NotOpened::not_reached(&over))
+    Err(NotOpened::not_reached(&last_error))
 }
 
 /// Serves a client's connection for a service's port, by the protocol that the port declares.
@@ -341,7 +344,7 @@ fn detect(
                 log_end(&destination, opened.copy(said, stream).await);
                 drop(connection);
             }
-            // Requests find their own ways; this one was opened in case the server speaks first.
+            // Requests choose their own upstreams; this stream was opened in case the server speaks first.
             opened => {
                 drop(opened);
                 connection.serve(protocol, stream).await;
@@ -350,8 +353,8 @@ fn detect(
     })
 }
 
-/// Counts what a CONNECT opens as a connection of its own, unless it is what becomes of the one that it came on: a connection of HTTP/2
-/// has room for hundreds, each of which may hold as much as a client's.
+/// Counts a tunnel as a connection of its own, unless it takes over the connection that it came on. An HTTP/2
+/// connection can carry hundreds, each of which may hold as much as a client's connection.
 fn own_permit(connection: &Connection, exchange: &Exchange) -> Result<Option<Arc<ConnectionPermit>>, Error> {
     match &connection.permit {
         Some(permit) if exchange.request.version() >= Version::HTTP_2 => {
@@ -365,8 +368,9 @@ fn own_permit(connection: &Connection, exchange: &Exchange) -> Result<Option<Arc
     }
 }
 
-/// Answers a client's CONNECT for a service. What comes through it to an HTTP port is served as requests: passed on as bytes, it could
-/// claim to come from anybody. For other ports the stream is opened first, so that the client gets 200 only when bytes can flow.
+/// Answers a client's CONNECT for a service. A tunnel to an HTTP port is served as requests, because opaque bytes could
+/// forge the caller's identity. For other ports the stream is opened first, so that the client gets 200 only when bytes
+/// can flow.
 pub(super) async fn connect_to_service(
     connection: &Arc<Connection>,
     destination: ServiceDestination,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 /// The interval of usage reports to the gateway.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a data plane counts of them. Clones share it.
+/// A data plane's counters for federated limits. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct FederatedLimits(Arc<Shared>);
 
@@ -84,7 +84,7 @@ impl FederatedLimits {
         }
     }
 
-    /// What was counted since the last report.
+    /// Returns the usage since the last report.
     #[must_use]
     pub fn report(&self, now: SystemTime) -> Vec<(u64, Usage)> {
         let now = millis(now);
@@ -101,7 +101,7 @@ impl FederatedLimits {
         self.counts().values_mut().for_each(Count::reattach);
     }
 
-    /// Takes over what the gateway says.
+    /// Applies the quota shares that the gateway sent.
     pub fn follow(&self, parts: &[(u64, Part)]) {
         let mut counts = self.counts();
         for (key, part) in parts {

@@ -40,7 +40,7 @@ pub enum AppError {
     /// Connecting failed.
     #[error("cannot connect to the application at {0}: {1}; check that it runs and listens there")]
     Connect(SocketAddr, io::Error),
-    /// It has [`CONNECTIONS_PER_ADDRESS`] connections.
+    /// The address already has [`CONNECTIONS_PER_ADDRESS`] connections.
     #[error("the application at {0} has {CONNECTIONS_PER_ADDRESS} connections already")]
     Crowded(SocketAddr),
     /// The connection failed.
@@ -68,7 +68,7 @@ impl Pool {
         Self(Arc::default(), Some(Arc::new(client)))
     }
 
-    /// Lets its connections end with what is on them.
+    /// Closes the connections once their requests have ended.
     pub(super) fn close(&self) {
         self.0.close();
     }
@@ -148,12 +148,12 @@ impl Pool {
             };
             match sending.await {
                 Ok(response) => break (used, protocol, logs_in, response),
-                // It may have closed the connection while the request was on its way.
+                // The application may have closed the connection while the request was in flight.
                 Err(NoResponse::Closed | NoResponse::Io(_)) if is_kept && is_idempotent && body.is_intact() => {}
                 Err(error) => return Err(AppError::Exchange(address, SendError::Broken(error.into()))),
             }
         };
-        // It may still read the request.
+        // The application may still be reading the request.
         let response = check(address, protocol.as_ref(), response).inspect_err(|_| used.connection.close())?;
         let next = match occupied {
             Some(occupied) => Next::Private(occupied),
@@ -164,7 +164,7 @@ impl Pool {
         Ok(response.map(|answer| body.keep(answer, (), returning)))
     }
 
-    /// Tells it from pools for other servers, which may have the same address.
+    /// Distinguishes this pool from those for other servers, which may have the same address.
     fn identity(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_closes_as_it_is_used_again_fails_only_what_must_not_be_repeated() {
+    async fn a_connection_closed_on_reuse_fails_only_unrepeatable_requests() {
         let (pool, address, body) = (Pool::default(), curt().await, Replay::Whole(Bytes::new(), None));
         for (method, is_answered) in [(Method::GET, true), (Method::GET, true), (Method::POST, false)] {
             let request = || {

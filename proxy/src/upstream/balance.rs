@@ -42,9 +42,9 @@ pub struct Balancer {
     /// The same for subsets and ports with a policy of their own.
     parts: RwLock<BTreeMap<Part, Arc<PortBalancer>>>,
     chance: Chance,
-    /// Stands for the clients beside this sidecar, which are one client to services that keep theirs.
+    /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
-    /// Where these clients are.
+    /// The location of these clients.
     place: Place,
     metrics: Arc<Metrics>,
 }
@@ -104,7 +104,7 @@ impl Balancer {
         ejections
     }
 
-    /// Stands for the workload beside this sidecar.
+    /// The affinity key of this sidecar's workload.
     pub fn own_client(&self) -> u64 {
         self.own_client
     }

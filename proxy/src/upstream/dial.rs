@@ -79,7 +79,7 @@ impl DialError {
         matches!(self, Self::PoolFull | Self::Abandoned)
     }
 
-    /// What it says about the destination.
+    /// The failure to charge to the destination, if any.
     #[must_use]
     pub fn fault(&self) -> Option<Failure> {
         match self {
@@ -228,8 +228,8 @@ impl Dial {
 pub const SILENCE_TICK: Duration = Duration::from_millis(250);
 /// Ticks without a byte from the peer after which requests avoid it: a round trip of half a second is fine.
 pub const SILENCE_TICKS: u32 = 3;
-/// Ticks after which it counts as dead. Until then, what is on the session waits: a machine that migrates, or a process without CPU time, comes
-/// back.
+/// Ticks after which the peer counts as dead. Until then the session's streams wait: a migrating machine, or a process
+/// without CPU time, comes back.
 pub const DEATH_TICKS: u32 = 240;
 /// The same before its first message, which follows the verification of our certificate: as long as a handshake may take.
 pub(super) const FIRST_WORD_TICKS: u32 = 6;
@@ -250,8 +250,8 @@ impl Pulse {
         self.silent_ticks.load(Ordering::Relaxed) >= SILENCE_TICKS
     }
 
-    /// Whether something has come within the last tick, as pings see to it. When a gateway stands still, no session through it is fresh once the
-    /// first of them is silent.
+    /// Whether bytes arrived within the last tick, which pings ensure. When a gateway freezes, no session through it is
+    /// fresh once the first of them is silent.
     pub(super) fn is_fresh(&self) -> bool {
         self.silent_ticks.load(Ordering::Relaxed) == 0
     }
@@ -292,7 +292,7 @@ pub(super) struct Watched<S> {
 pub(super) enum Word {
     /// None yet. If the stream ends now, it is unknown how much the peer has received.
     None,
-    /// Its HTTP/2 settings.
+    /// The peer's HTTP/2 settings.
     Settings,
     /// A refusal of the session: an alert about a handshake or a certificate, or a clean closure, before any other message. The peer
     /// has read no request, or it would have sent its settings first.
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_first_word_is_waited_for_as_long_as_a_handshake() {
+    async fn the_first_message_may_take_as_long_as_a_handshake() {
         let (ours, _theirs) = duplex(16);
         let (mut watched, heard) = Watched::new(ours);
         let start = Instant::now();

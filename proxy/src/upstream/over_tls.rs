@@ -72,7 +72,7 @@ impl TlsApplications {
     }
 }
 
-/// Takes one out if there is no room for another.
+/// Evicts an arbitrary entry if the map is full.
 fn make_room<K: Clone + Eq + Hash, V>(known: &mut HashMap<K, V>, max: usize) -> Option<V> {
     let one = known.keys().next().filter(|_| known.len() >= max).cloned();
     one.and_then(|one| known.remove(&one))

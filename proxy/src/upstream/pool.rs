@@ -74,7 +74,7 @@ impl ConnectionPool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives up idle connections, and the last senders of others, which end with what is on them.
+    /// Drops idle connections, and the last senders of others, which close when their streams have ended.
     pub(super) fn close(&self) {
         let given_up: Vec<_> =
             self.hosts().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
@@ -104,7 +104,7 @@ impl ConnectionPool {
         host.http2.iter().find(|one| one.streams.count() < host.streams_max).map(Shared::enter)
     }
 
-    /// How many streams an application allows on a connection, as far as an earlier one has told.
+    /// The application's stream limit per connection, as learned from an earlier connection.
     pub(super) fn streams_max(&self, address: SocketAddr) -> usize {
         self.hosts().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
     }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn however_often_connections_are_used_one_task_closes_those_that_are_no_longer() {
+    async fn one_task_closes_idle_connections_however_often_they_are_reused() {
         let kept = Arc::new(ConnectionPool::default());
         let tasks = || Handle::current().metrics().num_alive_tasks();
         let (first, mut far) = connection(&kept);

@@ -38,7 +38,7 @@ pub(crate) struct PrivateUpstream(Arc<State>);
 struct State {
     /// A login appeared on the client's connection.
     is_needed: AtomicBool,
-    /// Where the last request went.
+    /// The destination of the last request.
     destination: Mutex<Option<UpstreamKey>>,
     /// To an application. Locked while a request is on it.
     application: Arc<tokio::sync::Mutex<Option<(SocketAddr, Http1)>>>,
@@ -62,7 +62,7 @@ impl PrivateUpstream {
         is_needed
     }
 
-    /// Where the client is logged in.
+    /// The destination at which the client is logged in.
     pub(crate) fn destination(&self) -> Option<UpstreamKey> {
         lock(&self.0.destination).clone()
     }

@@ -40,7 +40,7 @@ pub const SESSIONS_USUAL: usize = 2;
 pub const STREAMS_BUSY: usize = 64;
 /// Sessions to one destination for one service when all are nearly full: long-lived TCP streams hold their places.
 pub const SESSIONS_MAX: usize = 32;
-/// Streams that a peer is assumed to take until it has said how many: those of earlier versions take so many.
+/// The stream limit assumed until the peer's settings arrive: that of earlier versions.
 const STREAMS_ASSUMED: usize = 256;
 /// Destinations with sessions; the sidecars of a service behind one gateway are one. Each session costs a socket and some 50 kB.
 pub const DESTINATIONS_MAX: usize = 4_096;
@@ -75,7 +75,8 @@ pub(crate) struct PrivateSession {
 pub(crate) enum Readiness {
     /// There is a session, or none to any other sidecar either.
     Ready,
-    /// Only to these. If requests are so frequent that a further session stays in use, one is being opened.
+    /// Only these sidecars have sessions. If requests are frequent enough to keep a further session in use, one is
+    /// being opened.
     Others(Vec<UpstreamKey>, Option<Opening>),
 }
 
@@ -189,7 +190,7 @@ impl Pool {
             return Readiness::Ready;
         }
         let count = others.len() + 1;
-        // Each session gets a request in time only if they come so often.
+        // Only at this request rate does each session get a request before its idle timeout.
         let is_worth_it = u32::try_from(count).is_ok_and(|count| unused_for * count * 2 <= SESSION_IDLE);
         let opening = (!is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL)
             .then(|| {
@@ -352,7 +353,7 @@ pub(super) struct Session {
     heard: watch::Receiver<Word>,
     pulse: Arc<Pulse>,
     streams: Arc<Streams>,
-    /// How many of them the peer allows, once it has said so.
+    /// The peer's stream limit, once its settings have arrived.
     streams_max: OnceLock<usize>,
     /// The peer takes no more requests on it.
     over: AtomicBool,

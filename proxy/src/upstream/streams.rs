@@ -1,4 +1,4 @@
-//! Counts what is under way on a connection of HTTP/2.
+//! Counts the requests in flight on an HTTP/2 connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Debug, Default)]
 pub(super) struct Streams(AtomicUsize);
 
-/// One of them, until it is dropped.
+/// Counts one request until it is dropped.
 #[derive(Debug)]
 pub(super) struct Stream(Arc<Streams>);
 
@@ -16,13 +16,13 @@ impl Streams {
         self.0.load(Ordering::Acquire)
     }
 
-    /// One more.
+    /// Counts one more request.
     pub(super) fn enter(self: &Arc<Self>) -> Stream {
         self.0.fetch_add(1, Ordering::AcqRel);
         Stream(self.clone())
     }
 
-    /// One more if there are fewer than `limit`.
+    /// Counts one more request if there are fewer than `limit`.
     pub(super) fn enter_within(self: &Arc<Self>, limit: usize) -> Option<Stream> {
         let one_more = |count: usize| (count < limit).then_some(count + 1);
         let entered = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);

@@ -34,7 +34,7 @@ impl Key {
         encode(&header, &claims, &self.private).expect("signed")
     }
 
-    /// A token for `ann` with that end.
+    /// A token for `ann` that expires at `end`.
     fn token(&self, issuer: &str, end: u64) -> String {
         self.sign(&format!(
             r#"{{"iss": "{issuer}", "sub": "ann", "aud": ["shop"], "exp": {end}, "groups": ["a", "b"]}}"#

@@ -1,6 +1,7 @@
-//! Asks services whether requests may pass (Envoy's `ext_authz`), by gRPC or HTTP.
+//! External authorization (Envoy's `ext_authz`), by gRPC or HTTP.
 //!
-//! What they say cannot change who calls, how a message is framed, or its path: policies have judged these.
+//! A check cannot change the caller's identity, the message framing or the path: policies have already been applied to
+//! these.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,14 +35,14 @@ use crate::http::{Body, Received, grpc};
 
 /// The longest answer.
 const ANSWER_LEN_MAX: usize = 64 * 1024;
-/// Whether a service gets only the beginning of a body, as Envoy says it.
+/// Envoy's header for whether the service gets only the beginning of a body.
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
 
-/// What services say about a request.
+/// The combined result of a request's checks.
 pub(in super::super) enum Verdict {
-    /// It may pass. Its response gets these headers.
+    /// The request may pass. Its response gets these headers.
     Admitted(HeaderMap),
-    /// This is its response.
+    /// The request is refused with this response.
     Refused(Response<Body>),
 }
 
@@ -87,7 +88,7 @@ pub(in super::super) async fn ask(
     Ok(Verdict::Admitted(added))
 }
 
-/// What a service gets of a request's body.
+/// The part of a request's body that is sent to a service.
 struct CheckedBody {
     bytes: Bytes,
     is_whole: bool,
@@ -119,7 +120,7 @@ pub(in super::super) fn add(headers: &mut HeaderMap, added: &HeaderMap) {
     }
 }
 
-/// What a service says.
+/// One service's answer.
 enum Answer {
     Admits { request: Changes, response: Changes },
     Refuses(Response<Body>),
@@ -194,10 +195,10 @@ impl Check<'_> {
         }
         let body = body.map_err(|error| error.to_string())?;
         let all = [Pattern::Any];
-        let told = if check.to_refused.is_empty() { &all[..] } else { &check.to_refused };
+        let to_client = if check.to_refused.is_empty() { &all[..] } else { &check.to_refused };
         let always = ["location", "www-authenticate"].map(|name| Pattern::Exact(name.to_owned()));
-        let told = [told, &always].concat();
-        Ok(Answer::Refuses(refusal(head.status, listed(&told), body.to_bytes())))
+        let to_client = [to_client, &always].concat();
+        Ok(Answer::Refuses(refusal(head.status, listed(&to_client), body.to_bytes())))
     }
 
     async fn by_grpc(&self) -> Result<Answer, String> {
@@ -258,7 +259,7 @@ impl Check<'_> {
         let own = || plane.identity().id().map(|id| id.to_string()).unwrap_or_default();
         let (caller, called) = match (&connection.scope, &connection.peer) {
             (Scope::Session(session, _), _) => (session.peer.id().to_string(), own()),
-            // At the caller's side, a route asks.
+            // On the caller's side, the check comes from a route.
             (_, PeerKind::OwnWorkload) => (own(), String::new()),
             _ => (String::new(), own()),
         };
@@ -344,9 +345,9 @@ mod tests {
         request.apply(&mut headers);
         assert_eq!(headers.get_all("x-user").iter().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!((headers.len(), &headers[HOST]), (3, &HeaderValue::from_static("shop")));
-        let mut told = HeaderMap::new();
-        response.apply(&mut told);
-        assert_eq!(told.len(), 1);
+        let mut applied = HeaderMap::new();
+        response.apply(&mut applied);
+        assert_eq!(applied.len(), 1);
     }
 
     #[test]

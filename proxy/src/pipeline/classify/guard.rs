@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn other_protocols_are_not() {
+    fn other_protocols_are_not_recognized_as_requests() {
         for first in [
             b"\x16\x03\x01\x02\0\x01".as_slice(),
             b"\0\0\0\x08\x04\xd2\x16\x2f",
@@ -174,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_strict_request_line_is_one(text in "(\r\n)?(GET|get|\\*|[a-z]{0,3}) [ -~]{0,20} HTTP/1\\.[01]\r?\n") {
+        fn every_strict_request_line_is_recognized(text in "(\r\n)?(GET|get|\\*|[a-z]{0,3}) [ -~]{0,20} HTTP/1\\.[01]\r?\n") {
             prop_assume!(protocol(text.as_bytes()) == Some(Protocol::Http1));
             prop_assert_eq!(is_request(text.as_bytes()), Some(true));
         }

@@ -1,4 +1,4 @@
-//! One side of a request at a plug-in: its headers, and its body as the plug-in lets it go on.
+//! One direction of a request at a plug-in: its headers, and its body as the plug-in releases it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use crate::plugins::link::Inbox;
 /// How much of a body a plug-in can hold back.
 const HELD_MAX: usize = 1024 * 1024;
 
-/// Why a plug-in does not let something go on.
+/// The reason that a plug-in stops a message.
 pub(super) enum Fault {
-    /// It gives this response.
+    /// The plug-in sends this response.
     Reply(Reply),
     Failed(String),
     /// The client or application broke off.
@@ -33,9 +33,9 @@ pub(super) enum Fault {
     TooLong,
 }
 
-/// What the plug-in lets go on.
-fn decided(told: Option<Message>) -> Result<Passed, Fault> {
-    match told {
+/// Returns the data that the plug-in's message releases.
+fn decided(decision: Option<Message>) -> Result<Passed, Fault> {
+    match decision {
         Some(Message::Passed(passed)) => Ok(passed),
         Some(Message::Reply(reply)) => Err(Fault::Reply(reply)),
         Some(Message::Failed(reason)) => Err(Fault::Failed(reason)),
@@ -49,17 +49,17 @@ pub(super) struct Changed<B> {
     inbox: Inbox,
     is_response: bool,
     source: B,
-    /// What may go on.
+    /// The frames that are ready to forward.
     ready: VecDeque<Frame<Bytes>>,
-    /// How many bytes the plug-in holds back, and whether it has been told the end.
+    /// How many bytes the plug-in holds back, and whether it has been sent the end.
     held: usize,
     is_last: bool,
     trailers: Option<HeaderMap>,
     /// How many parts it was shown.
     shown: u32,
-    /// Whether it was shown something about which it has not decided.
+    /// Whether a decision of the plug-in is pending.
     is_waiting: bool,
-    /// Whether everything may go on.
+    /// Whether the whole body has been released.
     is_over: bool,
     /// Whether the rest passes without the plug-in, because that failed.
     is_bypassed: bool,
@@ -88,12 +88,13 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         }
     }
 
-    /// Whether the length that headers say does not hold any more.
+    /// Whether the length in the headers has become wrong.
     pub(super) fn is_resized(&self) -> bool {
         self.is_resized
     }
 
-    /// Shows the headers, with what has come of the body if that `may_be_read` now. Returns their changes when they may go on.
+    /// Sends the headers to the plug-in, with the body received so far if it `may_be_read`. Returns the header changes
+    /// once the plug-in releases them.
     pub(super) async fn head(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, Fault> {
         let has_length = may_be_read && self.source.size_hint().exact().is_some_and(|length| length > 0);
         let (mut part, mut end) = (Part { headers: Some(headers), ..Part::default() }, None);
@@ -126,7 +127,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         self.visit.link.send(self.visit.number, ToPlugin::Part(Part { is_response: self.is_response, ..part }));
     }
 
-    /// Adds to a part what has come.
+    /// Adds a received frame to `part`.
     fn add(&mut self, part: &mut Part, frame: Option<Result<Frame<Bytes>, BodyError>>) -> Result<(), Fault> {
         match frame.transpose().map_err(Fault::Broken)?.map(Frame::into_data) {
             None => self.is_last = true,
@@ -159,7 +160,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             self.ready.push_back(Frame::trailers(trailers));
         }
         self.is_over = passed.is_over;
-        // It may have decided before it saw the last part.
+        // The plug-in may have decided before it saw the last part.
         self.is_waiting =
             passed.parts < self.shown || !passed.wants_more && (self.held > 0 || self.is_last && !self.is_over);
         if self.is_response && self.is_over {
@@ -230,7 +231,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         }
     }
 
-    /// Shows more to the plug-in, or takes what it lets go on. It may have waited for something else than more.
+    /// Sends more to the plug-in, or takes the data that it releases. It may be waiting for something other than data.
     async fn advance(&mut self) -> Result<(), Fault> {
         if !self.is_waiting {
             if self.held > HELD_MAX {
@@ -238,8 +239,8 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             }
             let frame = tokio::select! {
                 biased;
-                told = self.inbox.recv() => {
-                    self.take(decided(told)?);
+                decision = self.inbox.recv() => {
+                    self.take(decided(decision)?);
                     return Ok(());
                 }
                 frame = self.source.frame() => frame,
@@ -270,7 +271,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         Made::new(Box::pin(frames), length)
     }
 
-    /// All that there is, if nothing more has to come.
+    /// Returns the whole body and its trailers, if the body is complete.
     fn whole(&mut self) -> Option<(Bytes, Option<HeaderMap>)> {
         if !self.is_over {
             return None;

@@ -98,7 +98,7 @@ pub(in super::super) fn final_status(code: u16) -> Option<StatusCode> {
     StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()))
 }
 
-/// What a plug-in changes of headers. What data planes vouch for stays as it is.
+/// A plug-in's header changes. The headers that data planes vouch for cannot be changed.
 pub(super) struct Changes {
     changes: Vec<Change>,
     /// Whether the body has still the length that the headers say.
@@ -129,7 +129,7 @@ impl Changes {
         }
     }
 
-    /// Returns whether the request leads elsewhere than before.
+    /// Returns whether the request's target, method or host changed.
     pub(super) fn apply_to_request(&self, request: &mut Request<Received>) -> bool {
         let mut is_other = false;
         for Change { name, value, .. } in self.changes.iter().filter(|change| change.kind() != Kind::Remove) {
@@ -154,7 +154,7 @@ impl Changes {
     }
 }
 
-/// Like the following, returns whether it is another one.
+/// Returns whether the value changed, as the following setters do.
 fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
     if request.uri().path_and_query().is_some_and(|known| *known.as_str().as_bytes() == **path) {
         return false;
@@ -164,7 +164,7 @@ fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
     target.map(|target| *request.uri_mut() = target).is_some()
 }
 
-/// A request for another protocol, and one for a tunnel, stay what they are.
+/// Upgrade and CONNECT requests keep their method.
 fn set_method(request: &mut Request<Received>, method: &[u8]) -> bool {
     let method = Method::from_bytes(method).ok().filter(|method| method != original_method(request));
     let method = method.filter(|method| ![method, request.method()].contains(&&Method::CONNECT));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_keeps_a_status_that_ends_it() {
+    fn a_response_keeps_a_final_status() {
         for (code, expected) in [("404", 404), ("100", 200), ("99999", 200)] {
             let (mut response, ()) = http::Response::new(()).into_parts();
             Changes::read(vec![change(Kind::Set, ":status", code)], false).apply_to_response(&mut response);

@@ -35,9 +35,9 @@ pub(super) struct Attempt<'a> {
     pub(super) authority: &'a uri::Authority,
     pub(super) site: &'a Arc<Site>,
     pub(super) outgoing: &'a Outgoing<'a>,
-    /// How it is counted. `None`: it is not.
+    /// The protocol in metrics; `None` if the attempt is not counted.
     pub(super) protocol: Option<Protocol>,
-    /// What it is counted in, once another data plane has responded.
+    /// The pair that it is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
     /// Notified when the peer has the request and gives no sign of life, if the request may be repeated.
     pub(super) silence: Notify,
@@ -107,7 +107,7 @@ impl Attempt<'_> {
         let mut closed = None;
         for _ in 0..SESSIONS_PER_ATTEMPT {
             match self.through_session(pick).await {
-                // One that is just closing is no fault of the upstream: the next is tried.
+                // A closing session is not the upstream's fault: try the next.
                 Err((error, true)) if body.is_intact() => closed = Some(error),
                 Err((error, _)) => return Err(error),
                 Ok(response) => return Ok(response),
@@ -138,20 +138,20 @@ impl Attempt<'_> {
         }
         drop(pending);
         pick.ask(Instant::now());
-        let request = outgoing.to_peer(authority, destination.port.protocol, lease.tell(plane.observer()));
+        let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
         let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
         let sent = lease.send(request, may_be_repeated.then_some(&self.silence)).await;
         let mut response = sent.map_err(|error| failed(error, pick))?;
-        let told = take_peer(response.headers_mut());
-        let counted = protocol.map(|protocol| lease.pair(plane.observer(), told, protocol, service));
+        let description = take_peer(response.headers_mut());
+        let counted = protocol.map(|protocol| lease.pair(plane.observer(), description, protocol, service));
         *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;
         if let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) {
             let is_over = delivery == DeliveryStatus::SessionOver;
             if is_over {
                 lease.retire();
             }
-            return Err((AttemptError::told(response.status(), delivery, reason), is_over));
+            return Err((AttemptError::reported(response.status(), delivery, reason), is_over));
         }
         if outgoing.asks_for_protocol() {
             from_http2(&mut response);
@@ -160,17 +160,17 @@ impl Attempt<'_> {
     }
 }
 
-/// How an attempt ended without a response.
+/// The failure of an attempt that got no response.
 pub(super) enum AttemptError {
     /// Another one may succeed.
     Failed {
         delivery: Delivery,
-        /// What it means for the client, if there is no other.
+        /// The client's status if this is the last attempt.
         status: StatusCode,
-        /// What counts against the upstream, if it is its fault.
+        /// The failure for outlier detection, if the upstream is at fault.
         fault: Option<Failure>,
         reason: String,
-        /// At which step of the way.
+        /// The step that failed.
         cause: Cause,
     },
     /// The upstream refuses the request, and so would the others.
@@ -200,8 +200,8 @@ impl AttemptError {
         Self::Failed { delivery, status, fault: Some(fault), reason, cause: Cause::Connection }
     }
 
-    /// What the landing side says about its own response.
-    pub(super) fn told(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
+    /// Converts the delivery status that the landing side reports with its own response.
+    pub(super) fn reported(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
         match delivery {
             DeliveryStatus::Denied | DeliveryStatus::InPlace => Self::Refused(Error::new(status, reason)),
             DeliveryStatus::SessionOver => Self::not_delivered(Cause::Identity, reason),
@@ -249,7 +249,7 @@ impl AppError {
             Self::Connect(..) => AttemptError::not_delivered(Cause::Instance, reason),
             Self::Crowded(_) => AttemptError::no_capacity(reason),
             Self::Exchange(_, SendError::Broken(_)) => AttemptError::no_response(reason),
-            // By HTTP/2, it was asked a few times already.
+            // With HTTP/2, the request was already retried a few times.
             Self::Exchange(..) => {
                 let delivery = if is_http2 { Delivery::NoCapacity } else { Delivery::NotDelivered };
                 let status = StatusCode::SERVICE_UNAVAILABLE;

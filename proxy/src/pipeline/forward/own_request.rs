@@ -1,4 +1,4 @@
-//! Requests that a data plane sends by itself: copies for mirrors, questions about requests, and spans.
+//! Requests that a data plane originates: mirrored requests, calls to external services, and span exports.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::pipeline::route::{self, CalledPort};
 
-/// One that was delivered is not sent again.
+/// A delivered request is not retried.
 const ONCE: Retry = Retry { attempts: 0, codes: Vec::new(), pause: Duration::ZERO };
 
 /// A request of this data plane, with `Host`.
@@ -29,7 +29,7 @@ pub(in super::super) struct OwnRequest {
     pub(in super::super) is_http2: bool,
     /// The client for whom it is sent, if that is not beside this sidecar.
     pub(in super::super) client: Option<IpAddr>,
-    /// Until when its response has to have begun.
+    /// The deadline for the response to begin.
     pub(in super::super) deadline: Deadline,
 }
 
@@ -45,7 +45,7 @@ impl OwnRequest {
         self.send_to(plane, &destination, &mut OtherEnd::default()).await
     }
 
-    /// Sends it to one that was found. `other` gets who responded.
+    /// Sends the request to a resolved destination, and records the responder in `other`.
     pub(in super::super) async fn send_to(
         self,
         plane: &DataPlane,

@@ -59,7 +59,7 @@ impl Tried {
         self.destinations.iter().any(|tried| self.is_prompt(&tried.key))
     }
 
-    /// Makes those untried again. Returns their number.
+    /// Marks the destinations that failed promptly as untried. Returns their number.
     pub fn forget_prompt(&mut self) -> usize {
         let before = std::mem::take(self);
         let (prompt, rest): (Vec<_>, Vec<_>) =
@@ -97,7 +97,7 @@ impl Tried {
 const ATTEMPTS_MAX: usize = 6;
 /// Attempts among these at destinations that failed before: as many as Istio's retries. That bridges a restart of a few tens of
 /// milliseconds; a longer outage is reported soon.
-const OVER_MAX: usize = 2;
+const REVISITS_MAX: usize = 2;
 /// Destinations that took longer to fail are not retried: the client would wait as long again. Two round trips of the slowest WAN.
 const PROMPT: Duration = Duration::from_millis(500);
 
@@ -106,7 +106,7 @@ const PROMPT: Duration = Duration::from_millis(500);
 pub(crate) enum Delivery {
     /// The upstream may have seen it. There is another attempt only if [`take_retry`](Attempts::take_retry) gave one.
     Delivered,
-    /// The same, and it has fallen silent: [`leave`](Attempts::leave) found another one.
+    /// Delivered, but the upstream fell silent and [`leave`](Attempts::leave) found another.
     Abandoned,
     /// No upstream saw it.
     NotDelivered,
@@ -124,23 +124,23 @@ pub(crate) struct Attempts<'a> {
     deadline: Option<Instant>,
     /// The client's address; `None` if it is beside this sidecar.
     client: Option<IpAddr>,
-    /// What stands for the client, if its requests stay with a destination by what they say.
+    /// The client's affinity key, if the request has one.
     affinity: Option<u64>,
     /// The first destination, if available.
     preferred: Option<UpstreamKey>,
     tried: Tried,
-    /// How the last one failed.
+    /// The delivery state of the last failed attempt.
     delivery: Option<Delivery>,
-    /// When it started.
+    /// The start of the last attempt.
     at: Instant,
     begun: usize,
     /// Attempts at destinations that failed before.
-    over: usize,
+    revisits: usize,
     /// Destinations that failed promptly, and may be retried.
     forgotten: usize,
-    /// What the caller's route says.
+    /// The route's retry policy.
     retry: Option<&'a Retry>,
-    /// How often it was sent again after a delivery.
+    /// The number of retries after a delivery.
     repeated: u32,
     /// The service's permit for retries.
     place: Option<Permit>,
@@ -160,7 +160,7 @@ impl<'a> Attempts<'a> {
     ) -> Self {
         let (at, tried) = (Instant::now(), Tried::default());
         traffic.budget().earn(&service.policy(port).retries, at.into_std());
-        let (preferred, delivery, begun, over, forgotten, place) = (None, None, 0, 0, 0, None);
+        let (preferred, delivery, begun, revisits, forgotten, place) = (None, None, 0, 0, 0, None);
         Self {
             balancer,
             traffic,
@@ -174,7 +174,7 @@ impl<'a> Attempts<'a> {
             delivery,
             at,
             begun,
-            over,
+            revisits,
             forgotten,
             retry: None,
             repeated: 0,
@@ -213,7 +213,7 @@ impl<'a> Attempts<'a> {
             Box::pin(sleep_until(self.pause_until()?)).await;
         }
         // Once destinations are retried, no untried one is left.
-        let elsewhere = if self.over == 0 { self.pick() } else { None };
+        let elsewhere = if self.revisits == 0 { self.pick() } else { None };
         let pick = match elsewhere {
             Some(pick) => Some(pick),
             None => Box::pin(self.retry_failed(is_paid)).await,
@@ -222,7 +222,7 @@ impl<'a> Attempts<'a> {
         pick
     }
 
-    /// One that failed promptly.
+    /// Picks a destination that failed promptly.
     async fn retry_failed(&mut self, is_paid: bool) -> Option<Pick> {
         if self.forgotten < 2 && !self.tried.has_prompt() {
             return None;
@@ -234,7 +234,7 @@ impl<'a> Attempts<'a> {
             }
             sleep_until(until).await;
         }
-        self.over += 1;
+        self.revisits += 1;
         if let Some(pick) = self.pick() {
             return Some(pick);
         }
@@ -254,7 +254,7 @@ impl<'a> Attempts<'a> {
     /// Records a `failure` for outlier detection. A destination that had failed this request before is only charged if that ends a trial.
     fn charge(&self, pick: &Pick, failure: Failure) {
         let now = Instant::now().into_std();
-        if self.over == 0 { pick.failed(failure, now) } else { pick.failed_again(failure, now) }
+        if self.revisits == 0 { pick.failed(failure, now) } else { pick.failed_again(failure, now) }
     }
 
     /// Records a failed attempt, and its `failure` if it is the destination's.
@@ -265,14 +265,14 @@ impl<'a> Attempts<'a> {
         }
         self.tried.silent.extend((failure == Some(Failure::Address)).then(|| pick.key().address()));
         self.delivery = Some(delivery);
-        // Who sets the number of retries knows how long they take.
+        // A route with its own retry policy accepts the time that retries take.
         let promptly = self.retry.is_some() || now - self.at <= PROMPT;
         self.tried.note(pick, delivery != Delivery::NoCapacity && promptly);
     }
 
     fn is_enough(&self) -> bool {
-        let over_max = self.retry.map_or(OVER_MAX, |retry| retry.attempts as usize);
-        self.begun == ATTEMPTS_MAX || self.over >= over_max.max(OVER_MAX)
+        let revisits_max = self.retry.map_or(REVISITS_MAX, |retry| retry.attempts as usize);
+        self.begun == ATTEMPTS_MAX || self.revisits >= revisits_max.max(REVISITS_MAX)
     }
 
     /// Takes a retry for a delivered request, if the service's limit and budget allow it. Each request gets only one, unless its route says
@@ -286,8 +286,9 @@ impl<'a> Attempts<'a> {
         is_permitted
     }
 
-    /// Resolves when a request that may be repeated leaves a destination that has fallen silent, with what counts against that. It leaves once,
-    /// and never without another destination. That costs no budget, because what is under way cannot be more than the service takes.
+    /// Resolves when a repeatable request fails over from a silent destination, with the failure to charge to it. A
+    /// request fails over once, and only if there is another destination. That costs no budget, because requests in
+    /// flight cannot exceed the service's limit.
     pub(crate) async fn leave(&mut self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Failure {
         let (service, now) = (self.service, Instant::now().into_std());
         let has = |is_wanted: &dyn Fn(&UpstreamKey) -> bool| {
@@ -353,7 +354,7 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// The choice itself, or one to which there is a session.
+    /// Returns `pick`, or another destination that has an open session.
     fn with_session(&self, pick: Pick, now: std::time::Instant) -> Pick {
         let Some(sessions) = self.sessions.filter(|_| pick.key().is_remote_sidecar()) else { return pick };
         let found = sessions.readiness(&pick.destination, pick.key(), &self.service.name);
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_refused_is_tried_over_where_there_is_nobody_else() {
+    async fn a_refusing_destination_is_retried_when_no_other_is_left() {
         let (only, both, many) = (service(1), service(2), service(9));
         let mut pauses = Vec::new();
         for _ in 0..50 {
@@ -451,7 +452,7 @@ mod tests {
         for round in who.chunks(2) {
             assert!(round == [1, 2] || round == [2, 1], "{who:?}");
         }
-        assert_eq!(who.len(), 2 + OVER_MAX);
+        assert_eq!(who.len(), 2 + REVISITS_MAX);
         let (mut who, took) = tried(&many, &balancer(), None, |_| REFUSED).await;
         who.sort_unstable();
         who.dedup();
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_busy_or_took_long_to_fail_is_not_tried_over() {
+    async fn busy_or_slowly_failing_destinations_are_not_retried() {
         let late = PROMPT + Duration::from_millis(1);
         for fails in
             [(Delivery::NoCapacity, Duration::ZERO), (Delivery::Delivered, late), (Delivery::NotDelivered, late)]
@@ -470,7 +471,7 @@ mod tests {
             for _ in 0..20 {
                 let (who, took) = tried(&service(2), &balancer(), None, mixed).await;
                 assert_eq!(who.iter().filter(|last| **last == 1).count(), 1, "{fails:?}: {who:?}");
-                assert_eq!(who.len(), 2 + OVER_MAX, "the other one is: {fails:?}: {who:?}");
+                assert_eq!(who.len(), 2 + REVISITS_MAX, "the other one is: {fails:?}: {who:?}");
                 assert!(took < fails.1 + Duration::from_millis(500), "{took:?}");
             }
         }
@@ -481,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_failed_promptly_is_tried_over_though_another_is_slow_by_then() {
+    async fn a_prompt_failure_is_retried_even_if_another_destination_is_slow() {
         let late = (Delivery::NotDelivered, PROMPT + Duration::from_millis(1));
         for again in [late, (Delivery::NoCapacity, Duration::ZERO)] {
             let asked = Cell::new(0);
@@ -496,7 +497,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_has_no_time_left_for_a_pause_is_over_at_once() {
+    async fn a_request_without_time_for_a_pause_fails_at_once() {
         let mut all = 0;
         for _ in 0..50 {
             let deadline = Instant::now() + Duration::from_millis(20);
@@ -509,7 +510,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_sent_gets_one_more_try() {
+    async fn a_delivered_request_gets_one_retry() {
         let (only, balancer) = (service(1), balancer());
         let traffic = balancer.traffic(&only, PORT);
         let mut attempts = Attempts::new(&balancer, &traffic, &only, PORT, None, None);
@@ -525,25 +526,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn trying_over_leaves_half_of_the_budget_for_what_was_sent() {
+    async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
         let mut both = Service::clone(&service(2));
         // Nothing is earned by time.
         let retries = RetryBudget { per_second: 0, ..both.traffic.retries.clone() };
         both.traffic = Arc::new(TrafficPolicy { retries: retries.clone(), ..TrafficPolicy::clone(&both.traffic) });
         let (both, balancer) = (Arc::new(both), balancer());
-        let mut over = 0;
+        let mut revisits = 0;
         for _ in 0..retries.saved_max {
-            over += tried(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
+            revisits += tried(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
         }
         let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
-        assert!((spare..=spare + earned).contains(&over), "{over} of {spare} and {earned} earned");
+        assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
         let traffic = balancer.traffic(&both, PORT);
         let mut attempts = Attempts::new(&balancer, &traffic, &both, PORT, None, None);
         assert!(attempts.take_retry(), "what was sent");
     }
 
     #[test]
-    fn pauses_double_up_to_their_bound_and_are_drawn() {
+    fn pauses_double_up_to_their_bound_with_jitter() {
         let retries = RetryBudget::default();
         let longest = |attempts| pause(&retries, attempts, 0xFFFF).as_millis();
         assert_eq!([1, 2, 3, 4, 5, 6, 64].map(longest), [24, 49, 99, 199, 249, 249, 249]);

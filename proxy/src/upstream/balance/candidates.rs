@@ -13,7 +13,7 @@ use super::load::Target;
 #[derive(Debug)]
 pub(super) struct Candidates {
     pub(super) members: Vec<Candidate>,
-    /// Where each one's part of all weights ends.
+    /// The cumulative weights of the members.
     ends: Vec<u64>,
 }
 
@@ -51,7 +51,7 @@ impl Candidates {
 
     /// Two random members by weight, distinct wherever there are two.
     fn sample(&self, random: u64) -> (usize, usize) {
-        // The last 16 bits say where.
+        // The low 16 bits select the point.
         let point =
             |random: u64, of: u64| u64::try_from((u128::from(random & 0xFFFF) * u128::from(of)) >> 16).unwrap_or(0);
         let member = |point: u64| self.ends.partition_point(|end| *end <= point);
@@ -66,8 +66,8 @@ impl Candidates {
         (first, member(if second < start { second } else { second + end - start }))
     }
 
-    /// Two random choices by weight: the better one that fits, else the first that fits. Newcomers stand back as often as
-    /// they are new.
+    /// Two random choices by weight: the better one that fits, else the first that fits. Upstreams in slow start are
+    /// skipped less often as their share grows.
     pub(super) fn choose(
         &self,
         random: u64,

@@ -65,7 +65,7 @@ impl fmt::Display for Kind {
 pub struct Permits {
     requests: Arc<AtomicUsize>,
     connections: Arc<AtomicUsize>,
-    /// The subset from clients without a sidecar.
+    /// The connections of clients without a sidecar.
     strangers: ConnectionLimit,
     pending: Arc<AtomicUsize>,
     retries: Arc<AtomicUsize>,
@@ -132,7 +132,7 @@ impl RetryTokens {
         Self { saved_milli: policy.saved_max * 1_000, at: now }
     }
 
-    /// Earns a part.
+    /// Earns a fraction of a retry.
     pub fn earn(&mut self, policy: &RetryBudget, now: Instant) {
         self.tick(policy, now);
         self.saved_milli = (self.saved_milli + policy.per_request_permille).min(policy.saved_max * 1_000);
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_given_back_and_kinds_do_not_share_them() {
+    fn permits_are_released_and_kinds_do_not_share_them() {
         let (permits, limits) =
             (Permits::default(), CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 });
         let request = permits.take(Kind::Requests, &limits).expect("free");
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_begun_before_counts_against_a_limit_that_is_new() {
+    fn existing_traffic_counts_against_a_new_limit() {
         let (permits, usual) = (Permits::default(), CircuitBreaker::default());
         let begun: Vec<Permit> = (0..3).filter_map(|_| permits.take(Kind::Requests, &usual).ok()).collect();
         let two = CircuitBreaker { requests: 2, ..CircuitBreaker::default() };
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_is_bounded_by_what_holds_now() {
+    fn saved_retries_are_bounded_by_the_current_policy() {
         let start = Instant::now();
         let mut budget = RetryTokens::new(&RetryBudget::default(), start);
         let none = RetryBudget { saved_max: 0, ..RetryBudget::default() };

@@ -224,7 +224,7 @@ pub(super) struct Cost {
     pub(super) weight: u32,
     /// Microseconds, if known.
     pub(super) latency: Option<u64>,
-    /// What responses usually take, in microseconds; 0 before the first.
+    /// The long-term average latency in microseconds; 0 before the first response.
     pub(super) usual: u64,
 }
 
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_news_counts_at_once_and_good_news_in_time() {
+    fn latency_rises_at_once_and_falls_slowly() {
         let start = Instant::now();
         let latency = Latency::unknown(start);
         assert_eq!(latency.expected(start), None);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn less_to_do_for_its_weight_is_better_unless_one_is_much_slower() {
+    fn lower_load_per_weight_wins_unless_much_slower() {
         let below = |a: Cost, b: Cost| (a.is_below(&b), b.is_below(&a));
         assert_eq!(below(cost(1, 2, None), cost(1, 1, None)), (true, false));
         assert_eq!(below(cost(2, 3, None), cost(0, 1, None)), (false, false), "one of the three is idle");

@@ -30,16 +30,16 @@ pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
 /// Destinations remembered per service before those that left the plans are forgotten.
 const TARGETS_MAX: usize = 2 * ENDPOINTS_PER_SERVICE_MAX;
 
-/// How long a plan holds whose shares are moving back to a nearer level.
+/// The lifetime of a plan while traffic shifts back to a nearer level.
 const MOVING_FOR: Duration = Duration::from_millis(250);
 
 /// The traffic of one service.
 #[derive(Debug)]
 pub struct PortBalancer {
     service: ServiceName,
-    /// Where its clients are.
+    /// The location of its clients.
     place: Place,
-    /// Has data planes choose different sidecars of many.
+    /// Makes data planes choose different subsets of many sidecars.
     seed: u64,
     permits: Permits,
     metrics: Arc<Metrics>,
@@ -49,14 +49,14 @@ pub struct PortBalancer {
     /// Counts ejections and readmissions: a plan of an older count is stale.
     turn: AtomicU64,
     budget: Mutex<RetryTokens>,
-    /// Of each port, as data planes have it between them.
+    /// The authority of each port, as used between data planes.
     authorities: Mutex<BTreeMap<u16, Authority>>,
 }
 
 /// A plan with the shared state of its destinations, level by level.
 #[derive(Debug)]
 struct Planned {
-    /// What it was made from; compared by address, which holding it keeps unique.
+    /// The service that the plan was made from. Compared by address, which stays unique while it is held.
     service: Arc<Service>,
     turn: u64,
     at: Instant,
@@ -78,7 +78,7 @@ impl Planned {
 /// A destination chosen for one attempt.
 #[derive(Debug)]
 pub struct Pick {
-    /// Where to.
+    /// The chosen upstream.
     pub destination: Arc<Upstream>,
     pub(super) proximity: Proximity,
     traffic: Arc<PortBalancer>,
@@ -97,7 +97,7 @@ impl Pick {
         &self.load.0.key
     }
 
-    /// Takes one of the service's places.
+    /// Takes one of the service's circuit breaker permits.
     ///
     /// # Errors
     /// [`Overflow`].
@@ -105,8 +105,8 @@ impl Pick {
         self.traffic.permits.take(kind, &self.policy.limits)
     }
 
-    /// The destination is asked only now. What it took to open a session is no measure of how it answers: the next requests find the
-    /// session open.
+    /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
+    /// open.
     pub fn ask(&mut self, now: Instant) {
         self.asked_at = Some(now);
     }
@@ -130,7 +130,7 @@ impl Pick {
         }
     }
 
-    /// What a failure counts against: the gateway, if its address failed.
+    /// Returns the target that a failure counts against: the gateway, if its address failed.
     fn charged(&self, failure: Failure) -> &Arc<Target> {
         self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(&self.load.0)
     }
@@ -147,14 +147,15 @@ impl Pick {
         tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");
     }
 
-    /// The destination failed a request that it had failed before, which tells no more about it; unless it is on trial.
+    /// Records a repeated failure of the same request. It adds no information, and counts only if the destination is on
+    /// trial.
     pub fn failed_again(&self, failure: Failure, now: Instant) {
         if self.charged(failure).is_on_trial() {
             self.failed(failure, now);
         }
     }
 
-    /// Ends the choice; what is returned counts as load until dropped.
+    /// Ends the choice. The result counts as load until dropped.
     #[must_use]
     pub fn into_load(self) -> Load {
         self.load
@@ -189,18 +190,18 @@ impl PortBalancer {
         authorities.entry(port).or_insert_with(new).clone()
     }
 
-    /// What of it is under way.
+    /// The permits of the traffic in flight.
     #[must_use]
     pub fn permits(&self) -> &Permits {
         &self.permits
     }
 
-    /// Whether as many destinations are ejected as may be for what they answered.
+    /// Whether the limit on ejections for error responses is reached.
     fn is_ejected_enough(&self, policy: &OutlierDetection, now: Instant) -> bool {
         let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         let all = || targets.values().filter(|target| !target.leads_to_others());
         let ejected = all().filter(|target| !target.usable(now)).count() as u64;
-        // Those that have left are in no plan, and neither are the ejected.
+        // Destinations that have left are in no plan, and neither are ejected ones.
         let planned = all().filter(|target| target.usable(now) && Arc::strong_count(target) > 1).count() as u64;
         (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
     }
@@ -318,8 +319,8 @@ impl PortBalancer {
         self.any(service, port, now, |other| other == key)
     }
 
-    /// Anything that was not tried, ejected or not, then gateways again: a request that may fail beats one
-    /// that must.
+    /// Picks any untried destination, ejected or not, then gateways again: an attempt that may fail beats certain
+    /// failure.
     fn last_resort(self: &Arc<Self>, service: &Service, port: u16, tried: &Tried, now: Instant) -> Option<Pick> {
         let untried = |key: &UpstreamKey| !tried.contains(key);
         let again = |key: &UpstreamKey| tried.may_repeat(key);
@@ -413,7 +414,7 @@ impl PortBalancer {
 
     fn make(&self, service: &Arc<Service>, port: u16, turn: u64, before: Option<&Planned>, now: Instant) -> Planned {
         let expires: Cell<Option<Instant>> = Cell::new(None);
-        // Whoever was there when the first request came is no newcomer.
+        // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
         let is_usable = |key: UpstreamKey| {
             let target = self.target(key, now, !is_first);
@@ -440,7 +441,7 @@ impl PortBalancer {
         Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels }
     }
 
-    /// `arrives`: if it was not known, it has just come.
+    /// `arrives`: whether an unknown destination begins a slow start.
     fn target(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
         let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {

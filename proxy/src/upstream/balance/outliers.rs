@@ -18,7 +18,7 @@ use isthmus_model::traffic::OutlierDetection;
 /// How long a trial blocks the next one; it may have no result (the client left).
 pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
 
-/// How a request failed.
+/// The kind of a request's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// Nothing answers at the address, behind which there may be other destinations too.
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn softer_failures_need_company_and_answers_reset_them() {
+    fn soft_failures_eject_only_when_consecutive() {
         let now = Instant::now();
         let mut record = Record::default();
         for _ in 0..4 {

@@ -129,14 +129,14 @@ fn a_slow_destination_gets_less() {
     }
 }
 
-/// Where a request went that is over.
+/// The destination of a finished request.
 fn key_of(over: Pick) -> UpstreamKey {
     over.key().clone()
 }
 
 /// How often each of two clusters is chosen when nothing else is under way.
 #[test]
-fn idle_destinations_get_what_their_weights_say() {
+fn idle_destinations_are_chosen_by_weight() {
     let mut fixture = Fixture::of(0);
     fixture.service = Arc::new(Service { remotes: vec![remote(1, 3), remote(2, 1)], ..Service::clone(&service(0)) });
     let now = Instant::now();
@@ -147,7 +147,7 @@ fn idle_destinations_get_what_their_weights_say() {
 }
 
 #[test]
-fn who_answers_late_gets_little_until_that_is_forgotten() {
+fn a_slow_destination_gets_little_until_its_latency_expires() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
     let slow = fixture.pick(&Tried::default(), start).expect("a destination");
@@ -168,7 +168,7 @@ fn who_answers_late_gets_little_until_that_is_forgotten() {
 }
 
 #[test]
-fn what_it_takes_to_open_a_session_is_held_against_nobody() {
+fn session_setup_does_not_count_as_latency() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
     let mut new = fixture.pick(&Tried::default(), start).expect("a destination");
@@ -187,7 +187,7 @@ fn what_it_takes_to_open_a_session_is_held_against_nobody() {
 }
 
 #[test]
-fn the_time_of_an_upload_is_held_against_nobody() {
+fn upload_time_does_not_count_as_latency() {
     let (fixture, start) = (Fixture::of(2), Instant::now());
     let pick = |now| fixture.pick(&Tried::default(), now).expect("a destination");
     (0..100).for_each(|_| pick(start).succeeded(start + Duration::from_millis(5)));
@@ -214,7 +214,7 @@ fn a_newcomer_gets_little_at_first() {
 }
 
 #[test]
-fn at_most_half_are_left_out_for_their_answers() {
+fn at_most_half_are_ejected_for_error_responses() {
     let fixture = Fixture::of(4);
     let now = Instant::now();
     for _ in 0..200 {
@@ -312,7 +312,7 @@ fn when_all_are_ejected_all_are_tried() {
 }
 
 #[test]
-fn a_new_view_is_taken_over_and_keeps_what_was_learnt() {
+fn a_new_view_applies_and_keeps_destination_state() {
     let mut fixture = Fixture::of(2);
     let now = Instant::now();
     let pick = fixture.pick(&Tried::default(), now).expect("a destination");

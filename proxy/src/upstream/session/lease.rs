@@ -1,4 +1,4 @@
-//! A request's place on a session, and what became of a request that got no response.
+//! A request's lease on a session, and the errors of a request that got no response.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::http::h2::client::NoResponse;
 use crate::observe::Observer;
 use crate::observe::pairs::{Called, End, Pair, Protocol};
 
-/// A place on a session, released on drop.
+/// A stream slot on a session, released on drop.
 pub struct Lease(Arc<Session>, #[expect(dead_code, reason = "counts the request")] Stream);
 
 impl Lease {
-    /// A place, even above the limit: the request then waits on the session.
+    /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
         let stream = session.streams.enter();
         Self(session, stream)
     }
 
-    /// A place within the peer's limit.
+    /// Takes a slot within the peer's limit.
     pub(super) fn within_limit(session: Arc<Session>) -> Option<Self> {
         let stream = session.streams.enter_within(session.streams_max())?;
         Some(Self(session, stream))
@@ -39,21 +39,22 @@ impl Lease {
         self.0.peer()
     }
 
-    /// The pair that a request to `service` is counted in. `told` is what the peer says about its workload.
+    /// The pair that a request to `service` is counted in. `description` is the peer's description of its workload.
     pub(crate) fn pair(
         &self,
         observer: &Observer,
-        told: Option<HeaderValue>,
+        description: Option<HeaderValue>,
         protocol: Protocol,
         service: &ServiceName,
     ) -> Arc<Pair> {
         let called = || Called::Service(service.clone());
-        let find = |told: Option<&_>| observer.outgoing(protocol, called(), End::of_peer(self.peer(), told));
-        self.0.last_pair.get(told, protocol, find)
+        let find =
+            |description: Option<&_>| observer.outgoing(protocol, called(), End::of_peer(self.peer(), description));
+        self.0.last_pair.get(description, protocol, find)
     }
 
-    /// What the next request says about the own workload.
-    pub(crate) fn tell(&self, observer: &Observer) -> Option<HeaderValue> {
+    /// Returns the description of the own workload to send with the next request.
+    pub(crate) fn describe_own(&self, observer: &Observer) -> Option<HeaderValue> {
         self.0.last_pair.tell(observer)
     }
 
@@ -83,7 +84,7 @@ impl Lease {
         silence: Option<&Notify>,
     ) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
         let sender = self.0.sender().clone();
-        // Not within the block, which would have room for the request too.
+        // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {
             let answered = match sent {
@@ -111,7 +112,7 @@ impl Drop for Lease {
     }
 }
 
-/// What was said of it.
+/// The underlying error.
 type Cause = Box<dyn Error + Send + Sync>;
 
 /// Why no response came.

@@ -38,7 +38,7 @@ impl Slot {
 #[derive(Default)]
 pub(super) struct Slots {
     services: HashMap<ServiceName, HashMap<UpstreamKey, Slot>>,
-    /// What counts against [`DESTINATIONS_MAX`].
+    /// The count that [`DESTINATIONS_MAX`] limits.
     places: usize,
 }
 
@@ -48,7 +48,7 @@ impl Slots {
         self.services.get_mut(service)?.get_mut(destination)
     }
 
-    /// The slot. `None` if too many destinations have sessions that are in use.
+    /// Returns the slot, creating it if needed. `None` if too many destinations have sessions in use.
     pub(super) fn enter(&mut self, (destination, service): &Key) -> Option<&mut Slot> {
         let is_known = self.services.get(service).is_some_and(|slots| slots.contains_key(destination));
         if !is_known && self.adds_place(destination, service) {
