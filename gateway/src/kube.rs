@@ -46,7 +46,7 @@ use crate::control::review::Reviewer;
 /// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn at the same moment that its pod is terminating, and
 /// need most of this time to stop sending it connections. Without open requests, it ends a second later.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(28);
-/// How long an answer of the API server may pause: longer than its bookmarks, which come every minute.
+/// The longest pause in a response of the API server: longer than the interval of its bookmarks, one minute.
 const READ_WITHIN: Duration = Duration::from_secs(90);
 
 /// A pod and what is known of its surroundings. Cheap to clone.

@@ -20,9 +20,9 @@ pub struct Ca {
     pub roots: Vec<Root>,
     /// The rotation that is under way.
     pub rotation: Option<Rotation>,
-    /// Open tokens that pin a root which does not sign any more: they have to be minted anew.
+    /// The number of open tokens that pin a root which has stopped signing. They must be created again.
     pub outdated_tokens: usize,
-    /// Clusters that can open the root's key and do not administer the federation, unless administrators named who keeps it.
+    /// Clusters that can open the root's key but are not administrators, unless administrators named the keepers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_to: Vec<ClusterName>,
     /// The clusters that administer the federation.
@@ -47,7 +47,7 @@ pub struct Root {
     pub key: Digest,
     /// The subject of its certificate.
     pub subject: String,
-    /// When its certificate ends.
+    /// The expiry of its certificate.
     pub not_after: Option<UnixMillis>,
     /// Whether it signs at present.
     pub signs: bool,
@@ -64,27 +64,27 @@ pub struct Rotation {
     pub root: Digest,
     /// The current phase.
     pub phase: Phase,
-    /// When it was begun.
+    /// The start time.
     pub started_at: UnixMillis,
-    /// Every cluster's part of the phase.
+    /// Each cluster's progress in the phase.
     pub clusters: Vec<ClusterProgress>,
 }
 
 impl Rotation {
-    /// The clusters that have not done their part.
+    /// Returns the clusters that have not finished the phase.
     pub fn waits_for(&self) -> impl Iterator<Item = &ClusterProgress> {
         self.clusters.iter().filter(|cluster| !cluster.done)
     }
 }
 
-/// A cluster's part of a phase.
+/// A cluster's progress in a phase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterProgress {
     /// The cluster.
     pub name: ClusterName,
     /// Whether it answers the gateway that was asked.
     pub reach: Reach,
-    /// Whether all of its gateways have done theirs.
+    /// Whether all of its gateways have finished the phase.
     pub done: bool,
     /// Whether the unfinished gateways only wait for an offline root.
     pub unsigned: bool,
@@ -92,10 +92,10 @@ pub struct ClusterProgress {
     pub gateways: Vec<GatewayProgress>,
 }
 
-/// A gateway's part of a phase, its sidecars' included.
+/// A gateway's progress in a phase, including its sidecars'.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayProgress {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// Its name.
     pub name: Label,
@@ -109,18 +109,18 @@ pub struct GatewayProgress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotationRequest {
-    /// The root to come. Left out, it is a new one, which is kept as the present one is.
+    /// The next root. If omitted, a new root with the same custody as the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<NextRoot>,
 }
 
-/// The root to come.
+/// The next root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum NextRoot {
-    /// A new one. Its key is made by the gateway that is asked, and sealed to those that vote.
+    /// A new root. The gateway that gets the request generates its key and seals it to the voters.
     Sealed,
-    /// One whose key is with the operator.
+    /// A root whose key the operator keeps.
     Offline {
         /// Its certificate, DER.
         certificate: Blob,
@@ -146,7 +146,7 @@ pub struct Keepers {
 /// A gateway that a root's key is to be sealed to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keeper {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// The key to seal to.
     pub sealing_key: SealingKey,
@@ -163,7 +163,7 @@ pub struct KeepersRequest {
 /// The clusters that keep the roots' keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepersSet {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
 }
 
@@ -182,7 +182,7 @@ pub struct RotationStarted {
 pub struct Advance {
     /// The new root, by its key.
     pub root: Digest,
-    /// The phase that shall be over.
+    /// The phase to finish.
     pub from: Phase,
     /// Clusters to fence if they have not done their part.
     #[serde(default)]
@@ -192,7 +192,7 @@ pub struct Advance {
 /// The result of advancing or aborting a rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationChanged {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
     /// The clusters that were fenced for it.
     pub fenced: Vec<ClusterName>,

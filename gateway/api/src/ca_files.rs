@@ -97,7 +97,7 @@ pub type RequestsFile = CaFile<Asking>;
 /// The file of certificates from the root.
 pub type SignedFile = CaFile<Signed>;
 
-/// Why a file cannot be used.
+/// The reason a file cannot be used.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum FileError {
     /// Not JSON of this shape.
@@ -122,7 +122,7 @@ pub enum FileError {
         /// The file's format number.
         found: u32,
     },
-    /// Beyond a bound.
+    /// The file exceeds a limit.
     #[error("it has more than {limit} {what}")]
     TooMuch {
         /// The unit that the limit counts.
@@ -133,7 +133,7 @@ pub enum FileError {
     /// One entry is bad; then none of the file is used.
     #[error("entry {index}, gateway {gateway}: {reason}")]
     Entry {
-        /// From 1.
+        /// The entry's position, from 1.
         index: usize,
         /// The entry's gateway.
         gateway: String,
@@ -173,7 +173,7 @@ impl<T: Entry> CaFile<T> {
             return Err(FileError::TooMuch { what: "bytes", limit: FILE_BYTES_MAX });
         }
         let shape = |error: serde_json::Error| FileError::Shape { kind: T::KIND, reason: error.to_string() };
-        // First what it is: a later format may look different in everything else.
+        // Check the header first: a later format may differ in everything else.
         let header: Header = serde_json::from_slice(text).map_err(shape)?;
         if header.kind != T::KIND {
             return Err(FileError::Kind { kind: T::KIND, found: header.kind });

@@ -22,26 +22,26 @@ pub struct CaRequests {
 /// One gateway's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequest {
-    /// The gateway's number.
+    /// The gateway's node id.
     pub node: NodeId,
     /// Its cluster.
     pub cluster: ClusterName,
     /// Its name.
     pub gateway: Label,
-    /// Since when it waits.
+    /// The time of the request.
     pub since: UnixMillis,
-    /// How long that is, in milliseconds.
+    /// The time waited, in milliseconds.
     pub waiting_ms: u64,
-    /// When its present certificates end; null for a gateway that is joining.
+    /// The expiry of its current certificates; null for a gateway that is joining.
     pub certificates_end: Option<UnixMillis>,
     /// Its certificate requests.
     pub requests: Requests,
 }
 
-/// An answer that was taken.
+/// Certificates that were accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaIssued {
-    /// The gateway's number.
+    /// The gateway's node id.
     pub node: NodeId,
     /// Its cluster.
     pub cluster: ClusterName,
@@ -49,7 +49,7 @@ pub struct CaIssued {
     pub gateway: Label,
     /// False when it had been answered before.
     pub changed: bool,
-    /// When the certificates end.
+    /// The certificates' expiry.
     pub certificates_end: UnixMillis,
 }
 
@@ -60,8 +60,8 @@ pub struct Issuance {
     pub offline: Option<bool>,
     /// Gateways that wait for the root.
     pub waiting: usize,
-    /// How long the first of them waits, in milliseconds.
+    /// The longest wait, in milliseconds.
     pub longest_wait_ms: Option<u64>,
-    /// When this gateway's own certificates end.
+    /// The expiry of this gateway's own certificates.
     pub own_certificates_end: Option<UnixMillis>,
 }

@@ -1,10 +1,10 @@
-//! Why a workload reaches a service, or does not.
+//! Explanations of why a workload can or cannot reach a service.
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::spiffe::WorkloadName;
 use serde::{Deserialize, Serialize};
 
-/// The question.
+/// The call to explain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainRequest {
@@ -14,9 +14,9 @@ pub struct ExplainRequest {
     pub to: ServiceName,
     /// The port. Missing: the first one.
     pub port: Option<u16>,
-    /// The method that routes and policies judge.
+    /// The method that routes and policies are evaluated against.
     pub method: String,
-    /// The path that they judge.
+    /// The path that they are evaluated against.
     pub path: String,
     /// Whether the application gets the request, too.
     pub send: bool,
@@ -24,7 +24,7 @@ pub struct ExplainRequest {
     pub local: bool,
 }
 
-/// The answer.
+/// The result of an [`ExplainRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// Whether the call works.

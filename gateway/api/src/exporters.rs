@@ -26,6 +26,6 @@ pub struct ExportRules {
 /// The answer to a new rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRuleSet {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
 }

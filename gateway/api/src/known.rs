@@ -47,6 +47,6 @@ pub struct KnownDestination {
     pub ready: u32,
     /// All instances there.
     pub total: u32,
-    /// For how long it gets no requests, because it failed.
+    /// The time for which it is ejected after failures, in milliseconds.
     pub ejected_for_ms: Option<u64>,
 }

@@ -89,7 +89,7 @@ pub use registry::{RegistryView, Replica, Role};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
 
-/// Why a request was not answered.
+/// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// The error and what to check.
@@ -108,7 +108,7 @@ pub struct NameLookup {
 pub struct WithSidecar {
     /// The pod.
     pub pod: Value,
-    /// Why it has no sidecar.
+    /// The reason it has no sidecar.
     pub warning: Option<String>,
 }
 
@@ -163,9 +163,9 @@ pub struct WithoutLandlock {
 pub struct Vips {
     /// How many this gateway listens on.
     pub bound: usize,
-    /// How many it cannot listen on.
+    /// The number that it cannot listen on.
     pub unbound: usize,
-    /// The first of those, and what the system says.
+    /// The first unbound address, with its error.
     pub first_unbound: Option<UnboundVip>,
 }
 
@@ -181,7 +181,7 @@ pub struct UnboundVip {
 /// The registry, as one replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryState {
-    /// This replica's number.
+    /// This replica's node id.
     pub node: NodeId,
     /// Its Raft role.
     pub role: Role,
@@ -199,9 +199,9 @@ pub struct RegistryState {
     pub applied: u64,
     /// How many entries changed the agreed state.
     pub revision: u64,
-    /// Since when no quorum stands behind the state; null while one does.
+    /// The time since which no quorum has confirmed the state; null while one does.
     pub stale_since: Option<UnixMillis>,
-    /// How long that is, in milliseconds.
+    /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
     /// Whether gateways sign their changes: a day after all of them can.
     #[serde(default)]
@@ -233,7 +233,7 @@ pub struct ClusterCounts {
     pub unknown: usize,
 }
 
-/// The age of what data planes see.
+/// The age of the data planes' view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotAge {
     /// Grows with every published view of one process.
@@ -244,9 +244,9 @@ pub struct SnapshotAge {
     pub clusters: usize,
     /// The cluster whose gateway leads the registry.
     pub leader: Option<ClusterName>,
-    /// Since when no quorum stands behind the agreed part; null while one does.
+    /// The time since which no quorum has confirmed the registry's state; null while one does.
     pub stale_since: Option<UnixMillis>,
-    /// How long that is, in milliseconds.
+    /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
 }
 
@@ -272,7 +272,7 @@ pub struct Cluster {
     pub reach: Reach,
     /// Whether its operators may act on other clusters.
     pub administrator: bool,
-    /// Since when its traffic is moved away; null when it is not.
+    /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
     /// Services that it exports.
     pub exports: usize,
@@ -297,7 +297,7 @@ pub enum Seat {
 /// A gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gateway {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// Its name.
     pub name: Label,
@@ -307,9 +307,9 @@ pub struct Gateway {
     pub reach: Reach,
     /// Its role in the registry.
     pub seat: Seat,
-    /// When it was last heard; null for the gateway that was asked, and before the first word.
+    /// The time of its last message; null for this gateway, and before the first message.
     pub heard_at: Option<UnixMillis>,
-    /// How long ago that was, in milliseconds.
+    /// The time since `heard_at`, in milliseconds.
     pub heard_ago_ms: Option<u64>,
 }
 
@@ -348,7 +348,7 @@ pub struct Backend {
     pub exported: bool,
     /// Whether the cluster answers.
     pub reach: Reach,
-    /// Instances that take work.
+    /// Ready instances.
     pub ready: u32,
     /// All instances.
     pub total: u32,
@@ -397,7 +397,7 @@ pub struct Destination {
     pub share_permille: u32,
     /// Whether the gateway answers; null for an instance in the own cluster.
     pub reach: Option<Reach>,
-    /// Instances behind the address that take work.
+    /// Ready instances behind the address.
     pub ready: u32,
     /// All instances behind the address.
     pub total: u32,
@@ -405,7 +405,7 @@ pub struct Destination {
     pub sidecar: bool,
     /// The identities that may answer there.
     pub identities: Vec<SpiffeId>,
-    /// Why the gateway refuses the instance's sidecar.
+    /// The reason the gateway refuses the instance's sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -415,11 +415,11 @@ pub struct Destination {
 pub struct Problems {
     /// By file and line.
     pub problems: Vec<Problem>,
-    /// How many more there are.
+    /// The number of further problems that are not listed.
     pub suppressed: usize,
 }
 
-/// One thing that is wrong.
+/// One problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     /// The subject, if it is not a manifest: `registry`, `cluster NAME`, or `sidecar of ADDRESS`.
@@ -431,17 +431,17 @@ pub struct Problem {
     pub line: Option<u32>,
     /// `Kind namespace/name` of the object.
     pub object: Option<String>,
-    /// `error`: not taken, the last good state stays. `warning`: taken. `notice`: all is well if it was meant so.
+    /// `error`: rejected, the last good state stays. `warning`: accepted. `notice`: harmless if intended.
     pub severity: String,
     /// The problem and what to check.
     pub reason: String,
-    /// When the gateway first saw it.
+    /// The time at which the gateway first saw it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<UnixMillis>,
 }
 
 impl Problem {
-    /// One that is not a manifest's.
+    /// Creates a problem that is not about a manifest.
     #[must_use]
     pub fn about(about: String, severity: &str, reason: &str) -> Self {
         let (severity, reason) = (severity.to_owned(), reason.to_owned());

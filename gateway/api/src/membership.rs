@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Departed {
     /// Its name.
     pub cluster: ClusterName,
-    /// Why it was fenced; null when it left.
+    /// The reason it was fenced; null if it left.
     pub fenced_because: Option<String>,
     /// The cluster whose operator brought it about.
     pub by: ClusterName,
@@ -48,7 +48,7 @@ pub enum MembershipChange {
 pub struct MembershipChanged {
     /// The cluster.
     pub cluster: ClusterName,
-    /// False when it was so already.
+    /// False if nothing changed.
     pub changed: bool,
 }
 

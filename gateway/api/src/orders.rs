@@ -15,7 +15,7 @@ pub struct TapRequest {
     pub service: ServiceName,
     /// Only requests of this caller: `namespace/name`.
     pub from: Option<String>,
-    /// Which requests.
+    /// The filter for requests.
     pub filter: LogFilter,
     /// The request headers to show.
     #[serde(default)]
@@ -27,7 +27,7 @@ pub struct TapRequest {
 pub struct Tapped {
     /// The requests, as in the access log.
     pub requests: Vec<Value>,
-    /// How many there were, also those that the filter leaves out.
+    /// The number of requests, including those that the filter drops.
     pub seen: u64,
     /// Sidecars of the service.
     pub sidecars: u32,
@@ -41,7 +41,7 @@ pub struct Tapped {
 pub struct LogRequest {
     /// The service whose workloads log them.
     pub service: ServiceName,
-    /// Which requests.
+    /// The filter for requests.
     pub filter: LogFilter,
     /// The duration, in milliseconds.
     pub lasts_ms: u64,

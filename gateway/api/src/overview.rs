@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Endpoints;
 
-/// How bad something is.
+/// The severity of a verdict or an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -58,7 +58,7 @@ pub struct ClusterTraffic {
     pub region: String,
     /// Whether it answers.
     pub reach: Reach,
-    /// When it last did, if it does not.
+    /// The time of its last answer, if it is unreachable.
     pub heard_at: Option<UnixMillis>,
     /// Services that it exports.
     pub exports: usize,
@@ -96,14 +96,14 @@ pub struct WorstCalls {
     pub per_second: f64,
     /// Failed calls a second.
     pub failed_per_second: f64,
-    /// The duration that 99 % do not exceed.
+    /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
 }
 
 /// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When, by the gateway's clock.
+    /// The time, by the gateway's clock.
     pub at: UnixMillis,
     /// The severity.
     pub severity: Severity,
@@ -116,7 +116,7 @@ pub struct Event {
 /// A page of services, the worst first.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ServiceRows {
-    /// How many there are in all, as far as they were searched for.
+    /// The number of services that match the search.
     pub total: usize,
     /// The services on this page.
     pub services: Vec<ServiceRow>,
@@ -133,7 +133,7 @@ pub struct ServiceRow {
     pub per_second: f64,
     /// Failed calls a second.
     pub failed_per_second: f64,
-    /// The duration that 99 % do not exceed.
+    /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
     /// Calls in each step of the last 15 minutes, oldest first.
     pub history: Vec<u32>,
@@ -181,7 +181,7 @@ pub struct ServicePage {
 pub struct RuleRow {
     /// Its object.
     pub object: String,
-    /// Which requests it is for.
+    /// The requests that it matches.
     pub requests: String,
     /// The effect on those requests.
     pub outcome: String,
@@ -207,7 +207,7 @@ pub struct Graph {
     pub nodes: Vec<Node>,
     /// Calls between them.
     pub edges: Vec<GraphEdge>,
-    /// How many further places there are, with fewer calls.
+    /// The number of nodes that are omitted because they have fewer calls.
     #[serde(default)]
     pub left_out: usize,
 }
@@ -221,7 +221,7 @@ pub struct Node {
     pub label: String,
     /// The cluster that it is in, if it is in one.
     pub cluster: Option<String>,
-    /// How many services it stands for.
+    /// The number of services that it represents.
     pub services: usize,
     /// Its distance from where requests enter, from 0.
     pub column: usize,

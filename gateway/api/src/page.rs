@@ -13,11 +13,12 @@ use axum::{Json, Router};
 
 use crate::Failure;
 
-/// The browser runs the dashboard's own script only, asks this server only, and refuses HTML that was made of texts.
+/// The Content Security Policy: the browser runs only the dashboard's script, connects only to this server, and refuses
+/// HTML built from strings.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// Their routes.
+/// Returns the routes of the page's files.
 pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     let page = async || file("text/html; charset=utf-8", include_str!("page/index.html"));
     let style = async || file("text/css; charset=utf-8", include_str!("page/style.css"));

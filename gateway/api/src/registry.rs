@@ -25,7 +25,8 @@ pub struct RegistryView {
     pub file_bytes: u64,
     /// Bytes that are free where it is.
     pub disk_free_bytes: u64,
-    /// Voters that may fail yet before nothing can be agreed; negative when that is so now. Only the leader knows.
+    /// The number of voters that may still fail without losing the quorum; negative once it is lost. Only the leader
+    /// knows.
     pub quorum_margin: Option<i64>,
     /// All replicas.
     pub replicas: Vec<Replica>,
@@ -42,7 +43,7 @@ pub struct Replica {
     pub lag_entries: Option<u64>,
     /// For how long it has been behind, in milliseconds. Only the leader knows.
     pub lag_ms: Option<u64>,
-    /// How long ago it was heard, in milliseconds; none if not within a minute, or if it is the one that is asked.
+    /// The time since its last message, in milliseconds; none if over a minute, or for this gateway's own replica.
     pub heard_ms_ago: Option<u64>,
 }
 

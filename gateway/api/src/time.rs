@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use isthmus_model::time::UnixMillis;
 
-/// How far the clocks of machines may be apart: beyond, tokens and certificates are refused for a moment.
+/// The largest clock skew between machines. Beyond it, tokens and certificates are briefly refused.
 pub const CLOCKS_APART_MAX: Duration = Duration::from_secs(30);
 
 /// Units of spans, longest first: length in milliseconds, name, and the shortest span that is printed in the unit.

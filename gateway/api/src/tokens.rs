@@ -71,7 +71,7 @@ pub enum TokenState {
 pub struct Redemption {
     /// The node id that it got.
     pub node: NodeId,
-    /// From where it came, as the gateway that it asked saw it.
+    /// Its source address, as the contacted gateway saw it.
     pub from: Option<IpAddr>,
     /// The time of the join.
     pub at: UnixMillis,
@@ -88,9 +88,9 @@ pub struct Token {
     pub minted_by: ClusterName,
     /// The gateway there at which an operator asked for it.
     pub minted_at_gateway: Label,
-    /// When it was minted.
+    /// Its creation time.
     pub minted_at: UnixMillis,
-    /// When it stops working.
+    /// Its expiry.
     pub expires_at: UnixMillis,
     /// Its state.
     pub state: TokenState,
@@ -118,7 +118,7 @@ pub struct TokenCreated {
     pub id: TokenId,
     /// The whole token, secret included.
     pub token: String,
-    /// When it stops working.
+    /// Its expiry.
     pub expires_at: UnixMillis,
 }
 
@@ -129,6 +129,6 @@ pub struct TokenRevoked {
     pub id: TokenId,
     /// False when it had been revoked before.
     pub changed: bool,
-    /// Whether it is on record. What it vouched for is taken back in any case.
+    /// Whether it is on record. Identities that it vouched for are revoked in either case.
     pub known: bool,
 }

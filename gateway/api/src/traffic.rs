@@ -17,7 +17,7 @@ pub struct TrafficReport {
 /// Calls with one caller and one destination.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Calls {
-    /// The caller as `namespace/app`; null if nobody vouches for it.
+    /// The caller as `namespace/app`; null if it is not authenticated.
     pub source: Option<String>,
     /// Its cluster.
     pub source_cluster: Option<String>,
@@ -35,13 +35,13 @@ pub struct Calls {
     pub failed_per_second: f64,
     /// The median duration in milliseconds.
     pub p50_ms: Option<f64>,
-    /// The duration that 99 % did not exceed.
+    /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
     /// The calls of ten seconds in each bucket of `istio_request_duration_milliseconds`.
     pub durations: Vec<u32>,
     /// Calls in each step of the last 15 minutes, oldest first. Only with `?history=true`.
     pub history: Vec<u32>,
-    /// Failed ones.
+    /// Failed calls in each of those steps.
     pub failed_history: Vec<u32>,
 }
 

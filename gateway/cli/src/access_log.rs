@@ -18,7 +18,7 @@ The sidecars write the lines to their standard output. It ends by itself.";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Log more of a service's requests, until a time is over
+    /// Log more of a service's requests for a limited time
     #[command(after_help = EXAMPLES)]
     Enable(Args),
 }
@@ -31,10 +31,10 @@ pub(super) struct Args {
     /// Log every request
     #[arg(long, required_unless_present = "filter", conflicts_with = "filter")]
     all: bool,
-    /// Log requests for which this holds, as in a Telemetry object
+    /// Log requests that match this expression, as in a Telemetry object
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<LogFilter>,
-    /// For how long
+    /// The time for which to log more
     #[arg(long = "for", value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
     lasts: Duration,
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::table::Table;
-use super::{Asker, CliError, Output, print, notify};
+use super::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -60,7 +60,7 @@ pub(super) enum Command {
     /// Make a key that backups are sealed to, and print its public half, the recipient
     #[command(after_help = CREATE_KEY_EXAMPLES)]
     CreateKey {
-        /// Where to put the private half (mode 0600)
+        /// The file for the private key (mode 0600)
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },
@@ -73,7 +73,7 @@ pub(super) enum Command {
         #[arg(long)]
         recipient: Recipient,
     },
-    /// Check a backup and show what is in it
+    /// Verify a backup and show its contents
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
         /// The backup's file

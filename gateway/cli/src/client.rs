@@ -18,10 +18,10 @@ use tokio::net::{TcpStream, UnixStream};
 use super::kube::open_tunnel;
 use super::{CliError, notify};
 
-/// How long a connection may take: to the same machine, or through a Kubernetes API.
+/// The connect timeout, to the same machine or through a Kubernetes API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an answer may take. A write looks for a quorum for ten seconds, a cluster that leaves waits for five more to hear that it has;
-/// then the gateway says so.
+/// The response timeout. A write waits ten seconds for a quorum, and a leaving cluster five more for confirmation; then
+/// the gateway reports the failure itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay after which the user is notified of the wait.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -187,7 +187,7 @@ impl AdminClient {
         let stream = stream.map_err(|error| self.unreachable(error))?;
         let broke = |error: hyper::Error| self.unreachable(io::Error::other(error));
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
-        // Ends with the exchange; what goes wrong on the connection shows in the answer.
+        // The task ends with the exchange; connection errors surface in the response.
         tokio::spawn(connection);
         let response = sender.send_request(request).await.map_err(broke)?;
         let status = response.status();

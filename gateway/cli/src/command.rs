@@ -19,7 +19,7 @@ pub(crate) enum Command {
     /// Install, change or upgrade the gateways of a Kubernetes cluster
     #[command(visible_alias = "upgrade", after_help = kube::install::EXAMPLES)]
     Install(kube::install::Args),
-    /// Find what is wrong with an installation in Kubernetes, or with manifests
+    /// Find problems in a Kubernetes installation or in manifests
     #[command(after_help = kube::check::EXAMPLES)]
     Check(kube::check::Args),
     /// Add sidecars to the workloads of a manifest, where the webhook cannot do it

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use isthmus_config::{GatewayConfig, machine};
 
-use super::{CliError, Output, print, notify};
+use super::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

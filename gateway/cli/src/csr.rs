@@ -30,7 +30,7 @@ pub(super) enum Command {
     /// Sign requests from a file with a root's key in a directory; asks no gateway
     #[command(after_help = sign::EXAMPLES)]
     Sign(sign::Args),
-    /// Bring signed certificates to the federation
+    /// Import signed certificates into the federation
     #[command(after_help = import::EXAMPLES)]
     Import(import::Args),
 }

@@ -1,4 +1,4 @@
-//! `isthmus diagnose`: what a bug report needs, in one file.
+//! `isthmus diagnose`: collects the data for a bug report in one file.
 
 use std::fs::OpenOptions;
 use std::io::Write;

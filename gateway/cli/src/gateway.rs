@@ -91,8 +91,8 @@ impl PodArgs {
 
 const IN_A_POD: &str = "In a Kubernetes pod, set by the Helm chart";
 
-/// A token as it was given, which `Debug` does not show. It is read after the command line: an error of the command
-/// line's parser would repeat it, and it may be damaged in one character only.
+/// An unparsed token, which `Debug` does not show. It is parsed after the command line, because clap's error would echo
+/// it, and it may be wrong in one character only.
 #[derive(Clone)]
 pub(super) struct TokenArgument(String);
 

@@ -1,4 +1,4 @@
-//! `isthmus graph`: what depends on what.
+//! `isthmus graph`: the dependencies between services.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

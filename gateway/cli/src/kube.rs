@@ -50,7 +50,7 @@ fn failed(what: impl std::fmt::Display, error: &kube::Error) -> CliError {
     CliError::Failed(format!("{what}: {reason}"))
 }
 
-/// Refuses to change what Helm installed: the two would undo each other's changes.
+/// Refuses to change a Helm installation: the two tools would undo each other's changes.
 async fn check_owner(client: &Client, instead: impl Fn(&str) -> String) -> Result<(), CliError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     let releases = secrets.list_metadata(&ListParams::default().labels("owner=helm").limit(1)).await;

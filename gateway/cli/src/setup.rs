@@ -1,7 +1,7 @@
-//! `isthmus setup`: a gateway or a sidecar on this machine by one command, for systemd.
+//! `isthmus setup`: sets up a gateway or a sidecar on this machine, under systemd.
 //!
-//! Each command makes a [`Plan`], which `--dry-run` shows. Everything that is written begins with [`MARK`] or stands in a place of its own, so
-//! that `undo` can take it back.
+//! Each command makes a [`Plan`], which `--dry-run` shows. Every file that is written begins with [`MARK`] or has a
+//! location of its own, so that `undo` can remove it.
 
 mod gateway;
 mod plan;
@@ -44,7 +44,7 @@ const UNITS: &str = "/etc/systemd/system";
 const DROP_IN: &str = "setup.conf";
 /// Addresses of services, unless the operator names others: the same for all machines of a cluster.
 const VIP_RANGE: &str = "10.11.0.0/16";
-/// How long a first start may take: a join, or a sidecar's first certificate.
+/// The timeout for a first start: a join, or a sidecar's first certificate.
 const READY_WITHIN: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The lines of the log that are shown if it does not start.
@@ -129,7 +129,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     }
 }
 
-/// Does what the plan says, or shows it. Returns whether it was done.
+/// Executes the plan, or prints it. Returns whether it was executed.
 fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
     if is_shown {
         super::print(&plan.to_string())?;

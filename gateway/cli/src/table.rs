@@ -9,7 +9,7 @@ use rustix::termios::tcgetwinsize;
 const GAP: usize = 2;
 /// The narrowest that a column gets so that a table fits the terminal.
 const WIDTH_MIN: usize = 8;
-/// Where a cell can be broken: after one of these.
+/// The characters after which a cell may wrap.
 const BREAKS: [char; 4] = [' ', '/', ',', '.'];
 
 /// A table with a heading. Columns are as wide as their widest cell. On a terminal that is too narrow for that, cells take several lines; nothing
@@ -44,7 +44,7 @@ impl Table {
         let mut widths: Vec<usize> = (0..self.columns).map(|column| self.width(column)).collect();
         let gaps = GAP * self.columns.saturating_sub(1);
         while widths.iter().sum::<usize>() + gaps > limit {
-            // The widest column has the most to give.
+            // Shrink the widest column first.
             match widths.iter_mut().max().filter(|widest| **widest > WIDTH_MIN) {
                 Some(widest) => *widest -= 1,
                 None => break,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::table::printable;
-use super::{Asker, CliError, Output, client, print, notify};
+use super::{Asker, CliError, Output, client, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -38,7 +38,7 @@ pub(super) struct Args {
     /// Only this method
     #[arg(long, value_parser = quotable)]
     method: Option<String>,
-    /// Only paths that begin like this
+    /// Only paths with this prefix
     #[arg(long, value_name = "PREFIX", value_parser = quotable)]
     path: Option<String>,
     /// Only this status: 404 or 5xx
@@ -72,7 +72,7 @@ impl FromStr for Code {
     }
 }
 
-/// A text as it can stand in a filter.
+/// Checks that a text can be quoted in a filter.
 fn quotable(text: &str) -> Result<String, &'static str> {
     if text.contains(['"', '\\']) { Err("it can have no quotes and backslashes") } else { Ok(text.to_owned()) }
 }
@@ -127,7 +127,10 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         };
     };
     let shown = if shown == 0 { "none".to_owned() } else { shown.to_string() };
-    notify(format_args!("{} of {} sidecars answered; {seen} requests seen, {shown} shown", last.answered, last.sidecars));
+    notify(format_args!(
+        "{} of {} sidecars answered; {seen} requests seen, {shown} shown",
+        last.answered, last.sidecars
+    ));
     Ok(())
 }
 

@@ -19,9 +19,10 @@ pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
 pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
 /// The operator's Secret, for the cluster's first gateway.
 pub const JOIN_SECRET: &str = "isthmus-join";
-/// The token's place in a Secret.
+/// The token's key in a Secret.
 pub const TOKEN_KEY: &str = "token";
-/// Says by which key the federation was founded here. A gateway that lost its disk must not begin a second federation.
+/// The ConfigMap with the key that founded the federation here. A gateway that lost its disk must not found a second
+/// federation.
 pub const FOUNDER_MAP: &str = "isthmus-federation";
 /// The Lease of the gateway that writes.
 pub const LEASE: &str = "isthmus-leader";

@@ -90,7 +90,7 @@ pub struct GatewayConfig {
     /// The range of virtual addresses; without one, services have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_range: Option<IpNet>,
-    /// Ports of the own services whose bytes are not looked at when their Service does not say what they are.
+    /// Ports of local services that skip protocol detection when their Service names no protocol.
     pub opaque_ports: BTreeSet<u16>,
     /// The listeners for external clients.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,15 +118,15 @@ pub struct GatewayConfig {
     /// The Prometheus server with the dashboard's older data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prometheus: Option<Prometheus>,
-    /// When backups are written.
+    /// The backup schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSchedule>,
-    /// How long a workload's certificate is good for.
+    /// The lifetime of a workload's certificate.
     #[serde(with = "duration::text")]
     pub workload_certificate_ttl: Duration,
     /// The registry's timing.
     pub raft: Raft,
-    /// How long joining may take.
+    /// The timeouts for joining.
     pub join: Join,
     /// How long open requests may finish after a signal to stop.
     #[serde(with = "duration::text")]
@@ -201,10 +201,10 @@ impl Listen {
     }
 }
 
-/// Requests from outside: by HTTPRoutes to services of the federation.
+/// Ingress: external requests, routed by HTTPRoutes to services of the federation.
 ///
-/// Addresses and keys belong to the machine, so that its operator configures them here. Routes belong to applications and change with
-/// them, so that they are manifests.
+/// Addresses and keys belong to the machine, so its operator configures them here. Routes belong to applications and
+/// change with them, so they are manifests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Ingress {
     /// The name by which HTTPRoutes ask for it (`parentRefs.name`).
@@ -221,13 +221,13 @@ pub struct Ingress {
     pub stream_idle_timeout: Duration,
 }
 
-/// Load balancers that send the PROXY protocol, by the listener that they stand before. They are trusted in what they say,
-/// and nothing else is taken from their addresses.
+/// Load balancers that send the PROXY protocol, by listener. Their headers are trusted, and connections from their
+/// addresses must have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ProxyProtocol {
-    /// Before the east-west port.
+    /// Load balancers in front of the east-west port.
     pub east_west: Vec<IpNet>,
-    /// Before the listeners for clients from outside.
+    /// Load balancers in front of the ingress listeners.
     pub ingress: Vec<IpNet>,
 }
 
@@ -245,19 +245,19 @@ pub struct Dns {
 /// The registry's timing. The defaults fit a WAN whose round trips stay under 400 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Raft {
-    /// How often the leader makes itself heard, and how long it waits for an answer: longer than the longest round trip,
-    /// or nothing can be agreed.
+    /// The leader's heartbeat interval, and its timeout for an answer. It must exceed the longest round trip, or
+    /// nothing can be committed.
     #[serde(with = "duration::text")]
     pub heartbeat: Duration,
-    /// The shortest silence of the leader after which a follower stands for election.
+    /// The shortest election timeout.
     #[serde(with = "duration::text")]
     pub election_min: Duration,
-    /// The longest such silence; each follower draws its own between the two.
+    /// The longest election timeout; each follower draws its own between the two.
     #[serde(with = "duration::text")]
     pub election_max: Duration,
-    /// Gateways that vote at most: 1, 3, 5 or 7. The leader's configuration counts.
+    /// The most voters: 1, 3, 5 or 7. The leader's configuration applies.
     pub voters: usize,
-    /// How long a voter may be silent before another gateway takes its seat.
+    /// The time a voter may be silent before another gateway replaces it.
     #[serde(with = "duration::text")]
     pub voter_replace_after: Duration,
     /// Bytes a second at which this gateway sends snapshots of the registry, all together.
@@ -279,7 +279,7 @@ impl Default for Raft {
     }
 }
 
-/// How long joining may take.
+/// The timeouts for joining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Join {
     /// For one attempt at one contact.

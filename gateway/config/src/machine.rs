@@ -15,7 +15,7 @@ use super::{CatalogSource, GatewayConfig};
 /// The directory, beside the gateway's configuration, where `isthmus setup sidecar` writes configurations.
 pub const SIDECARS: &str = "sidecars";
 
-/// Tries what the gateway will need.
+/// Tries the resources that the gateway will need, and returns the failures.
 #[must_use]
 pub fn obstacles(config: &GatewayConfig) -> Vec<String> {
     let mut obstacles = Vec::new();

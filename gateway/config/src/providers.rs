@@ -1,4 +1,4 @@
-//! `extensionProviders`: services that decide about requests, written as in Istio's MeshConfig.
+//! `extensionProviders`: external authorization services, written as in Istio's MeshConfig.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use super::read::{boolean, within};
 
 /// Providers of one cluster.
 const PROVIDERS_MAX: usize = 64;
-/// The timeout if none is given. A request waits for it, so that it is shorter than Istio's, which is ten minutes.
+/// The default timeout. Requests wait for it, so it is shorter than Istio's ten minutes.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// The suffixes of a cluster's service names, longest first.
 const SUFFIXES: [&str; 3] = [".svc.cluster.local", ".svc.clusterset.local", ".svc"];
 
-/// Services that can decide about requests, by the name that policies have for them.
+/// External authorization services, by the name that policies use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtensionProviders(pub BTreeMap<String, Arc<ExternalAuthorizer>>);
 

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{Pod, Users};
 
-/// Resolvers to forward to; more than a handful only delays the answer that nobody has.
+/// The most upstream resolvers; more than a handful only delay a failing lookup.
 const UPSTREAMS_MAX: usize = 8;
 /// Networks in one list: each connection or query is compared with them one by one.
 const NETWORKS_MAX: usize = 64;
@@ -40,7 +40,7 @@ const STREAM_IDLE_MIN: Duration = Duration::from_secs(1);
 /// The longest idle timeout: a stream that is idle for longer has been abandoned.
 const STREAM_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Reads the text of a file in the directory `base`, and of the `pod` what the file leaves open.
+/// Reads the text of a file in the directory `base`. `pod` supplies values that the file omits.
 pub(super) fn read(text: &str, base: &Path, pod: Option<&Pod>) -> Result<GatewayConfig, Vec<Problem>> {
     let of_pod = |pod: &Pod| [("gateway", pod.name.to_string()), ("address", pod.ip.to_string())];
     let add = |root: &mut Value| add_missing(root, pod.into_iter().flat_map(of_pod));
@@ -356,7 +356,7 @@ fn vip_range(top: &mut Section<'_>, own: &[IpAddr]) -> Option<IpNet> {
     found.map(|found| found.value)
 }
 
-/// Requests from outside come to addresses of their own: what else the gateway listens on is not for everyone.
+/// Reads `ingress`. It needs addresses of its own, because the gateway's other listeners are not public.
 fn ingress(section: &mut Section<'_>, base: &Path, listen: Option<&Listen>) -> Option<Ingress> {
     let taken: Vec<(&'static str, SocketAddr)> = listen.into_iter().flat_map(Listen::all).collect();
     let free = |port: u16| {

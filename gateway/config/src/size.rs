@@ -1,7 +1,7 @@
-//! Amounts of bytes as people write them: `512KiB`, `8MiB`, `1GiB`.
+//! Sizes as people write them: `512KiB`, `8MiB`, `1GiB`.
 //!
-//! A plain number is refused, because nobody can tell its unit by looking; so are units of a thousand, which are taken for
-//! the others too often.
+//! A plain number is refused, because its unit is not evident. Decimal units are refused too, because they are often
+//! mistaken for binary ones.
 
 use std::num::NonZeroU64;
 

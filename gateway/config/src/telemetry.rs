@@ -14,7 +14,7 @@ use super::read::boolean;
 /// The access logs of the gateway and of its cluster's sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AccessLog {
-    /// Which requests.
+    /// The filter for requests.
     pub requests: LogFilter,
     /// The format of the lines.
     pub format: LogFormat,
@@ -117,7 +117,7 @@ impl GatewayConfig {
     }
 }
 
-/// As the file has them.
+/// Formats the section as in the file.
 impl fmt::Display for AccessLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { requests, format, query, tap_headers } = self;
@@ -127,7 +127,7 @@ impl fmt::Display for AccessLog {
     }
 }
 
-/// The same.
+/// Formats the section as in the file.
 impl fmt::Display for Tracing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let protocol = if self.protocol == Protocol::Grpc { "grpc" } else { "http" };

@@ -10,15 +10,15 @@ use isthmus_proxy::config::tree::Located;
 use super::read::within;
 use super::{Join, Raft, duration, size};
 
-/// Heartbeats faster than this are work without use even on loopback.
+/// The shortest heartbeat interval; a shorter one is useless even on loopback.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
-/// The registry stands still for an election: a minute of it is the most that can be meant.
+/// The longest election timeout: the registry accepts no writes during an election.
 const ELECTION_MAX: Duration = Duration::from_secs(60);
 /// An election must survive a lost heartbeat or two.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 /// A voter that merely restarts keeps its seat: each change of voters seals the root's key anew.
 const VOTER_REPLACE_MIN: Duration = Duration::from_secs(5);
-/// Longer, and an operator is there sooner.
+/// The longest delay before a voter is replaced; beyond it, an operator would act first.
 const VOTER_REPLACE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The slowest that snapshots may go: ten megabytes take three minutes, and longer would let the log run away.
 const SNAPSHOT_RATE_MIN: NonZeroU64 = NonZeroU64::new(64 << 10).expect("not zero");

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{InPod, LastFailure};
 
-/// How often to look whether the change is still there.
+/// The interval for checking that the change is still in place.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the cluster's own names may fail after a change.
 const OWN_NAMES_FAIL_MAX: Duration = Duration::from_secs(15);
@@ -19,7 +19,7 @@ const EFFECTIVE_WITHIN: Duration = Duration::from_secs(300);
 /// Pause after a change that did not work.
 const FAILED_PAUSE: Duration = Duration::from_secs(3600);
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an operator waits for one lookup: resolvers ask twice, for 5 seconds each.
+/// The timeout for an operator's lookup: resolvers ask twice, for 5 seconds each.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(10);
 
 /// A name that every cluster has, whatever its domain is, and one that only the gateways answer.

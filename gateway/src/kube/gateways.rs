@@ -24,13 +24,13 @@ use super::{InPod, LeaderInputs, Troubles};
 const GROUP: &str = "gateway.networking.k8s.io";
 /// The Service for clients from outside. It exists while there is a Gateway.
 const SERVICE: &str = "isthmus-ingress";
-/// The chart's Service with which it goes.
+/// The chart's Service that owns it.
 const OWNER: &str = "isthmus";
 /// A gateway has listeners that are not served.
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
 /// How often to look at the Service, its address and the class.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// The same while it has none.
+/// The polling interval while the Service has no address.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl InPod {
@@ -154,7 +154,7 @@ async fn report_each(
         let Some(known) = objects.get(name) else { continue };
         let next = status(gateway, known, addresses, &unusable);
         if next != known.data["status"] {
-            // One that cannot be written holds up no other.
+            // A failed write does not block the others.
             result = writer.write(name, known, next).await.and(result);
         }
     }

@@ -37,7 +37,7 @@ pub type UnusableSecrets = BTreeMap<NamespacedName, String>;
 /// A chain of certificates and its key, PEM.
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// Why there is no certificate.
+/// The reason there is no certificate.
 enum Lacking {
     /// The API server did not say whether there is one.
     Answer(String),
@@ -45,7 +45,7 @@ enum Lacking {
 }
 
 impl InPod {
-    /// Takes requests from outside until `shutdown`. Returns what is wrong with certificates, now and later.
+    /// Serves external requests until `shutdown`. Returns a watch of the problems with certificates.
     ///
     /// # Errors
     /// When a port is taken.
@@ -78,7 +78,7 @@ impl InPod {
         mut catalog: watch::Receiver<Arc<LocalCatalog>>,
         publish: watch::Sender<Arc<UnusableSecrets>>,
     ) {
-        // While the API server does not answer, what it said last is shown.
+        // While the API server does not answer, the last known certificates are served.
         let mut known: BTreeMap<NamespacedName, Pair> = BTreeMap::new();
         loop {
             let current = catalog.borrow_and_update().clone();

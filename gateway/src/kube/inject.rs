@@ -28,7 +28,7 @@ const TOKEN_DIRECTORY: &str = "/var/run/secrets/isthmus";
 /// its arguments.
 const STATE_VOLUME: &str = "isthmus-state";
 const STATE_DIRECTORY: &str = "/var/run/isthmus";
-/// How long a token works. The kubelet renews it when four fifths are over.
+/// The token's lifetime. The kubelet renews it after four fifths.
 const TOKEN_SECONDS: u32 = 12 * 3600;
 /// The gateways' control port.
 const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
@@ -180,7 +180,7 @@ impl Sidecars {
         let token_file = format!("{TOKEN_DIRECTORY}/token");
         let loopback = if self.ipv6 { IpAddr::from(Ipv6Addr::LOCALHOST) } else { Ipv4Addr::LOCALHOST.into() };
         let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
-        // The kubelet fills in what is known to the pod only.
+        // The kubelet fills in the values that only the pod knows.
         let config = json!({
             "service_account": { "token_file": token_file, "root": self.root, "gateway": CONTROL },
             "federation": self.domain.federation,

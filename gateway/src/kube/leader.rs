@@ -21,7 +21,7 @@ use crate::fetch::problems::FetchProblems;
 
 /// How long a silent holder keeps it, and how long before that it is renewed, in seconds.
 const LEASE_SECONDS: (u64, u64) = (15, 10);
-/// Changes are gathered for so long.
+/// The time for which changes are batched.
 pub(super) const GATHER: Duration = Duration::from_millis(50);
 /// Pause after a first failure, and after many.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

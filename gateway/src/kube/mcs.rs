@@ -182,7 +182,7 @@ impl InPod {
         Ok(found)
     }
 
-    /// Writes what differs. An object that the cluster refuses holds up no other one.
+    /// Writes the objects that differ. An object that the cluster refuses does not block the others.
     async fn write_changes(
         &self,
         wanted: BTreeMap<Place, Wanted>,
@@ -192,7 +192,7 @@ impl InPod {
         let (mut gone, mut changed) = written.differences(wanted, Instant::now());
         gone.retain(|_| may_delete);
         let imports = written.imports.clone();
-        // A gateway that stops has to leave these soon.
+        // The gateways' slices go first: a stopping gateway must leave them soon.
         changed.sort_by_key(|(place, _)| (place.kind, place.namespace.as_str()) != (Kind::EndpointSlice, NAMESPACE));
         let mut failure = None;
         let deletions = gone.into_iter().map(async |place| {

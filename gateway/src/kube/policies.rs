@@ -73,7 +73,7 @@ impl InPod {
                     _ => conditions(known, remark).map(|all| json!({ "conditions": all })),
                 };
                 let Some(status) = status else { continue };
-                // One that cannot be written holds up no other.
+                // A failed write does not block the others.
                 result = watch.writer.write(name, known, status).await.and(result);
             }
             // Certificates, programs and keys become usable without a change of the catalog.
@@ -112,7 +112,7 @@ fn ancestors(
         |target: &&Value| target["kind"] != "Gateway" || target["name"].as_str().is_some_and(&is_our_gateway);
     let targets: Vec<&Value> = targets.filter(is_ours_too).take(ANCESTORS_MAX).collect();
     let is_current = |entry: &&Value| !is_ours(entry) || targets.contains(&&entry["ancestorRef"]);
-    // Each stays at its place: two controllers that sort would undo each other's changes for ever.
+    // Each entry keeps its position: two controllers that sort would undo each other's changes for ever.
     let mut next: Vec<Value> = present.iter().filter(is_current).cloned().collect();
     for target in targets {
         let before = next.iter_mut().find(|entry| is_ours(&&**entry) && entry["ancestorRef"] == *target);

@@ -43,7 +43,7 @@ impl InPod {
         for property in properties(&resource.api_version, cluster, federation) {
             let name = property["metadata"]["name"].as_str().unwrap_or_default();
             let written = api.patch(name, &PatchParams::apply(MANAGER), &Patch::Apply(&property)).await;
-            // One that cannot be written holds up no other.
+            // A failed write does not block the others.
             result = written.map(drop).and(result);
         }
         result

@@ -33,7 +33,7 @@ impl InPod {
                 let Some(parents) = parents(&route, known, &registry, &source, inputs.ingress.as_deref()) else {
                     continue;
                 };
-                // One that cannot be written holds up no other.
+                // A failed write does not block the others.
                 result = routes.writer.write(name, known, json!({ "parents": parents })).await.and(result);
             }
             routes.done(result, None);
@@ -97,7 +97,7 @@ fn parents(
         let conditions = written(&own, known.generation, before, &now());
         Some(json!({ "parentRef": reference, "controllerName": CONTROLLER, "conditions": conditions }))
     };
-    // Each stays at its place: controllers that sort differently would undo each other's changes for ever.
+    // Each entry keeps its position: controllers that sort differently would undo each other's changes for ever.
     let kept = present.iter().filter_map(|known| {
         if known["controllerName"] != CONTROLLER {
             return Some(known.clone());
@@ -139,8 +139,9 @@ fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Op
         route.rules.iter().flat_map(Rule::backends).find(|backend| !exists(&backend.service))
     });
     let missing = missing.map(|backend| {
-        // Its manifest and the ReferenceGrants say what stood in its place.
-        let find_warning = |part: &str| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.contains(part));
+        // The warnings about its manifest and the ReferenceGrants say why the backend is invalid.
+        let find_warning =
+            |part: &str| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.contains(part));
         let invalid = || {
             let (reason, warning) = find_warning(WITHOUT_GRANT)
                 .map(|warning| ("RefNotPermitted", warning))

@@ -115,7 +115,7 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
         }
     }
 
-    /// Notes how the writing went. `again`: when it is due in any case.
+    /// Records the result of a write. `again` is the time at which the status is due in any case.
     pub(super) fn done(&mut self, result: Result<(), Error>, again: Option<Instant>) {
         self.due = match result {
             Ok(()) => {

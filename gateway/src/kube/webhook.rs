@@ -51,12 +51,12 @@ const FORMER: &str = "former-certificate";
 const KEY: &str = "key";
 
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
-/// A certificate so old is replaced.
+/// The age at which the certificate is renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(60 * 24 * 3600);
 /// How often to look for what is not there yet, and for another certificate.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_INTERVAL: Duration = Duration::from_secs(60);
-/// Connections at the same time. Above that, the client with the most loses one: others than the API server have no business here.
+/// The most concurrent connections. Above that, the client with the most loses one: only the API server should connect.
 const CONNECTIONS_MAX: usize = 64;
 /// How often to look for new networks of Services, which administrators seldom add.
 const SERVICE_CIDRS_INTERVAL: Duration = Duration::from_secs(600);

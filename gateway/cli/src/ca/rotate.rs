@@ -131,7 +131,7 @@ fn read<T: DeserializeOwned>(answer: Value) -> Result<T, CliError> {
     serde_json::from_value(answer).map_err(|error| unreadable(&error))
 }
 
-/// Waiting for a registry that takes no writes: an election, or a lost quorum.
+/// The wait for a registry that accepts no writes, during an election or without a quorum.
 struct Patience {
     until: Instant,
 }
@@ -156,14 +156,14 @@ impl Patience {
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Done,
-    /// Nobody is missing, or only those that may be fenced.
+    /// All clusters are done, except those that may be fenced.
     Advance,
     Wait,
-    /// These are missing, and were waited for long enough.
+    /// These clusters did not finish in time.
     Blocked(Vec<ClusterName>),
     /// The root is offline, and has not signed for these in the time that was given.
     Unsigned(Vec<ClusterName>),
-    /// The new root is not among the roots: someone gave the rotation up.
+    /// The new root is not among the roots: the rotation was aborted.
     GivenUp,
 }
 
@@ -338,7 +338,7 @@ mod tests {
         }
         assert_eq!(next(&standing((false, "up")), &[], DOWN_PATIENCE), Next::Wait);
         assert_eq!(next(&standing((false, "down")), &[], DOWN_PATIENCE), Next::Blocked(west.clone()));
-        // Not fenced for want of the operator's own signature.
+        // A cluster that waits for the operator's signature is not fenced.
         let mut ca = standing((false, "up"));
         ca.rotation.as_mut().expect("under way").clusters[1].unsigned = true;
         assert_eq!(next(&ca, &west, DOWN_PATIENCE), Next::Wait);

@@ -1,4 +1,4 @@
-//! `isthmus ca show`: the roots of trust, and how far a change of root is.
+//! `isthmus ca show`: the roots of trust and the progress of a rotation.
 
 use std::fmt::Write as _;
 

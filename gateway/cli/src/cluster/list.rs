@@ -36,7 +36,7 @@ pub(crate) fn table(clusters: &Clusters) -> String {
     text
 }
 
-/// Its name, and what sets it apart.
+/// Formats a cluster's name, with any special status.
 fn name(cluster: &Cluster) -> String {
     let mut name = cluster.name.to_string();
     if cluster.administrator {

@@ -7,7 +7,7 @@ use isthmus_api::{CaIssued, CaRequests, time};
 
 use super::{failed, read};
 use crate::table::Table;
-use crate::{Asker, CliError, Output, client, print, notify};
+use crate::{Asker, CliError, Output, client, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Each certificate is verified against the federation's root and the request that waits for it,

@@ -13,7 +13,7 @@ use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::time::UnixMillis;
 
 use super::{failed, gateways, read, write};
-use crate::{CliError, Output, print, notify};
+use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Shows whose keys it is about to certify, and asks. Compare them with `isthmus csr list` at a

@@ -63,7 +63,7 @@ impl Applier {
             let object = read(definition.clone())?;
             let known = self.api(&reference(&object)).await?.get_metadata_opt(&object.name_any()).await;
             let known = known.map_err(|error| failed("cannot look for resource definitions", &error))?;
-            // Other software may have brought it. Without a label, nobody knows how old it is.
+            // Other software may have installed the definition. Without the label, its release is unknown.
             let release = |labels: &BTreeMap<String, String>| labels.get(RELEASE_LABEL).and_then(|text| release(text));
             if known
                 .is_none_or(|known| release(known.labels()).is_some_and(|known| Some(known) < release(object.labels())))
@@ -136,7 +136,7 @@ impl Applier {
         match before {
             None => notify(format_args!("created {what}")),
             Some(before) if before != after => {
-                // Terminals and logs of pipelines are read by others.
+                // A Secret's changes are not shown, because others read terminals and CI logs.
                 let changes = if reference.kind == "Secret" { Vec::new() } else { changes::describe(&before, &after) };
                 let changes: String = changes.iter().map(|line| format!("\n  {}", printable(line))).collect();
                 notify(format_args!("changed {what}{changes}"));
@@ -217,7 +217,8 @@ fn release(text: &str) -> Option<Vec<u32>> {
     text.strip_prefix('v')?.split('.').map(|part| part.parse().ok()).collect()
 }
 
-/// The object without its status and what the API server counts: an empty list that it drops makes a new version each time.
+/// Returns the object without its status and server-maintained metadata: an empty list that the API server drops makes
+/// a new version each time.
 fn content(mut object: DynamicObject) -> Value {
     let metadata = &mut object.metadata;
     (metadata.resource_version, metadata.managed_fields, metadata.generation) = (None, None, None);

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::{causes, client, current_context, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{CliError, Output, print, notify};
+use crate::{CliError, Output, notify, print};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints what is wrong, and a command that helps where there is one. Exits with 1 if something is broken.
@@ -43,7 +43,7 @@ Examples:
 
 /// The Multi-Cluster Services API.
 const MCS_GROUP: &str = "multicluster.x-k8s.io";
-/// Clusters below which the loss of one ends the registry's quorum.
+/// With fewer clusters than this, losing one loses the registry's quorum.
 const VOTERS_WANTED: usize = 3;
 
 #[derive(Debug, clap::Args)]
@@ -64,7 +64,7 @@ pub(crate) struct Args {
 pub(super) struct Finding {
     severity: Severity,
     what: String,
-    /// The command that corrects it, or what to do.
+    /// The command or action that fixes it.
     remedy: String,
 }
 

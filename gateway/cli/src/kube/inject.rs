@@ -7,7 +7,7 @@ use isthmus_api::WithSidecar;
 use serde_json::{Value, json};
 
 use crate::client::{AdminClient, unreadable};
-use crate::{CliError, print, notify};
+use crate::{CliError, notify, print};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints the objects of the manifest as JSON. A gateway of the cluster says what its sidecars need.

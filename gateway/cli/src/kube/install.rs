@@ -22,7 +22,7 @@ use super::settings::Settings;
 use super::{chart, check, check_owner, client, current_context, failed, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::root_source::RootArgs;
-use crate::{Asker, CliError, ca, cluster, print, notify};
+use crate::{Asker, CliError, ca, cluster, notify, print};
 
 pub(crate) const EXAMPLES: &str = "\
 Run it again to change settings, or with a newer `isthmus` to upgrade. What was set before stays until it is set again; null removes a setting.
@@ -68,7 +68,7 @@ pub(crate) struct Args {
     /// The image of the gateways
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// A file with values of the Helm chart; the last one counts
+    /// A file with values of the Helm chart; later files take precedence
     #[arg(long, short_alias = 'f', value_name = "FILE")]
     values: Vec<PathBuf>,
     /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
@@ -98,7 +98,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let mut settings = if args.dry_run { given } else { applier.settings().await?.with(given) };
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
-    // Istio may come later: that it is not there is looked up each time.
+    // Istio may be installed later, so its absence is checked each time and not stored.
     let to_keep = settings.to_json();
     match settings.get(ISTIO_LABEL).and_then(Value::as_bool) {
         None if !has_istio(&client).await? => {
@@ -154,7 +154,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
 }
 
 impl Args {
-    /// Finds out before anything is changed whether the files of a root can be used.
+    /// Validates a root's files before anything is changed.
     fn check_root(&self, federation: &FederationDomain) -> Result<(), CliError> {
         if self.root.is_given() && !self.found {
             let why = "--root and --root-cert need --found; `isthmus --context NAME ca rotate` changes the root later";
@@ -164,7 +164,7 @@ impl Args {
     }
 }
 
-/// Finds out what was not set: the federation, whose domain is returned, and where the cluster is.
+/// Fills in unset values: the federation, whose domain is returned, and the cluster's locality.
 async fn complete(
     settings: &mut Settings,
     via: Option<&AdminClient>,
@@ -190,7 +190,7 @@ async fn complete(
     federation.map_err(|error| CliError::Usage(format!("config.federation: {error}")))
 }
 
-/// Applies a release and waits for the gateways. If they do not become ready, the last release that did comes back.
+/// Applies a release and waits for the gateways. If they do not become ready, rolls back to the last release that did.
 async fn put_into_effect(
     applier: &mut Applier,
     client: &Client,

@@ -89,7 +89,7 @@ async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     }
     let last = LogParams { tail_lines: Some(1), previous: waiting.is_some(), ..LogParams::default() };
     let line = pods.logs(&pod.name_any(), &last).await.unwrap_or_default();
-    // After the time stamp, which would make each line another one.
+    // Drop the timestamp, which would make every line differ.
     let line = line.trim().split_once(' ').map_or("", |(_, line)| line.trim());
     if line.is_empty() { "starting".to_owned() } else { line.to_owned() }
 }

@@ -10,10 +10,10 @@ use serde_json::{Map, Value};
 use super::chart;
 use crate::CliError;
 
-/// Where the volume for backups is mounted.
+/// The mount path of the backup volume.
 const BACKUPS: &str = "/backups";
 
-/// All values that there are. `values.schema.json` says the same to Helm.
+/// All values of the chart. `values.schema.json` describes the same for Helm.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Values {
@@ -197,7 +197,7 @@ fn merge(values: &mut Value, over: Value) {
     }
 }
 
-/// Takes out what was set to `null`: the default counts again.
+/// Removes the values that are `null`, so that their defaults apply.
 fn prune(values: &mut Value) {
     if let Value::Object(fields) = values {
         fields.retain(|_, value| !value.is_null());
@@ -262,7 +262,7 @@ mod tests {
         let values = settings(&[]).checked().expect("valid");
         let names = |value: &Value| value.as_object().expect("fields").keys().cloned().collect::<Vec<_>>();
         let mut known = names(&schema["properties"]);
-        // Of charts around this one.
+        // Helm passes `global` down from parent charts.
         known.retain(|name| name != "global");
         assert_eq!(known, names(&values));
         for name in ["eastWest", "storage", "inject", "monitoring"] {

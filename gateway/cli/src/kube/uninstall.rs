@@ -30,9 +30,9 @@ Examples:
   # Also the namespace, and the resource definitions that it created and nobody uses
   isthmus uninstall --context us-west --purge";
 
-/// For how long the gateways' Lease is taken. Helm deletes them as soon as this is done.
+/// The time for which the gateways' Lease is held. Helm deletes them as soon as this command ends.
 const LEASE_SECONDS: u32 = 60;
-/// The gateway that wrote renews its Lease within this time, and hears that it has lost it.
+/// The leading gateway renews its Lease within this time, and so learns that it has lost it.
 const LEASE_NOTICED_AFTER: Duration = Duration::from_secs(8);
 /// How long the gateways' pods may take to end.
 const END_WITHIN: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         // Gateways do not return to a membership that has ended. The volumes go when the pods have.
         delete_membership(&client).await?;
     }
-    // Without gateways, it would keep pods from being created.
+    // Without gateways, the webhook would block the creation of pods.
     delete_webhook(&client).await?;
     // Running gateways would write the other objects again.
     end_gateways(&client).await?;

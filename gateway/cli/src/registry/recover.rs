@@ -8,7 +8,7 @@ use isthmus_federation::member::{self, GatewayName, Remains, Restored};
 use isthmus_model::registry::Registry;
 use serde_json::json;
 
-use crate::{CliError, Output, print, notify};
+use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 For when most of the gateways that vote are lost for good. This one goes on alone with the registry that

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::namespace::Namespace;
-use crate::{Asker, CliError, Output, print, notify};
+use crate::{Asker, CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

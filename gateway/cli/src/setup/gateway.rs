@@ -64,7 +64,7 @@ struct Gateway {
 impl Gateway {
     fn config(&self) -> String {
         let Self { federation, cluster, locality, address, vip_range, founds, dns, upstreams, .. } = self;
-        // Two gateways of a cluster must not have the same one.
+        // The name must be unique among the cluster's gateways.
         let name = format!("gw-{address}").replace(['.', ':'], "-");
         let found = if *founds { "found: true\n" } else { "" };
         let upstreams = upstreams.iter().map(|server| format!("\"{server}\"")).collect::<Vec<_>>().join(", ");
@@ -111,7 +111,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     let mut plan = Plan::default();
     GATEWAY.prepare(&mut plan)?;
     plan.create_directory(directory.join("manifests"));
-    // After a setup that did not end well, the operator may have corrected it.
+    // After a failed setup, the operator may have corrected the file.
     if !config.exists() || args.common.dry_run {
         plan.write(&config, gateway.config());
     }

@@ -10,7 +10,7 @@ use std::process::Command;
 use super::notify;
 
 const MODE: u32 = 0o644;
-/// Of files with a token, which only root and the gateway's or sidecar's user read.
+/// The mode of files with a token, which only root and the gateway's or sidecar's user read.
 const SECRET_MODE: u32 = 0o640;
 
 #[derive(Debug, Default)]
@@ -131,7 +131,7 @@ fn write(path: &Path, text: &str, reader: Option<&str>) -> io::Result<()> {
 /// opened it earlier could read later writes.
 fn write_secret(path: &Path, text: &str, group: u32) -> io::Result<()> {
     let draft = path.with_extension("draft");
-    // One that was left by an attempt that broke off.
+    // Remove a draft that an interrupted attempt left.
     let _ = fs::remove_file(&draft);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
     fchown(&file, None, Some(group))?;

@@ -28,7 +28,7 @@ Examples:
   isthmus setup sidecar shop/reviews --port 9080 --token @reviews.token";
 
 const UNIT: &str = "isthmus-sidecar@.service";
-/// How long a token works that is made here: for the first start.
+/// The lifetime of a token that is created here, for the first start.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
 /// How long a gateway may take to answer a question.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(crate) struct Args {
     /// The application's ports
     #[arg(long, value_name = "PORT", value_delimiter = ',', required = true)]
     port: Vec<u16>,
-    /// A token for the workload, or @FILE with one. A gateway on this machine can do without
+    /// A token for the workload, or @FILE with one; not needed with a gateway on this machine
     #[arg(long, value_name = "TOKEN")]
     token: Option<TokenArgument>,
     #[command(flatten)]

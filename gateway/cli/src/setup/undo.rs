@@ -40,7 +40,7 @@ pub(super) fn run(args: &Args) -> Result<(), CliError> {
 
 fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
     let mut plan = Plan::default();
-    // First, because nobody answers after the next steps.
+    // Restore DNS first, because no gateway answers after the next steps.
     resolver::unwire(&mut plan);
     let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
     let names = marked(&sidecars).filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned()));
@@ -69,7 +69,8 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
     plan
 }
 
-/// Ends a unit, which may be gone with its package, and removes what was added to it. What the operator has added stays.
+/// Stops a unit, which may be gone with its package, and removes the additions of `setup`. The operator's additions
+/// stay.
 fn stop(plan: &mut Plan, units: &Path, unit: &str) {
     plan.try_to_run(["systemctl", "disable", "--now", unit]);
     let directory = units.join(format!("{unit}.d"));

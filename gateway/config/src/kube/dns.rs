@@ -39,7 +39,7 @@ pub struct ClusterDns {
 pub struct Configured {
     /// Whether an entry was changed.
     pub is_new: bool,
-    /// Why parts of the configuration do not have it.
+    /// The reasons why parts of the configuration lack the zone.
     pub failures: Vec<String>,
 }
 
@@ -197,7 +197,8 @@ impl ClusterDns {
         self.maps().get_opt(name).await.map_err(cause)
     }
 
-    /// Sets or removes one entry of a ConfigMap that was just read. False if it was so. Fails if somebody else has changed the map since.
+    /// Sets or removes one entry of a ConfigMap that was just read. Returns false if nothing changed. Fails if the map
+    /// was changed since.
     async fn set(&self, name: &str, map: Option<ConfigMap>, key: &str, value: Option<String>) -> Result<bool, String> {
         if entry(map.as_ref(), key) == value.as_ref() {
             return Ok(false);

@@ -35,7 +35,7 @@ impl InPod {
         }
     }
 
-    /// Writes each status that differs. One that the cluster refuses holds up no other one.
+    /// Writes each status that differs. A refused write does not block the others.
     async fn report(
         &self,
         inputs: &LeaderInputs,

@@ -3,8 +3,8 @@
 //! | object | namespace | purpose |
 //! | --- | --- | --- |
 //! | Service `i-…`, without selector | the gateways' | its ClusterIP is the service's clusterset address |
-//! | EndpointSlice `i-…` | the gateways' | the cluster sends what comes there to the gateways, at a port that tells the service |
-//! | ServiceImport | the service's | tells people and other software of it (KEP-1645) |
+//! | EndpointSlice `i-…` | the gateways' | the cluster sends what comes there to the gateways, at a port that identifies the service |
+//! | ServiceImport | the service's | announces it to people and other software (KEP-1645) |
 //! | EndpointSlices `isthmus-…` | the service's | the same, one for each cluster that exports it |
 //!
 //! A headless service has only the latter two, and its slices have the addresses of its instances.
@@ -30,7 +30,7 @@ use super::objects::{Family, gateway_slice, import_status, mcs_slice, service, s
 /// The gateways' ports for services: below those that Linux gives to connections.
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;
 
-/// An object's place.
+/// An object's kind, namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) kind: Kind,
@@ -45,7 +45,7 @@ pub(super) enum Kind {
     ServiceImport,
 }
 
-/// An object as it should be.
+/// An object's desired state.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Wanted {
     pub(super) object: Value,
@@ -76,7 +76,8 @@ impl Assigned {
         self.last = self.last.max(taken.last().copied().unwrap_or(0));
     }
 
-    /// The port for a service's port. Each gets the next one, so that a port is not soon another service's. `None` if all are taken.
+    /// Returns the gateways' port for a service port. Ports are assigned in turn, so that none is reused soon. `None`
+    /// if all are taken.
     fn port(&mut self, service: &ServiceName, port: u16) -> Option<u16> {
         let key = (service.clone(), port);
         if let Some(assigned) = self.ports.get(&key) {

@@ -19,9 +19,9 @@ use crate::kube::running;
 /// The label with a namespace's Pod Security level.
 const SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
 const PODS_PER_PAGE: u32 = 500;
-/// Plaintext clients of a workload that are named.
+/// The most plaintext clients that are named for a workload.
 const CLIENTS_NAMED_MAX: usize = 5;
-/// The label that Istio's users have on their namespaces, and the webhook that minds it.
+/// Istio's namespace label, and the webhook that honours it.
 const ISTIO_LABEL: &str = "istio-injection";
 const ISTIO_WEBHOOK: &str = "istio.inject.isthmus.dev";
 
@@ -82,7 +82,7 @@ impl Installation {
         let gateways: Api<Pod> = Api::namespaced(self.client.clone(), NAMESPACE);
         let gateways = gateways.list_metadata(&running().labels(GATEWAY_PODS)).await?;
         let mut clients: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-        // Each knows of the sidecars that are attached to it. One that does not answer is a finding already.
+        // Each gateway knows the sidecars attached to it. One that does not answer is a finding already.
         for gateway in gateways.items {
             let gateway = AdminClient::new(AdminAddress::Context(self.context.clone(), Some(gateway.name_any())));
             let calls = gateway.get("/v1/plaintext").await.ok().and_then(|calls| serde_json::from_value(calls).ok());

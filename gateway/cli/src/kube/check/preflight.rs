@@ -23,7 +23,7 @@ const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
 const OPENSHIFT_GROUP: &str = "security.openshift.io";
 /// Marks the StorageClass of volumes that name none.
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
-/// Objects that only some may create: API group and resource.
+/// Resources that need special permission to create: API group and resource.
 const CREATED: [(&str, &str); 5] = [
     ("", "namespaces"),
     ("apiextensions.k8s.io", "customresourcedefinitions"),
@@ -32,7 +32,7 @@ const CREATED: [(&str, &str); 5] = [
     ("apps", "statefulsets"),
 ];
 
-/// Looks at a cluster.
+/// Runs the preflight checks on a cluster.
 ///
 /// # Errors
 /// When the API server does not answer.

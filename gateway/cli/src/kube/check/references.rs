@@ -11,7 +11,7 @@ use super::{Finding, warning};
 use crate::CliError;
 use crate::kube::failed;
 
-/// The references to what the cluster does not have.
+/// Returns a finding for each reference to an object that the cluster lacks.
 ///
 /// # Errors
 /// When the API server does not answer.
@@ -37,7 +37,7 @@ pub(super) async fn missing(client: &Client, references: &[Reference]) -> Result
     Ok(findings)
 }
 
-/// The object. An error says why nobody knows whether there is one.
+/// Looks up the object. The inner error says why its existence is unknown.
 async fn look_up(client: &Client, target: &Target) -> Result<Result<Option<DynamicObject>, String>, CliError> {
     let found = match get(client, target).await {
         // Routes may lead to services that only other clusters have.
