@@ -16,7 +16,7 @@ fn shown(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-fn told(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -78,17 +78,17 @@ fn is_private_and_sealed(key: &Path, file: &Path) {
 }
 
 /// Checks that a backup is refused if it was altered or is sealed to another key.
-async fn refuses_what_is_not_as_it_was_written(cluster: &Cluster, file: &Path, key: &Path) {
+async fn refuses_altered_backups_and_wrong_keys(cluster: &Cluster, file: &Path, key: &Path) {
     let (other, _) = keygen(cluster, "other.key").await;
     let refused = restore(cluster, file, &other).await;
-    assert!(told(&refused).contains("sealed to another key"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("sealed to another key"), "{}", stderr_of(&refused));
     let (sealed, spoilt) = (fs::read(file).expect("read"), cluster.path("spoilt.backup"));
     let middle = sealed.len() / 2;
     let flipped = [&sealed[..middle], &[sealed[middle] ^ 1], &sealed[middle + 1..]].concat();
     for content in [&flipped, &sealed[..sealed.len() - 1], &sealed[..middle]] {
         fs::write(&spoilt, content).expect("written");
         let refused = restore(cluster, &spoilt, key).await;
-        assert!(told(&refused).contains("altered or cut short"), "{}", told(&refused));
+        assert!(stderr_of(&refused).contains("altered or cut short"), "{}", stderr_of(&refused));
     }
     assert!(!cluster.path("data/registry.redb").exists());
 }
@@ -98,11 +98,11 @@ async fn reports_another_registry(cluster: &Cluster, other: &str) {
     let what = format!("{} to report the registry of {other}", cluster.name);
     wait_until(SOON, &what, async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
-        let told = |problem: &Value| {
+        let is_reported = |problem: &Value| {
             let reason = text(&problem["reason"]);
             problem["about"] == "registry" && reason.contains(other) && reason.contains("`isthmus registry discard`")
         };
-        problems.as_array().is_some_and(|problems| problems.iter().any(told))
+        problems.as_array().is_some_and(|problems| problems.iter().any(is_reported))
     })
     .await;
     let status = cluster.status().await;
@@ -142,14 +142,14 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
         cluster.crash().await;
     }
     let refused = restore(&west, &file, &key).await;
-    assert!(told(&refused).contains("registry.redb exists"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("registry.redb exists"), "{}", stderr_of(&refused));
     lose_registry(&west);
-    refuses_what_is_not_as_it_was_written(&west, &file, &key).await;
+    refuses_altered_backups_and_wrong_keys(&west, &file, &key).await;
 
     // West restores the federation with the same members, exports and tokens. Join tokens are invalid, because they may
     // have been used since the backup.
     let restored = restore(&west, &file, &key).await;
-    assert!(restored.status.success(), "{}", told(&restored));
+    assert!(restored.status.success(), "{}", stderr_of(&restored));
     let answer: Value = serde_json::from_slice(&restored.stdout).expect("JSON");
     assert_eq!(answer["kept_identity"], true);
     west.start(None);
@@ -204,7 +204,7 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     let (key, recipient) = keygen(&east, "backup.key").await;
     // West does not vote, so it has no root to save.
     let refused = west.cli(["backup", "create", shown(&west.path("b")), "--recipient", &recipient]).await;
-    assert!(told(&refused).contains("us-east/"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("us-east/"), "{}", stderr_of(&refused));
     let file = backup(&east, &recipient).await;
     east.crash().await;
     west.crash().await;
@@ -212,10 +212,14 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     // If the backup does not know the gateway, the error lists the known ones.
     let stranger = Cluster::new("ap-south", "");
     let refused = restore(&stranger, &file, &key).await;
-    assert!(told(&refused).contains("us-east/") && told(&refused).contains("us-west/"), "{}", told(&refused));
+    assert!(
+        stderr_of(&refused).contains("us-east/") && stderr_of(&refused).contains("us-west/"),
+        "{}",
+        stderr_of(&refused)
+    );
 
     let restored = restore(&east, &file, &key).await;
-    assert!(restored.status.success(), "{}", told(&restored));
+    assert!(restored.status.success(), "{}", stderr_of(&restored));
     let answer: Value = serde_json::from_slice(&restored.stdout).expect("JSON");
     assert_eq!(answer["kept_identity"], false);
     east.start(None);

@@ -50,7 +50,7 @@ const CLIENT: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const GATEWAY: &str = "spiffe://us-east.acme.mesh/gateway/gw-1";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_way_leads_to_every_place_and_the_caller_is_known_there() {
+async fn every_entry_point_reaches_every_destination_with_the_callers_identity() {
     let shop = shop().await;
     let Shop { east, west, client, .. } = &shop;
     let egress = east.at(port::EGRESS);

@@ -113,10 +113,10 @@ async fn names_and_records(east: &Cluster, west: &Cluster) {
     assert!(aaaa.code == NOERROR && aaaa.records.is_empty(), "exists, without such records: {aaaa:?}");
     for (port_name, number) in [("http", HTTP), ("tcp", TCP)] {
         let srv = east.dig(&format!("_{port_name}._tcp.{name}"), RecordType::Srv).await;
-        let told = srv.records.iter().any(
+        let has_record = srv.records.iter().any(
             |record| matches!(&record.data, Data::Service { port, target, .. } if *port == number && *target == name),
         );
-        assert!(told, "{srv:?}");
+        assert!(has_record, "{srv:?}");
     }
     let over_tcp = query_tcp(east.at(port::DNS), &name, RecordType::A).await.expect("an answer");
     assert_eq!(over_tcp.addresses(), [address]);
@@ -137,7 +137,7 @@ async fn names_and_records(east: &Cluster, west: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_manifest_is_told_with_its_line_and_the_last_good_state_stays() {
+async fn a_broken_manifest_is_reported_with_its_line_and_the_last_good_state_stays() {
     let [east] = start(["us-east"]).await;
     let good = manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported);
     east.write("reviews.yaml", &good);
@@ -191,7 +191,7 @@ async fn upstream(socket: UdpSocket) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_others_are_forwarded_and_ours_never_are() {
+async fn only_names_outside_the_federation_are_forwarded() {
     let block = Loopback::block();
     let address: SocketAddr = block.address(53, 5353);
     let socket = UdpSocket::bind(address).await.expect("a free port");

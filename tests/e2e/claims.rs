@@ -77,7 +77,7 @@ async fn slow_instances_get_few_calls_however_many_are_claimed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_instance_gets_what_it_serves_however_many_are_claimed() {
+async fn one_instance_gets_calls_by_its_capacity_however_many_are_claimed() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     offer(&east, 1).await;
     offer(&west, CLAIMED).await;

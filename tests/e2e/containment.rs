@@ -202,7 +202,7 @@ async fn calls(channel: Channel) -> [(&'static str, Code); 7] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stolen_cluster_key_is_worth_that_clusters_workloads_and_nothing_else() {
+async fn a_stolen_cluster_key_impersonates_only_that_clusters_workloads() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let east_details = Workload::exported(&east, "details", 20).await;
     let west_reviews = Workload::exported(&west, "reviews", 21).await;
@@ -356,7 +356,7 @@ fn as_gateway_of(robbed: &Cluster, to: &Cluster) -> Channel {
 
 /// Of two clusters, one votes. The other's gateway cannot become leader, not even as an unknown replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_does_not_vote_leads_nobody() {
+async fn a_non_voter_cannot_become_leader() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let before = east.status().await["registry"].clone();
     let term = before["term"].as_u64().expect("a number") + 1;
@@ -411,7 +411,7 @@ async fn only_clusters_that_were_named_can_open_the_roots_key() {
 
 /// Every cluster that exports a service gets a part of its calls, unless a rule forbids the export.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_exported_by_those_that_may() {
+async fn only_permitted_clusters_export_a_service() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _first = Workload::exported(&east, "reviews", 20).await;
     west.sees("reviews", "us-east", 1).await;
@@ -429,8 +429,8 @@ async fn a_service_is_exported_by_those_that_may() {
     assert_eq!(exports().await, [1, 1]);
     east.ask(["exporters", "set", "shop/reviews", "us-east"]).await;
     assert_eq!(exports().await, [1, 0], "it is withdrawn at once");
-    let told = async || has_problem(&west, "service shop/reviews", "error").await;
-    wait_until(SOON, "the second exporter to be told", told).await;
+    let is_reported = async || has_problem(&west, "service shop/reviews", "error").await;
+    wait_until(SOON, "the second exporter to be told", is_reported).await;
     assert!(!has_problem(&east, "exports", "notice").await);
     assert!(!west.cli(["exporters", "unset", "shop/reviews"]).await.status.success(), "it does not decide that");
     east.ask(["exporters", "unset", "shop/reviews"]).await;

@@ -53,7 +53,7 @@ async fn at_every_sync(what: &str, mut operation: impl AsyncFnMut(usize) -> bool
 const GATEWAY: [&str; 3] = ["gateway", "--config", "gateway.yaml"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_is_killed_while_it_founds_or_joins_goes_on_where_it_was() {
+async fn a_gateway_that_is_killed_while_it_founds_or_joins_resumes() {
     if !can_trace() {
         return skip("killing a process at its syncs needs strace");
     }

@@ -239,7 +239,7 @@ async fn clients_from_outside_reach_services_by_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_passes_tls_on_unopened() {
+async fn a_route_passes_tls_through() {
     let Some(edge) = edge().await else {
         return skip("clients from outside need openssl and curl");
     };
@@ -267,7 +267,7 @@ async fn a_route_passes_tls_on_unopened() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn behind_a_load_balancer_the_client_is_who_it_says() {
+async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
     let Some(edge) = edge().await else {
         return skip("clients from outside need openssl and curl");
     };

@@ -52,7 +52,7 @@ async fn crowd(address: SocketAddr) -> Vec<TcpStream> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_without_file_descriptors_serves_whom_it_has_and_recovers() {
+async fn a_gateway_without_file_descriptors_serves_open_connections_and_recovers() {
     let [mut east] = start(["us-east"]).await;
     let _reviews = Workload::exported(&east, "reviews", 20).await;
     answers_from(east.at(port::EGRESS), "reviews", "us-east").await;
@@ -88,7 +88,7 @@ async fn announce_too_much(address: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_announces_more_than_there_is_costs_nothing() {
+async fn huge_announced_lengths_use_no_memory() {
     let [mut east]: [Cluster; 1] = start(["us-east"]).await;
     let pid = east.process().pid().expect("it runs");
     let before = resident(pid);

@@ -20,7 +20,7 @@ fn nothing_failed(report: &Report, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_go_on_elsewhere_when_the_own_instance_dies_and_return_with_it() {
+async fn calls_fail_over_when_the_local_instance_dies_and_return_with_it() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let mut reviews = Workload::exported(&east, "reviews", 20).await;
     let _far = Workload::exported(&west, "reviews", 20).await;

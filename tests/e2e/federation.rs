@@ -223,7 +223,7 @@ impl Cluster {
         http::get_unix(&self.path("data/admin.sock"), route).await.ok()?.json().ok()
     }
 
-    /// How many entries changed the registry, as this gateway knows.
+    /// The number of entries that changed the registry, as this gateway knows it.
     pub(crate) async fn revision(&self) -> u64 {
         self.status().await["registry"]["revision"].as_u64().expect("a number")
     }

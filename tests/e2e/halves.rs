@@ -26,7 +26,7 @@ const SOME: usize = 50;
 const HALVES: [[u8; 2]; 2] = [[0, 1], [2, 3]];
 
 #[test]
-fn each_half_serves_itself_one_of_them_agrees_and_together_they_agree_on_all_of_it() {
+fn both_halves_serve_the_majority_commits_and_they_converge_after_the_partition() {
     let wan = match RoutedWan::enter(4) {
         Ok(wan) => wan,
         Err(reason) => return skip(format!("a network of namespaces needs root, ip and iptables: {reason}")),

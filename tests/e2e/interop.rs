@@ -144,7 +144,7 @@ struct Ended {
 
 impl Ended {
     /// Returns its stdout and stderr, for failure messages.
-    fn told(&self) -> String {
+    fn output(&self) -> String {
         format!("{}\n{}", String::from_utf8_lossy(&self.stdout), self.stderr)
     }
 }

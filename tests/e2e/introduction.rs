@@ -58,12 +58,12 @@ async fn a_user_that_is_not_listed_gets_nothing_over_the_socket() {
     second.start(None);
     let status = second.process().wait(SOON).await;
     assert!(!status.success());
-    let told = second.process().stderr();
-    assert!(told.contains("control_socket: another process answers on"), "{told}");
+    let stderr = second.process().stderr();
+    assert!(stderr.contains("control_socket: another process answers on"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_token_ends_the_streams_and_renewals_of_those_who_came_by_it() {
+async fn a_revoked_token_ends_the_streams_and_renewals_of_its_sidecars() {
     let [east] = start(["us-east"]).await;
     let _reviews = Workload::exported(&east, "reviews", 20).await;
     let mut by_token = Client::run(&east, "productpage", 30).await;

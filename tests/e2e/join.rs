@@ -22,9 +22,9 @@ async fn refused(config: &str, cluster: &Cluster, token: &str) -> (Option<i32>, 
     fs::write(cluster.path("gateway.yaml"), config).expect("written");
     let mut process = cluster.spawn("refused", ["gateway", "--config", "gateway.yaml", "--join", token]);
     let status = process.wait(SOON).await;
-    let told = process.stderr();
+    let stderr = process.stderr();
     fs::remove_file(cluster.path("refused.stderr")).expect("written");
-    (status.code(), told)
+    (status.code(), stderr)
 }
 
 async fn state_of(cluster: &Cluster, id: &str) -> Option<String> {
@@ -68,11 +68,11 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     let cases = bad_tokens(&right, &good, &spent, &text(&expired["token"]), &text(&revoked["token"]));
     let mut reasons = Vec::new();
     for (case, config, token, reason) in cases {
-        let (code, told) = refused(&config, &south, &token).await;
-        assert_eq!(code, Some(1), "{case}: {told}");
-        let last = told.lines().last().unwrap_or_default().to_owned();
-        assert!(last.starts_with("isthmus: ") && last.contains(reason), "{case}: {told}");
-        assert!(!told.contains(&token), "{case}: the token is not repeated: {told}");
+        let (code, stderr) = refused(&config, &south, &token).await;
+        assert_eq!(code, Some(1), "{case}: {stderr}");
+        let last = stderr.lines().last().unwrap_or_default().to_owned();
+        assert!(last.starts_with("isthmus: ") && last.contains(reason), "{case}: {stderr}");
+        assert!(!stderr.contains(&token), "{case}: the token is not repeated: {stderr}");
         reasons.push(last);
     }
     reasons.sort();
@@ -80,9 +80,9 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     assert_eq!(reasons.len(), 9, "distinct: {reasons:#?}");
 
     // A mistyped token is detected before any connection, as a usage error.
-    let (code, told) = refused(&right, &south, &flip_last(&good)).await;
-    assert_eq!(code, Some(2), "{told}");
-    assert!(told.contains("the token is damaged: copy it again"), "{told}");
+    let (code, stderr) = refused(&right, &south, &flip_last(&good)).await;
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("the token is damaged: copy it again"), "{stderr}");
 
     // None of it changed anything, and the token that all of them imitated still works.
     assert_eq!(east.revision().await, before);
@@ -194,8 +194,8 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
 
     // Another machine that got hold of the token is too late.
     let thief = Cluster::new("us-west", "");
-    let (code, told) = refused(&thief.config(DOMAIN, "us-west", ""), &thief, &token).await;
-    assert!(code == Some(1) && told.contains("was used already"), "{told}");
+    let (code, stderr) = refused(&thief.config(DOMAIN, "us-west", ""), &thief, &token).await;
+    assert!(code == Some(1) && stderr.contains("was used already"), "{stderr}");
 
     // The same gateway with the same token is the same join.
     west.start(Some(&token));
@@ -237,9 +237,9 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     let mut dead = parse(&token);
     dead.contacts = vec![lonely.at(port::EAST_WEST + 1)];
     let config = lonely.config(DOMAIN, "us-west", "join: {attempt: 500ms, deadline: 1s}");
-    let (code, told) = refused(&config, &lonely, &dead.to_string()).await;
+    let (code, stderr) = refused(&config, &lonely, &dead.to_string()).await;
     assert_eq!(code, Some(1));
-    assert!(told.contains("no contact of the token answered in time"), "{told}");
+    assert!(stderr.contains("no contact of the token answered in time"), "{stderr}");
 }
 
 fn is_running(process: &Process) -> bool {
@@ -263,9 +263,9 @@ async fn a_workload_token_admits_no_gateway() {
         (port::EAST_WEST, "the token is of the wrong kind"),
     ] {
         let token = BearerToken { contacts: vec![east.at(contact)], ..token.clone() };
-        let (code, told) = refused(&config, &other, &token.to_string()).await;
+        let (code, stderr) = refused(&config, &other, &token.to_string()).await;
         assert_eq!(code, Some(1));
-        assert!(told.contains(reason), "{told}");
+        assert!(stderr.contains(reason), "{stderr}");
         assert_eq!(east.revision().await, before);
     }
 }

@@ -95,8 +95,8 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
         settled(cluster, 3).await;
     }
     let refused = east.cli(["cluster", "unfence", "us-west"]).await;
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(told.contains("is not fenced, or has joined anew since"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(stderr.contains("is not fenced, or has joined anew since"), "{stderr}");
     let audit = east.ask(["audit"]).await;
     let events: Vec<String> =
         audit["records"].as_array().expect("a list").iter().map(|record| text(&record["event"])).collect();
@@ -130,13 +130,13 @@ async fn a_cluster_is_drained_without_a_lost_request_and_leaves() {
 
     // Operators of other clusters may not drain it; its own and those of an administrator cluster may.
     let refused = eu.cli(["cluster", "drain", "us-west"]).await;
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(1) && told.contains("may do this only to itself"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(refused.status.code() == Some(1) && stderr.contains("may do this only to itself"), "{stderr}");
     let leaving = west.cli(["cluster", "leave", "us-west"]);
     let (left, ()) = tokio::join!(leaving, load.leaves("us-west", 60));
-    let told = String::from_utf8_lossy(&left.stderr).into_owned();
-    assert!(left.status.success(), "{told}");
-    assert!(told.contains("waiting for us-west to drain: 1 services on offer"), "progress is told: {told}");
+    let stderr = String::from_utf8_lossy(&left.stderr).into_owned();
+    assert!(left.status.success(), "{stderr}");
+    assert!(stderr.contains("waiting for us-west to drain: 1 services on offer"), "progress is told: {stderr}");
     settled_without(&east, "us-west").await;
     load.goes_on(80).await;
     let report = load.stop().await;

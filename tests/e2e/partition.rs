@@ -103,7 +103,7 @@ impl Network {
 
 /// Packets are dropped silently.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_network_each_cluster_serves_itself_and_all_is_as_before_within_seconds_of_its_return() {
+async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
     let network = Network::start("").await;
     let [east, west, eu] = &network.clusters;
     let _reviews = Workload::exported(east, "reviews", 20).await;
@@ -125,10 +125,10 @@ async fn without_a_network_each_cluster_serves_itself_and_all_is_as_before_withi
         .await;
     }
     wait_until(SOON, "a log to name who does not answer", async || {
-        let told = |cluster: &Cluster| {
+        let has_logged = |cluster: &Cluster| {
             cluster.gateway.as_ref().is_some_and(|gateway| gateway.stderr().contains("no answer within 100ms"))
         };
-        network.clusters.iter().any(told)
+        network.clusters.iter().any(has_logged)
     })
     .await;
     assert!(network.mint().await.is_empty(), "a write was confirmed without a quorum");
@@ -156,7 +156,7 @@ async fn without_a_network_each_cluster_serves_itself_and_all_is_as_before_withi
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }
 
-/// The leader can send but not receive: connections to it are in turn refused, dropped and stalled.
+/// The leader can still send, while connections to it are in turn refused, dropped and stalled.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_confirmed_is_lost_while_the_leaders_link_comes_and_goes() {
     let network = Network::start("").await;

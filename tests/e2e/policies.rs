@@ -14,7 +14,7 @@ fn policy(action: &str, rules: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_in_a_file_decides_who_may_call_from_every_cluster() {
+async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&east, "reviews", 20).await;
     let (near, far) = (Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await);

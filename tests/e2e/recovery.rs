@@ -35,14 +35,14 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     assert!(west.process().wait(SOON).await.success());
 
     // The command prints its plan, and carries it out only with `--force`.
-    let (code, why, told) = recover(&west, "plan", &[]).await;
+    let (code, why, printed) = recover(&west, "plan", &[]).await;
     assert_eq!(code, Some(1), "{why}");
     assert!(why.contains("nothing was done"), "{why}");
-    assert_eq!(told["voters"].as_array().map(Vec::len), Some(3), "{told}");
-    assert!(told["revision"].as_u64() >= Some(known), "{told}");
-    let (code, why, told) = recover(&west, "recover", &["--force"]).await;
+    assert_eq!(printed["voters"].as_array().map(Vec::len), Some(3), "{printed}");
+    assert!(printed["revision"].as_u64() >= Some(known), "{printed}");
+    let (code, why, printed) = recover(&west, "recover", &["--force"]).await;
     assert_eq!(code, Some(0), "{why}");
-    let mut others: Vec<String> = told["others"].as_array().expect("a list").iter().map(text).collect();
+    let mut others: Vec<String> = printed["others"].as_array().expect("a list").iter().map(text).collect();
     others.sort_unstable();
     assert_eq!(others, ["eu-central/gw-1", "us-east/gw-1"]);
 

@@ -41,7 +41,7 @@ fn application(netns: &Netns, script: &str) -> Result<String, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for() {
+async fn a_redirected_connection_reaches_the_service_of_its_original_destination() {
     let netns = match namespace("redirect") {
         Ok(netns) => netns,
         Err(reason) => return skip(format!("transparent redirection needs root, ip, iptables and nft: {reason}")),
@@ -106,7 +106,7 @@ async fn a_redirected_connection_reaches_the_service_that_its_address_stands_for
 
 /// A client without a sidecar sends plaintext to the application's port.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_comes_in_the_clear_is_let_in_only_where_the_workload_says_so() {
+async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
     let netns = match namespace("clear") {
         Ok(netns) => netns,
         Err(reason) => return skip(format!("transparent redirection needs root, ip and iptables: {reason}")),

@@ -83,7 +83,7 @@ async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_momen
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
+async fn one_gateway_down_stops_nothing_and_two_down_stop_only_writes() {
     let [east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _here = Workload::exported(&east, "reviews", 20).await;
     let _there = Workload::exported(&west, "details", 20).await;
@@ -128,9 +128,9 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
     })
     .await;
     let refused = east.cli(["token", "create", "--cluster", "ap-south"]).await;
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{told}");
-    assert!(told.contains("no leader is known") && told.contains("a majority of gateways"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("no leader is known") && stderr.contains("a majority of gateways"), "{stderr}");
 
     // Traffic, DNS and the sidecars' certificates need no quorum.
     for service in ["reviews", "details", "ratings"] {
@@ -156,7 +156,7 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_agreement() {
 
 /// A restarted leader resumes its leadership and sends heartbeats, although it has no followers.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_comes_back_alone_shows_all_that_was_agreed_and_claims_no_quorum() {
+async fn a_leader_that_restarts_alone_shows_all_committed_state_and_claims_no_quorum() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
     let leader = text(&clusters[0].status().await["registry"]["leader"]["cluster"]);
     clusters.sort_by_key(|cluster| cluster.name != leader);

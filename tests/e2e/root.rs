@@ -9,12 +9,12 @@ use isthmus_tests::skip;
 use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, SOON, metric, port, settled, text};
-use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, told};
+use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, stderr_of};
 
 /// Far longer than the lifetime of a certificate that is due at once, and far shorter than one from `csr sign`.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// Asserts that only the owner can access a file or its directory.
+/// Asserts that only the owner can access a file or directory.
 fn assert_private(path: &Path) {
     let mode = fs::metadata(path).expect("it is there").permissions().mode();
     assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
@@ -62,7 +62,7 @@ async fn waiting(cluster: &Cluster) -> Vec<Value> {
 async fn import_refused(cluster: &Cluster, reason: &str) {
     let output = ca(cluster, &["import", "signed.json"]).await;
     assert_eq!(output.status.code(), Some(1));
-    assert!(told(&output).contains(reason), "{}", told(&output));
+    assert!(stderr_of(&output).contains(reason), "{}", stderr_of(&output));
 }
 
 /// Founds a federation under the vault's root, with certificates that are due at once.
@@ -120,7 +120,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     })
     .await;
     let exported = ca(&east, &["pending", "--export", "requests.json"]).await;
-    assert!(exported.status.success(), "{}", told(&exported));
+    assert!(exported.status.success(), "{}", stderr_of(&exported));
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
     wait_until(SOON, "the new certificates", async || {
@@ -173,7 +173,7 @@ async fn has_openssl(directory: &Path) -> bool {
 async fn openssl(directory: &Path, line: &str) {
     let args: Vec<&str> = line.split_whitespace().collect();
     let output = run(directory, "openssl", &args).await;
-    assert!(output.status.success(), "openssl {line}: {}", told(&output));
+    assert!(output.status.success(), "openssl {line}: {}", stderr_of(&output));
 }
 
 const CA: &str = "-addext basicConstraints=critical,CA:TRUE,pathlen:1 -addext keyUsage=critical,keyCertSign";
@@ -239,7 +239,7 @@ async fn an_operators_own_authority_founds_and_an_unfit_one_is_refused_with_the_
         assert!(!east.path("data/founding.json").exists() && !east.path("data/node.json").exists(), "{certificate}");
     }
     let half = isthmus(&directory, &["init", "--config", "gateway.yaml", "--root-cert", "own.crt"]).await;
-    assert_eq!(half.status.code(), Some(2), "{}", told(&half));
+    assert_eq!(half.status.code(), Some(2), "{}", stderr_of(&half));
 
     let own = ["init", "--config", "gateway.yaml", "--root-cert", "own.crt", "--root-key", "own.key"];
     done(&directory, &own).await;

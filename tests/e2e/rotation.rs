@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
 use crate::load::Load;
-use crate::vault::{Vault, ca, imported, told};
+use crate::vault::{Vault, ca, imported, stderr_of};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from};
 
 /// The keys of the roots, as a gateway knows them.
@@ -116,7 +116,7 @@ async fn a_rotation_whose_leader_is_killed_in_any_phase_is_finished_by_running_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_not_there_blocks_a_rotation_by_name_until_it_is_fenced() {
+async fn an_unreachable_cluster_is_named_and_blocks_a_rotation_until_it_is_fenced() {
     let [east, west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
@@ -124,9 +124,9 @@ async fn a_cluster_that_is_not_there_blocks_a_rotation_by_name_until_it_is_fence
     eu.crash().await;
 
     let blocked = east.cli(["ca", "rotate"]).await;
-    let told = String::from_utf8_lossy(&blocked.stderr).into_owned();
-    assert_eq!(blocked.status.code(), Some(1), "{told}");
-    assert!(told.contains("waits for eu-central,") && told.contains("--fence eu-central"), "{told}");
+    let stderr = String::from_utf8_lossy(&blocked.stderr).into_owned();
+    assert_eq!(blocked.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("waits for eu-central,") && stderr.contains("--fence eu-central"), "{stderr}");
     assert_eq!(roots(&west).await.len(), 2, "both are trusted meanwhile");
 
     let after = east.ask(["ca", "rotate", "--fence", "eu-central"]).await;
@@ -163,9 +163,13 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     let offline = ["rotate", "--root", "offline", "--root-cert", "root.crt", "--wait", "14s"];
     let waited = ca(&east, &[&offline[..], &["--fence", "us-west"]].concat()).await;
     assert_eq!(waited.status.code(), Some(1));
-    assert!(told(&waited).contains("waits until the root, whose key is offline, has signed"), "{}", told(&waited));
+    assert!(
+        stderr_of(&waited).contains("waits until the root, whose key is offline, has signed"),
+        "{}",
+        stderr_of(&waited)
+    );
     let other = ca(&east, &["rotate", "--root", "sealed"]).await;
-    assert!(told(&other).contains("a rotation to another root is under way"), "{}", told(&other));
+    assert!(stderr_of(&other).contains("a rotation to another root is under way"), "{}", stderr_of(&other));
     assert!(ca(&east, &["rotate", "--abort"]).await.status.success());
     has_only(&east, &before[0]).await;
     has_only(&west, &before[0]).await;
@@ -189,13 +193,13 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
 
     // With an offline root, the operator must say where the next root's key is kept.
     let unsaid = ca(&east, &["rotate"]).await;
-    assert!(told(&unsaid).contains("--root offline --root-cert FILE"), "{}", told(&unsaid));
+    assert!(stderr_of(&unsaid).contains("--root offline --root-cert FILE"), "{}", stderr_of(&unsaid));
     let own = Vault::new(DOMAIN).await;
     for file in ["root.crt", "root.key"] {
         fs::copy(own.path().join("root").join(file), east.path(file)).expect("carried");
     }
     let rotated = ca(&east, &["rotate", "--root-cert", "root.crt", "--root-key", "root.key"]).await;
-    assert!(rotated.status.success(), "{}", told(&rotated));
+    assert!(rotated.status.success(), "{}", stderr_of(&rotated));
     let status = east.ask(["ca", "status"]).await;
     assert_eq!(status["roots"][0]["custody"], "sealed", "{status}");
     assert_ne!(status["roots"][0]["keepers"].as_array().map(Vec::len), Some(0), "{status}");

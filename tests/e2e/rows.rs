@@ -108,12 +108,12 @@ impl Small {
     async fn replay(&self) {
         for http1::Case { row, what, bytes, safe } in http1::messages(self.host, self.path) {
             let answer = self.hears(&bytes, what).await;
-            let told = format!("row {row}, {what} at {}: {}", self.what, answer.get(..300).unwrap_or(&answer));
-            assert!(answer.matches("HTTP/1.1 ").count() <= 1 && !answer.contains(HIDDEN), "{told}");
+            let context = format!("row {row}, {what} at {}: {}", self.what, answer.get(..300).unwrap_or(&answer));
+            assert!(answer.matches("HTTP/1.1 ").count() <= 1 && !answer.contains(HIDDEN), "{context}");
             let status = answer.split(' ').nth(1).unwrap_or_default();
             let refused = matches!(status, "400" | "414" | "431") || (answer.is_empty() && bytes.len() > 16 << 10);
             // An unread body need not be refused, as long as no further request is read after it.
-            assert!(refused || !matches!(safe, Safe::Refused), "{told}");
+            assert!(refused || !matches!(safe, Safe::Refused), "{context}");
         }
         assert!(self.is_served().await, "{}", self.what);
     }
@@ -156,11 +156,11 @@ impl Grpc {
         let request = message.encoding.into_iter().fold(request, |request, name| request.header("grpc-encoding", name));
         let body = Full::new(Bytes::from_static(message.bytes));
         let response = send.send_request(request.body(body).expect("a request")).await?;
-        let mut told = response.headers().clone();
+        let mut metadata = response.headers().clone();
         if let Some(trailers) = response.into_body().collect().await?.trailers() {
-            told.extend(trailers.clone());
+            metadata.extend(trailers.clone());
         }
-        Ok(told)
+        Ok(metadata)
     }
 
     /// Row 8: every message is refused with a gRPC status.
@@ -169,11 +169,11 @@ impl Grpc {
             for message in &grpc::MESSAGES {
                 let before = resident(self.pid);
                 let (answer, most) = peak(self.pid, timeout(CLOSED_WITHIN, self.call(path, message))).await;
-                let told = format!("{} to {path} at {}: {answer:?}", message.what, self.what);
+                let context = format!("{} to {path} at {}: {answer:?}", message.what, self.what);
                 let headers = answer.expect("an answer in time").expect("an answer");
                 let status = headers.get("grpc-status").and_then(|status| status.to_str().ok());
-                assert!(status.is_some_and(|status| REFUSED.contains(&status)), "{told}");
-                assert!(most < before + GROWTH_MAX, "{told}: grew from {before} to {most}");
+                assert!(status.is_some_and(|status| REFUSED.contains(&status)), "{context}");
+                assert!(most < before + GROWTH_MAX, "{context}: grew from {before} to {most}");
             }
         }
     }
@@ -184,8 +184,8 @@ impl Grpc {
             let mut peer = Peer::open(self.at.open().await).await;
             peer.send(&frames).await;
             let outcome = peer.outcome(1).await;
-            let told = format!("row {row}, {what} at {}: {outcome:?}", self.what);
-            assert!(!matches!(outcome, Outcome::Answered(200) | Outcome::Silence), "{told}");
+            let context = format!("row {row}, {what} at {}: {outcome:?}", self.what);
+            assert!(!matches!(outcome, Outcome::Answered(200) | Outcome::Silence), "{context}");
         }
     }
 
@@ -287,7 +287,7 @@ fn member(cluster: &Cluster) -> LiveIdentity {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_reads_nothing_keeps_no_place() {
+async fn a_member_that_reads_nothing_is_disconnected() {
     let (east, _client) = cluster().await;
     let open = async || metric(east.at(port::METRICS), "isthmus_connections", "east_west").await;
     let before = open().await.expect("an answer");

@@ -72,8 +72,8 @@ async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
     let endpoints = east.ask(["endpoints", "shop/reviews"]).await;
     let why = text(&endpoints["levels"][0]["destinations"][0]["problem"]);
     assert!(why.contains("was revoked"), "{endpoints}");
-    let told = call(reviews.outbound(), "reviews").await.expect_err("it has no identity");
-    assert!(told.contains("own sidecar has no") && told.contains("was revoked"), "{told}");
+    let error = call(reviews.outbound(), "reviews").await.expect_err("it has no identity");
+    assert!(error.contains("own sidecar has no") && error.contains("was revoked"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -27,19 +27,19 @@ pub(crate) async fn isthmus(directory: &Path, args: &[&str]) -> Output {
     run(directory, BINARY, args).await
 }
 
-pub(crate) fn told(output: &Output) -> String {
+pub(crate) fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 pub(crate) async fn done(directory: &Path, args: &[&str]) {
     let output = isthmus(directory, args).await;
-    assert!(output.status.success(), "{args:?}: {}", told(&output));
+    assert!(output.status.success(), "{args:?}: {}", stderr_of(&output));
 }
 
 pub(crate) async fn refused(directory: &Path, args: &[&str], reason: &str) {
     let output = isthmus(directory, args).await;
-    assert_eq!(output.status.code(), Some(1), "{args:?}: {}", told(&output));
-    assert!(told(&output).contains(reason), "{args:?}: {}", told(&output));
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {}", stderr_of(&output));
+    assert!(stderr_of(&output).contains(reason), "{args:?}: {}", stderr_of(&output));
 }
 
 /// A machine without a network: only files go in and out.
@@ -90,7 +90,7 @@ pub(crate) async fn ca(cluster: &Cluster, args: &[&str]) -> Output {
 
 pub(crate) async fn imported(cluster: &Cluster) -> Value {
     let output = ca(cluster, &["import", "signed.json"]).await;
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", stderr_of(&output));
     let answer: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     answer["issued"][0]["changed"].clone()
 }

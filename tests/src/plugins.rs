@@ -54,6 +54,6 @@ fn compile() -> Option<PathBuf> {
 }
 
 fn has_target() -> bool {
-    let told = Command::new("rustc").args(["--print", "target-libdir", "--target", TARGET]).output();
-    told.is_ok_and(|told| Path::new(String::from_utf8_lossy(&told.stdout).trim()).exists())
+    let libdir = Command::new("rustc").args(["--print", "target-libdir", "--target", TARGET]).output();
+    libdir.is_ok_and(|libdir| Path::new(String::from_utf8_lossy(&libdir.stdout).trim()).exists())
 }

@@ -80,7 +80,7 @@ async fn a_thousand_services_stay_readable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn people_see_at_once_what_fails() {
+async fn the_dashboard_shows_failures_at_once() {
     if !has_browser().await {
         return;
     }
@@ -109,8 +109,8 @@ async fn people_see_at_once_what_fails() {
         assert_eq!(lines.next_line().await.expect("a line").as_deref(), Some("looking"));
         west.crash().await;
         running.stdin.take().expect("piped").write_all(b"\n").await.expect("it reads");
-        let told = lines.next_line().await.expect("a line").expect("an answer");
-        assert!(told.contains("seconds"), "{told}");
+        let reported = lines.next_line().await.expect("a line").expect("an answer");
+        assert!(reported.contains("seconds"), "{reported}");
         // The script closes its browser.
         running.wait().await.expect("it ran");
     };

@@ -44,13 +44,16 @@ async fn a_cause_is_named_with_its_remedy() {
         ("it has", [from, "shop/reviews:81", "name"]),
         ("isthmus sidecar list", ["shop/nobody", &to, "catalog"]),
     ] {
-        let told = failing(&east, way).await;
-        assert!(told.contains(expected), "{told}");
+        let explanation = failing(&east, way).await;
+        assert!(explanation.contains(expected), "{explanation}");
     }
 
     west.write("deny.yaml", DENY);
-    let told = failing(&east, [from, &to, "policy"]).await;
-    assert!(told.contains("shop/closed") && told.contains("us-east.acme.mesh/ns/shop/sa/productpage"), "{told}");
+    let explanation = failing(&east, [from, &to, "policy"]).await;
+    assert!(
+        explanation.contains("shop/closed") && explanation.contains("us-east.acme.mesh/ns/shop/sa/productpage"),
+        "{explanation}"
+    );
     west.remove("deny.yaml");
     wait_for(SOON, "the way to be open again", works).await;
 

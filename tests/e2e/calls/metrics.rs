@@ -55,7 +55,7 @@ async fn kialis(address: SocketAddr, reporter: &str, name: &str) -> BTreeSet<(Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_ends_tell_the_same_of_a_call() {
+async fn both_ends_report_a_call_with_the_same_labels() {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     federate(&mut clusters).await;
     let [east, west] = &clusters;
@@ -131,7 +131,7 @@ async fn lint(address: SocketAddr) {
     stdin.write_all(&scraped.stdout).await.expect("written");
     drop(stdin);
     let output = running.wait_with_output().await.expect("it ran");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
-    let complaints = told.lines().filter(|line| !line.contains("istio_request_duration_milliseconds"));
-    assert_eq!(complaints.collect::<Vec<_>>(), [""; 0], "{told}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let complaints = printed.lines().filter(|line| !line.contains("istio_request_duration_milliseconds"));
+    assert_eq!(complaints.collect::<Vec<_>>(), [""; 0], "{printed}");
 }

@@ -35,7 +35,7 @@ fn telemetry(selector: &str, filter: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failures_are_logged_and_what_an_object_asks_for() {
+async fn failures_and_requests_selected_by_telemetry_are_logged() {
     let [east] = start(["us-east"]).await;
     let mut reviews = Workload::exported(&east, "reviews", 20).await;
     let details = Workload::exported(&east, "details", 21).await;
@@ -98,7 +98,7 @@ async fn failures_are_logged_and_what_an_object_asks_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_calls_whom_is_seen_from_both_clusters() {
+async fn both_clusters_show_the_call_graph() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;

@@ -33,17 +33,17 @@ async fn requests_are_shown_and_logged_for_a_while() {
         output = watching => output,
         () = calling => unreachable!("it goes on"),
     };
-    let (shown, told) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (shown, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let lines: Vec<Value> = shown.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert!(!lines.is_empty() && lines.iter().all(|line| line["path"] == "/seen"), "{shown}{told}");
+    assert!(!lines.is_empty() && lines.iter().all(|line| line["path"] == "/seen"), "{shown}{stderr}");
     assert!(lines[0]["source_workload"] == "productpage" && lines[0]["header.x-request-id"] == "7", "{}", lines[0]);
-    assert!(told.contains("1 of 1 sidecars answered"), "{told}");
+    assert!(stderr.contains("1 of 1 sidecars answered"), "{stderr}");
     let refused = east.cli(["tap", "shop/reviews", "--header", "authorization"]).await;
     assert!(String::from_utf8_lossy(&refused.stderr).contains("tap_headers"));
     let by_port = format!("http://{}", east.at(port::ADMIN));
     let refused = east.cli(["--admin", &by_port, "tap", "shop/reviews"]).await;
-    let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && told.contains("admin.sock"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && stderr.contains("admin.sock"), "{stderr}");
 
     assert_eq!(east.ask(["log", "shop/reviews", "--all", "--for", "1m"]).await["sidecars"], 1);
     let sidecar = reviews.sidecar.as_ref().expect("it has one");

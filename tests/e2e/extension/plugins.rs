@@ -68,7 +68,7 @@ fn judge() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plugin_does_what_it_does_in_envoy() {
+async fn a_plugin_behaves_as_in_envoy() {
     let Some(plugins) = compiled() else { return };
     let shop = open(plugins).await;
     let judge = format!(r#"{{"upstream":"{}","host":"{}"}}"#, judge(), host("judge"));

@@ -13,7 +13,7 @@ use isthmus_tests::harness::wait_until;
 use isthmus_wire::ext_authz::{HeaderValue, HeaderValueOption, HttpStatus};
 use isthmus_wire::ext_proc::body_mutation::Mutation;
 use isthmus_wire::ext_proc::processing_request::Request as Asked;
-use isthmus_wire::ext_proc::processing_response::Response as Told;
+use isthmus_wire::ext_proc::processing_response::Response as Reply;
 use isthmus_wire::ext_proc::{
     BodyMutation, CommonResponse, HeaderMutation, HttpHeaders, ImmediateResponse, PartResponse, ProcessingRequest,
     ProcessingResponse, ResponseStatus,
@@ -49,9 +49,9 @@ async fn serve(address: SocketAddr) {
 /// Reports the path to the application and the status to the client. Changes both bodies. Refuses `/stop`, and fails at
 /// `/fail`.
 fn answer(asked: ProcessingRequest) -> Result<ProcessingResponse, Status> {
-    let told = match asked.request.expect("a message") {
+    let reply = match asked.request.expect("a message") {
         Asked::RequestHeaders(headers) => match header(&headers, ":path") {
-            path if path == "/stop" => Told::ImmediateResponse(ImmediateResponse {
+            path if path == "/stop" => Reply::ImmediateResponse(ImmediateResponse {
                 status: Some(HttpStatus { code: 403 }),
                 headers: Some(set("x-judge", &path)),
                 body: b"stopped".to_vec(),
@@ -59,22 +59,22 @@ fn answer(asked: ProcessingRequest) -> Result<ProcessingResponse, Status> {
             }),
             path if path == "/fail" => return Err(Status::internal("failed")),
             path if path == "/new" => {
-                let mut told = part(Some(set("x-plugin", &path)), Some(b"a new body".to_vec()));
-                told.response.iter_mut().for_each(|told| told.set_status(ResponseStatus::ContinueAndReplace));
-                Told::RequestHeaders(told)
+                let mut reply = part(Some(set("x-plugin", &path)), Some(b"a new body".to_vec()));
+                reply.response.iter_mut().for_each(|reply| reply.set_status(ResponseStatus::ContinueAndReplace));
+                Reply::RequestHeaders(reply)
             }
-            path => Told::RequestHeaders(part(Some(set("x-plugin", &path)), None)),
+            path => Reply::RequestHeaders(part(Some(set("x-plugin", &path)), None)),
         },
-        Asked::RequestBody(body) => Told::RequestBody(part(None, Some(body.body.to_ascii_uppercase()))),
+        Asked::RequestBody(body) => Reply::RequestBody(part(None, Some(body.body.to_ascii_uppercase()))),
         Asked::ResponseHeaders(headers) => {
             // Envoy refuses a body whose length differs from this header.
             let remove_headers = vec!["content-length".to_owned()];
             let changed = HeaderMutation { remove_headers, ..set("x-count", &header(&headers, ":status")) };
-            Told::ResponseHeaders(part(Some(changed), None))
+            Reply::ResponseHeaders(part(Some(changed), None))
         }
-        Asked::ResponseBody(body) => Told::ResponseBody(part(None, Some([&body.body[..], b" seen"].concat()))),
+        Asked::ResponseBody(body) => Reply::ResponseBody(part(None, Some([&body.body[..], b" seen"].concat()))),
     };
-    Ok(ProcessingResponse { response: Some(told) })
+    Ok(ProcessingResponse { response: Some(reply) })
 }
 
 fn header(headers: &HttpHeaders, name: &str) -> String {
@@ -119,7 +119,7 @@ fn filter(fail_open: bool) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_processor_does_what_it_does_in_envoy() {
+async fn a_processor_behaves_as_in_envoy() {
     const HTTP2: &str = ", typed_extension_protocol_options: {envoy.extensions.upstreams.http.v3.HttpProtocolOptions: \
                          {\"@type\": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions, \
                          explicit_http_config: {http2_protocol_options: {}}}}";

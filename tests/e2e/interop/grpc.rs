@@ -54,10 +54,10 @@ async fn failing(
         proxy.into_iter().map(|proxy| ("http_proxy", format!("http://{proxy}").into())).collect();
     let args = [beside("grpc_client.rb").into_os_string(), server.into(), PORT.to_string().into()];
     let ended = run(ruby, args.into_iter().chain(cases.iter().map(OsString::from)), &env).await;
-    let told = ended.told();
-    let failing: Vec<&str> = cases.iter().copied().filter(|case| !told.contains(&format!("OK: {case}\""))).collect();
-    assert_eq!(ended.success, failing.is_empty(), "{server} by {proxy:?}: {failing:?}:\n{told}");
-    (failing, told)
+    let printed = ended.output();
+    let failing: Vec<&str> = cases.iter().copied().filter(|case| !printed.contains(&format!("OK: {case}\""))).collect();
+    assert_eq!(ended.success, failing.is_empty(), "{server} by {proxy:?}: {failing:?}:\n{printed}");
+    (failing, printed)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,12 +76,12 @@ async fn grpc_passes_its_own_interoperability_tests() {
     let name = host("interop");
     let vip = pair.vip.to_string();
     for (server, proxy) in [(&name, Some(pair.sidecar())), (&name, Some(pair.egress())), (&vip, None)] {
-        let (failing, told) = failing(&ruby, server, proxy, &CASES).await;
-        assert!(failing.is_empty(), "{server} by {proxy:?}: {failing:?}:\n{told}");
+        let (failing, printed) = failing(&ruby, server, proxy, &CASES).await;
+        assert!(failing.is_empty(), "{server} by {proxy:?}: {failing:?}:\n{printed}");
     }
     pair.east.write("route.yaml", ROUTE);
     let routed = async || failing(&ruby, &name, Some(pair.sidecar()), &["empty_unary", "large_unary"]).await;
     wait_until(SOON, "the GRPCRoute", async || routed().await.0 == ["large_unary"]).await;
-    let (_, told) = routed().await;
-    assert!(told.contains("GRPC::Unimplemented"), "{told}");
+    let (_, printed) = routed().await;
+    assert!(printed.contains("GRPC::Unimplemented"), "{printed}");
 }

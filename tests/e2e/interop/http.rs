@@ -68,9 +68,9 @@ impl Way {
         let heads = self.files.path().join("heads");
         // Appended to by every transfer.
         fs::write(&heads, "").expect("written");
-        let told = "%{stderr}%{http_code} %{http_version} %{num_connects}\\n";
+        let write_out = "%{stderr}%{http_code} %{http_version} %{num_connects}\\n";
         let heads_to = heads.to_str().expect("text");
-        let mut args = vec!["-sS", "--globoff", "-w", told, "-D", heads_to];
+        let mut args = vec!["-sS", "--globoff", "-w", write_out, "-D", heads_to];
         args.extend(self.options.iter().map(String::as_str).chain(options.iter().copied()));
         let urls: Vec<String> = paths.iter().map(|path| url(WEB, self.port, path)).collect();
         args.extend(urls.iter().map(String::as_str));
@@ -98,7 +98,7 @@ impl Way {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn curl_and_nginx_notice_nothing_of_what_is_between_them() {
+async fn the_mesh_is_transparent_to_curl_and_nginx() {
     let Some([curl, nginx]) = installed(["curl", "nginx"], "apt-get install curl nginx-light") else { return };
     let pair = Pair::run(WEB, &PORTS, |directory, address| nginx::start(&nginx, directory, address, "")).await;
     for way in ways(&curl, &pair) {
@@ -262,6 +262,6 @@ async fn bytes_by_connect(curl: &Path, pair: &Pair, proxy: SocketAddr) {
     let target = format!("https://{}:{TLS}/{BIG}", host(WEB));
     let args = ["-sS", "-x", &proxy, "-w", "%{stderr}%{http_version}", "--cacert"].map(Into::into);
     let ended = run(curl, args.into_iter().chain([certificate.into_os_string(), target.into()]), &[]).await;
-    assert_eq!(ended.stderr, "2", "{}", ended.told());
+    assert_eq!(ended.stderr, "2", "{}", ended.output());
     assert!(ended.stdout == *LARGE, "{} bytes that are not the file's", ended.stdout.len());
 }

@@ -21,7 +21,7 @@ const PAGE: &str = "page";
 const BIG: &str = "big";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nghttp2_sees_every_stream_through() {
+async fn nghttp2_completes_every_stream() {
     let how = "apt-get install nghttp2-client nghttp2-server";
     let Some([nghttp, h2load, nghttpd]) = installed(["nghttp", "h2load", "nghttpd"], how) else { return };
     let pair = Pair::run(SERVICE, &[Port::new("http2-files", PORT)], |directory, address| {
@@ -51,7 +51,7 @@ async fn one_stream(nghttp: &Path, at: SocketAddr, upload: &str) {
     assert!(got.success && got.stdout == *LARGE, "{at}: {} bytes: {}", got.stdout.len(), got.stderr);
     let echoed = run(nghttp, ["-H", &authority, "-d", upload, "--trailer", SENT_TRAILER, &there("echo")], &[]).await;
     assert!(echoed.success && echoed.stdout == *LARGE, "{at}: {} bytes: {}", echoed.stdout.len(), echoed.stderr);
-    let frames = run(nghttp, ["-nv", "-H", &authority, &there(PAGE)], &[]).await.told();
+    let frames = run(nghttp, ["-nv", "-H", &authority, &there(PAGE)], &[]).await.output();
     assert!(frames.contains(":status: 200") && frames.contains(TRAILER), "{at}: {frames}");
 }
 
@@ -70,10 +70,10 @@ async fn many_streams(h2load: &Path, at: SocketAddr, upload: &str) {
 
 async fn all_succeed(h2load: &Path, at: SocketAddr, requests: u32, args: &[&str]) {
     let (to, number) = (format!("--connect-to={at}"), format!("-n{requests}"));
-    let told = run(h2load, [to.as_str(), &number].into_iter().chain(args.iter().copied()), &[]).await.told();
+    let printed = run(h2load, [to.as_str(), &number].into_iter().chain(args.iter().copied()), &[]).await.output();
     let succeeded = format!("{requests} succeeded, 0 failed, 0 errored, 0 timeout");
     let found = format!("status codes: {requests} 2xx");
-    assert!(told.contains(&succeeded) && told.contains(&found), "{at} {args:?}: {told}");
+    assert!(printed.contains(&succeeded) && printed.contains(&found), "{at} {args:?}: {printed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ const PORT: u16 = 9080;
 const THROUGH: &str = "all as it should be";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn websockets_are_joined_as_if_there_were_nothing_between() {
+async fn the_mesh_is_transparent_to_websockets() {
     let python = FROM_PYPI.join("python");
     if !python.is_file() {
         let (at, install) = (python.display(), "python3 -m venv target/interop, then its pip install websockets");
@@ -32,7 +32,7 @@ async fn websockets_are_joined_as_if_there_were_nothing_between() {
     for way in &ways {
         let args = [beside("websocket_client.py").into_os_string()].into_iter().chain(way.iter().map(OsString::from));
         let ended = run(&python, args, &[]).await;
-        assert!(ended.success && ended.told().contains(THROUGH), "{way:?}: {}", ended.told());
+        assert!(ended.success && ended.output().contains(THROUGH), "{way:?}: {}", ended.output());
     }
     // The server received each client's close code and reason.
     let heard = async || pair.server.stdout().matches("closed with 4002: enough").count() == ways.len();

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn loops_and_cut_messages_are_no_answers() {
+    fn pointer_loops_and_truncated_messages_are_errors() {
         let mut message = header(0x8180, 1);
         message.extend(&question(7, "a.b", RecordType::A).expect("a name")[12..]);
         let pointer_to_itself = u8::try_from(message.len()).expect("short");

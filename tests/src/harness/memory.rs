@@ -11,7 +11,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Resident memory of a process, in bytes. Linux only.
 ///
 /// # Panics
-/// When it does not run.
+/// When the process does not run.
 #[must_use]
 pub fn resident(pid: u32) -> u64 {
     field(pid, "VmRSS:")

@@ -42,7 +42,7 @@ impl Spawn {
         self
     }
 
-    /// Starts it in `directory`, as the leader of a process group. Its output goes to `NAME.stdout` and
+    /// Starts the process in `directory`, as the leader of a process group. Its output goes to `NAME.stdout` and
     /// `NAME.stderr` there, after what an earlier process of that name wrote.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Its id, unless it ended and was waited for.
+    /// The process id, unless it ended and was waited for.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
@@ -94,10 +94,10 @@ impl Process {
         read(&self.stderr)
     }
 
-    /// Kills it with SIGKILL, as a crash would, and waits for its end. Its children are left alone.
+    /// Kills the process with SIGKILL, as a crash would, and waits for its end. Its children are left alone.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub async fn kill9(&mut self) -> io::Result<ExitStatus> {
         self.signal(Signal::KILL)?;
         self.child.wait().await
@@ -111,18 +111,18 @@ impl Process {
         self.signal(Signal::TERM)
     }
 
-    /// Interrupts it with SIGINT, as Ctrl-C does.
+    /// Interrupts the process with SIGINT, as Ctrl-C does.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn interrupt(&self) -> io::Result<()> {
         self.signal(Signal::INT)
     }
 
-    /// Freezes it with SIGSTOP: its sockets stay open and nobody answers.
+    /// Freezes the process with SIGSTOP: its sockets stay open and nobody answers.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
@@ -143,7 +143,7 @@ impl Process {
         self.child.try_wait()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to end.
     ///
     /// # Panics
     /// When it does not end within `deadline`; with its standard error, which should say why.

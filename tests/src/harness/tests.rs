@@ -36,7 +36,7 @@ async fn output_is_kept_and_the_end_is_seen() {
 }
 
 #[tokio::test]
-async fn processes_freeze_go_on_and_die_when_told() {
+async fn processes_pause_resume_and_die_on_signals() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = shell("echo up; exec sleep 1000", directory.path());
     process.wait_for_output(SOON, "up").await;
@@ -83,7 +83,7 @@ fn blocks_are_distinct_and_clear_of_the_demo() {
 
 #[tokio::test]
 #[should_panic(expected = "in vain for the impossible")]
-async fn waiting_in_vain_says_for_what() {
+async fn a_timeout_names_the_awaited_condition() {
     wait_until(Duration::from_millis(30), "the impossible", async || std::future::pending().await).await;
 }
 
@@ -99,7 +99,7 @@ async fn serve<S: AsyncReadExt + AsyncWriteExt + Unpin>(mut stream: S) {
 }
 
 #[tokio::test]
-async fn requests_are_what_they_say() {
+async fn requests_are_sent_as_specified() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
@@ -119,7 +119,7 @@ async fn requests_are_what_they_say() {
 }
 
 #[tokio::test]
-async fn unix_sockets_are_asked_alike() {
+async fn requests_work_over_unix_sockets() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("admin.sock");
     let listener = UnixListener::bind(&path).expect("a socket");
