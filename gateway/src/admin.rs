@@ -1,11 +1,11 @@
-//! The admin API: what a gateway tells an operator, and the few things that an operator may change.
+//! The admin API: the gateway's state for operators, and the few changes that they may make.
 //!
-//! One router with two surfaces. The loopback port only reads: it has no authentication, so it must not matter
-//! who asks. The Unix socket in the data directory has every route; who may open it (mode 0600) may change
-//! things. [`isthmus_api`] has the JSON, and `state` the readings that it is made of.
+//! One router has two surfaces. The loopback port is read-only, because it has no authentication. The Unix socket in
+//! the data directory has every route, and its file mode (0600) controls access. [`isthmus_api`] defines the JSON, and
+//! `state` computes its content.
 //!
-//! Deliberately absent: CORS headers (no web page is meant to read this), TLS and passwords (neither surface
-//! leaves the machine), and metrics, which have a port of their own that may be exposed.
+//! Deliberately absent: CORS headers (no other origin is meant to read this), TLS and passwords (neither surface leaves
+//! the machine), and metrics, which have their own port that may be exposed.
 
 mod backup;
 mod ca;

@@ -1,7 +1,7 @@
-//! The gateway, put together.
+//! The gateway's startup and shutdown.
 //!
-//! The order matters: listeners that others know by address are bound first, then the membership is taken
-//! up, then the replica runs, then the parts that read the view, and readiness last.
+//! The order matters: bind the listeners whose addresses others know, establish membership, start the replica, then the
+//! readers of the view, and report readiness last.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys
 /// A control message from a sidecar: questions or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 
-/// The last services of a Kubernetes API, in the data directory.
+/// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";
 
 /// Runs a gateway until SIGTERM or SIGINT. Blocks, for the same reason as [`isthmus_proxy::app::run`].
@@ -98,7 +98,7 @@ struct Gateway {
     _source: Source,
 }
 
-/// What the listeners and tasks share.
+/// The state that the listeners and tasks share.
 struct Parts {
     config: Arc<GatewayConfig>,
     view: watch::Receiver<Arc<View>>,
@@ -112,7 +112,7 @@ impl Gateway {
     /// Starts a gateway. When this returns, every listener is bound and served.
     ///
     /// # Errors
-    /// What kept it from starting.
+    /// The reason why it did not start.
     async fn start(
         config: Arc<GatewayConfig>,
         join: Option<BearerToken>,
@@ -192,7 +192,7 @@ impl Gateway {
         Ok(Self { replica, parts, leaving, _source: source })
     }
 
-    /// Lets another gateway lead the registry, if this one does, and write for the cluster. It serves on meanwhile.
+    /// Hands the registry's leadership, if held, and the writing for the cluster to another gateway. Serving continues.
     async fn hand_over(&self) {
         self.leaving.cancel();
         match self.replica.handle().hand_over().await {
@@ -202,7 +202,7 @@ impl Gateway {
         }
     }
 
-    /// Lets what is under way finish, once it was told to shut down.
+    /// Waits for shutdown, then drains open requests.
     async fn finish(self) {
         let Parts { config, plane, tasks, shutdown, .. } = self.parts;
         shutdown.cancelled().await;
@@ -241,7 +241,7 @@ impl Parts {
         self.tasks.spawn(listener.serve(self.plane.clone(), named, gateways, newcomers, self.shutdown.clone()));
     }
 
-    /// What a gateway in a pod does for its cluster: it invites its siblings, injects sidecars, and writes objects if it leads.
+    /// Starts the Kubernetes tasks: inviting sibling gateways, injecting sidecars and, on the leader, writing objects.
     async fn serve_kubernetes(
         &self,
         pod: InPod,
@@ -275,7 +275,7 @@ impl Parts {
         Ok(())
     }
 
-    /// The control port and socket, and a change of root, which waits for whoever is attached to them.
+    /// Serves the control port and socket, and runs root rotations, which wait for the attached sidecars.
     fn serve_sidecars(
         &self,
         listener: ControlListener,
@@ -312,7 +312,7 @@ impl Parts {
         self.tasks.spawn(listener.serve(self.plane.clone(), server, self.shutdown.clone()));
     }
 
-    /// DNS, the forward proxy and the virtual addresses, for clients without a sidecar; and what is for clients from outside.
+    /// Serves DNS, the forward proxy and the virtual addresses for clients without a sidecar, and the ingress.
     async fn serve_clients(&self, vips: Vips, metrics: &mut MetricsRegistry, programs: Programs) -> anyhow::Result<()> {
         let dns_metrics = Arc::new(isthmus_dns::Metrics::default());
         dns_metrics.register(metrics.sub_registry_with_prefix("isthmus"));
@@ -373,7 +373,7 @@ fn bind_east_west(config: &GatewayConfig) -> Result<EastWestListener, BindError>
     EastWestListener::bind(config.listen.east_west, load_balancers)
 }
 
-/// Takes up the membership in the data directory, or founds or joins.
+/// Resumes the membership in the data directory, or founds or joins a federation.
 async fn enroll(
     config: &GatewayConfig,
     east_west: SocketAddr,
@@ -422,7 +422,7 @@ fn options(config: &GatewayConfig, pod: Option<&InPod>) -> Options {
 
 type Watched<T> = watch::Receiver<Arc<T>>;
 
-/// What the view is built from.
+/// Collects the inputs of the view.
 fn view_inputs(
     config: &GatewayConfig,
     is_in_pod: bool,
@@ -444,7 +444,7 @@ fn view_inputs(
     }
 }
 
-/// The name by which routes know the gateways that take requests from outside.
+/// Returns the name by which routes refer to the ingress.
 fn ingress_name(config: &GatewayConfig, is_in_pod: bool) -> Option<Arc<str>> {
     let configured = config.ingress.as_ref().map(|ingress| ingress.gateway.as_str());
     configured.or(is_in_pod.then_some(INGRESS)).map(Arc::from)
@@ -458,7 +458,8 @@ fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<LocalCatalog>>) 
     }
 }
 
-/// The source of the cluster's services, their catalog, the endpoints that do not answer probes, and what was fetched for objects.
+/// Starts the source of the cluster's services. Also returns their catalog, the endpoints that fail probes, and the
+/// fetched resources.
 async fn services(
     config: &GatewayConfig,
     is_in_pod: bool,
@@ -486,7 +487,7 @@ async fn services(
     Ok((source, catalog, failed, Fetched { programs, problems }))
 }
 
-/// The catalog alone, of what the source tells.
+/// Returns a channel with only the catalog of the source's state.
 fn catalog(
     mut source: watch::Receiver<Arc<SourceState>>,
     tasks: &TaskTracker,

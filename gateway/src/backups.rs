@@ -34,9 +34,9 @@ pub(crate) fn seal(state: &AdminState, recipient: Recipient) -> Result<Vec<u8>, 
     backup::create(&registry, &author, recipient, SystemTime::now().into())
 }
 
-/// Writes backups by a schedule, for ever. Gateways that do not keep the root's key write none.
+/// Writes scheduled backups until dropped. Gateways that do not keep the root's key write none.
 pub(crate) async fn keep(state: AdminState, schedule: BackupSchedule) {
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         let (state, schedule) = (state.clone(), schedule.clone());
         let written = tokio::task::spawn_blocking(move || {
@@ -46,20 +46,20 @@ pub(crate) async fn keep(state: AdminState, schedule: BackupSchedule) {
         match written.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(Some(file)) => {
                 tracing::info!(file = %file.display(), "wrote a backup of the registry");
-                told.clear();
+                last_error.clear();
             }
             Ok(None) => {}
-            Err(reason) if reason == told => {}
+            Err(reason) if reason == last_error => {}
             Err(reason) => {
                 tracing::warn!(reason, "cannot write a backup of the registry");
-                told = reason;
+                last_error = reason;
             }
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }
 
-/// Writes a backup if the last one is old enough, and deletes those that are too many.
+/// Writes a backup if the last one is old enough, and deletes the oldest beyond `schedule.keep`.
 fn write_next(
     schedule: &BackupSchedule,
     gateway: &Label,

@@ -1,7 +1,7 @@
-//! The dashboard: what is shown where, computed here, and three static files that show it.
+//! The dashboard's content, which is computed here and displayed by three static files.
 //!
-//! It reads only, and shows no more than the other routes of the admin port. Nothing in it runs as HTML that was made of texts: the script
-//! sets texts, and the browser enforces that ([`files`]).
+//! The dashboard is read-only, and shows no more than the other routes of the admin port. Data is never interpreted as
+//! HTML: the script sets only text, and the browser enforces that.
 
 mod graph;
 mod overview;
@@ -15,7 +15,7 @@ use isthmus_api::{Calls, Part, Sum};
 pub(crate) use overview::overview;
 pub(crate) use services::{service, services};
 
-/// Sums of calls by something that they have in common, the busiest first. Calls without it are left out.
+/// Sums calls by `name`, the busiest first. Calls without a name are left out.
 fn parts<'a>(calls: impl Iterator<Item = &'a Calls>, name: impl Fn(&Calls) -> Option<String>) -> Vec<Part> {
     let mut sums: BTreeMap<String, Sum> = BTreeMap::new();
     for calls in calls {

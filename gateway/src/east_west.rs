@@ -1,12 +1,13 @@
-//! The east-west port: everything between clusters arrives here, on one port, told apart by SNI.
+//! The east-west port, which receives all traffic between clusters and routes it by SNI.
 //!
-//! The ClientHello is read, nothing more is opened unless it is meant for this gateway. What names a service
-//! goes on unopened to a workload's sidecar, so that mutual TLS is end to end; only instances without a
-//! sidecar have their sessions opened here. What names nothing that this cluster offers is closed.
+//! The gateway reads the ClientHello. A session for a service passes through to a workload's sidecar, so that mutual
+//! TLS is end to end. TLS is terminated here only for the gateway itself and for instances without a sidecar. A
+//! connection with an unknown name is closed.
 //!
-//! Several gateways may share a load balancer. A connection for another one of them is passed on to it.
+//! Several gateways may share a load balancer. A connection for another one of them is forwarded to it.
 //!
-//! If the load balancer sends the PROXY protocol, its header is read first, and the connection is its client's from then on.
+//! If the load balancer sends a PROXY header, that is read first, and the connection is attributed to the client that
+//! it names.
 
 mod listener;
 mod load;

@@ -1,5 +1,5 @@
-//! Why a workload reaches a service, or does not: what the gateway knows, and what the caller's sidecar found out by a probe, as the steps of a
-//! call. Pure.
+//! Explains step by step whether a workload reaches a service, from the gateway's state and a dry run by the caller's
+//! sidecar. Pure.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -15,39 +15,39 @@ use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::Reading;
 
-/// The status of a probe that lacks a token.
+/// The status of a dry run that lacks a token.
 const NO_TOKEN: u32 = 401;
-/// The status of a probe if the call also needs the consent of a service that decides about requests, which was not asked.
+/// The status of a dry run if the call also needs external authorization, which was not requested.
 const DEPENDS: u32 = 202;
 
-/// What is known when the question comes.
+/// The inputs of an explanation.
 pub(crate) struct Facts<'a> {
     pub(crate) now: &'a Reading,
     pub(crate) asked: &'a ExplainRequest,
-    /// The sidecars that can be the caller's. The first one made the probe.
+    /// The sidecars that can be the caller's. The first one made the dry run.
     pub(crate) callers: &'a [&'a Proxy],
     /// All sidecars of the cluster.
     pub(crate) proxies: &'a [Proxy],
-    /// Whether the gateway runs there, so that `kubectl` can mend things.
+    /// Whether the gateway runs on Kubernetes, so that remedies can use `kubectl`.
     pub(crate) is_on_kubernetes: bool,
     /// Why pods do not find names of the federation, if they do not.
     pub(crate) no_names: Option<String>,
-    /// What came of the probe. `None` if the sidecar did not answer.
+    /// The result of the dry run. `None` if the sidecar did not answer.
     pub(crate) dry_run_result: Option<DryRunResult>,
 }
 
-/// What is found out about a step.
+/// The result of one step.
 #[derive(Debug, PartialEq, Eq)]
 enum Finding {
     Good(String),
-    /// What is wrong, and what to do.
+    /// The problem and its remedy.
     Bad(String, String),
     Untried(String),
 }
 
 use Finding::{Bad, Good, Untried};
 
-/// The steps until the one that fails, and how to mend that.
+/// Evaluates the steps up to the first failure, and suggests a remedy.
 pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     let way: [(&str, &dyn Fn() -> Finding); 7] = [
         ("name", &|| facts.name()),
@@ -79,7 +79,7 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
     Explanation { works: remedy.is_none() && is_known, steps, remedy }
 }
 
-/// Where the caller can be: at the instances of the service of that name, and of the service account.
+/// Returns the caller's possible addresses: the instances of the service or service account of that name.
 pub(crate) fn addresses_of<'a>(now: &'a Reading, asked: &'a ExplainRequest) -> impl Iterator<Item = IpAddr> + 'a {
     let from = asked.from.to_string();
     now.snapshot.services.values().flat_map(move |service| {
@@ -105,12 +105,12 @@ impl Facts<'_> {
         &self.now.config.cluster
     }
 
-    /// Whether the probe went to an instance of the own cluster, or nowhere.
+    /// Whether the dry run went to an instance of this cluster, or to none.
     fn is_here(&self, dry_run_result: &DryRunResult) -> bool {
         dry_run_result.cluster.is_empty() || dry_run_result.cluster == self.own_cluster().as_str()
     }
 
-    /// The finding of a step that only the probe knows about.
+    /// Returns the finding of a step that only the dry run can judge.
     fn tried(
         &self,
         step: Cause,
@@ -209,7 +209,7 @@ impl Facts<'_> {
         };
         let address = caller.address;
         let silent = caller.silent_for_ms.map(|silence| format!("has been silent for {}", span(silence)));
-        // Those that tell their version also answer probes.
+        // A sidecar that reports its version also supports dry runs.
         let unanswered =
             (caller.version.is_some() && self.dry_run_result.is_none()).then(|| "does not answer".to_owned());
         if let Some(problem) = silent.or(unanswered) {
@@ -227,7 +227,7 @@ impl Facts<'_> {
         Good(format!("the caller's sidecar at {address} {view}{others}"))
     }
 
-    /// How to start a workload again with its sidecar.
+    /// Returns instructions for restarting a workload with its sidecar.
     fn restart(&self, proxy: &Proxy) -> String {
         let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
         match self.is_on_kubernetes {
@@ -258,7 +258,7 @@ impl Facts<'_> {
         let has_instance = self
             .backend()
             .is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports)));
-        // While nobody there answers, a probe finds no instance.
+        // While the remote gateways are down, a dry run finds no instance.
         let fails = self
             .dry_run_result
             .as_ref()
@@ -290,7 +290,7 @@ impl Facts<'_> {
         })
     }
 
-    /// Why both sides do not trust each other: a clock, or a certificate that has expired. The reason that the probe gives if neither is known.
+    /// Attributes an identity failure to clock skew or an expired certificate, or else to the dry run's reason.
     fn distrust(&self, dry_run_result: &DryRunResult) -> Finding {
         let by_ntp = || "set that machine's clock, and keep it right: `timedatectl set-ntp true`".to_owned();
         let clocks = self.now.clocks_apart();

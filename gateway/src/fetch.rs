@@ -1,4 +1,4 @@
-//! GET requests of the gateway to servers outside: one a connection, with bounds.
+//! Bounded GET requests to external servers, one per connection.
 
 pub(crate) mod cache;
 pub(crate) mod problems;
@@ -27,7 +27,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 /// How long one answer may take, with the connection.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Why there is no answer. It never contains the response: those who choose the address could use that to read other pages.
+/// The error of a GET request. It never contains the response, which would let the author of the URL read other pages.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GetError {
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub(crate) enum GetError {
     Content,
 }
 
-/// Why what an object refers to is not known.
+/// The error of fetching a resource that an object refers to.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error("{0:?} is not an address of HTTPS")]
@@ -61,7 +61,7 @@ pub(crate) enum FetchError {
     Content(String),
 }
 
-/// Trusts whom this machine trusts.
+/// Returns a TLS connector that trusts the system's root certificates.
 pub(crate) fn connector() -> TlsConnector {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
@@ -108,7 +108,7 @@ where
     }
     let request = request.body(Empty::<Bytes>::new())?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // It ends with the request, which says why if it fails.
+    // The task ends with the request, which reports any error.
     tokio::spawn(connection);
     let (parts, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, len_max).collect().await.map_err(|_| GetError::Body(len_max))?;
@@ -120,7 +120,7 @@ where
 pub(crate) struct Servers {
     /// Whether they may be on this machine, as in a federation for trials.
     pub(crate) allow_loopback: bool,
-    /// `None`: all others, in private networks too, where many issuers of tokens and registries are.
+    /// `None` allows all other hosts, also in private networks, where many token issuers and registries are.
     pub(crate) listed: Option<Arc<[FetchHost]>>,
 }
 
@@ -139,7 +139,8 @@ impl Servers {
     }
 }
 
-/// Asks servers that objects name. Many may write those, and this gateway reaches more than they do.
+/// The client for servers that objects name. Many users can write objects, and the gateway reaches more hosts than they
+/// do.
 #[derive(Clone)]
 pub(crate) struct Outside {
     pub(crate) tls: TlsConnector,
@@ -147,7 +148,7 @@ pub(crate) struct Outside {
 }
 
 impl Outside {
-    /// The answer from an address of HTTPS, whatever its status is.
+    /// Returns the response from an HTTPS URL, whatever its status.
     pub(crate) async fn ask(
         &self,
         address: &str,

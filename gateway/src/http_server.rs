@@ -19,17 +19,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Connections to one listener at a time. Operators and scrapers are few; when there are more, the oldest makes room, so that those
-/// who say nothing keep nobody out.
+/// Concurrent connections per listener. Operators and scrapers are few. Beyond the limit the oldest connection is
+/// closed, so that idle clients cannot lock others out.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a request's head may take. It comes from the same machine or from a scraper next door.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection may last. Longer than any answer takes, so that silent ones do not use up the limit.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
-/// What a request's head may take up.
+/// The largest request head, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 
-/// Serves a small HTTP API within bounds, until told to stop and then until open requests are answered.
+/// Serves a small HTTP API within limits until `shutdown`, then finishes open requests.
 pub(crate) async fn serve_http<L>(mut listener: L, router: Router, shutdown: CancellationToken)
 where
     L: Listener<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
@@ -38,7 +38,7 @@ where
     let router = router.layer(middleware::from_fn(refuse_other_codings));
     let connections = TaskTracker::new();
     accept_each(&mut listener, &shutdown, async |stream, _| {
-        // Where they come from does not matter: of a socket in the file system, nobody knows.
+        // The limit ignores source addresses, which a Unix socket does not have.
         let entry = gate.enter_when_left(Ipv4Addr::UNSPECIFIED.into()).await;
         let (pending, router, shutdown) = (entry.pend(), router.clone(), shutdown.clone());
         connections.spawn(async move {
@@ -57,7 +57,7 @@ where
     connections.wait().await;
 }
 
-/// Refuses what is framed in a way that is not understood, as the data plane does: hyper takes any list of codings that ends in
+/// Refuses unsupported transfer codings, as the data plane does. hyper accepts any list of codings that ends in
 /// `chunked`.
 async fn refuse_other_codings(request: Request, next: Next) -> Response {
     match check_framing(request.headers()) {

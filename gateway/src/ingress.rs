@@ -1,4 +1,4 @@
-//! Requests from outside: the listeners, and their certificates as the files change.
+//! The ingress: its listeners, and the reloading of their certificates.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,10 +33,10 @@ impl<'a> Proxies<'a> {
     }
 }
 
-/// How often the certificates' files are looked at. A renewed one is there weeks before the old one ends.
+/// How often the certificate files are polled. A renewed certificate arrives weeks before the old one expires.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Files and when each was written, and how long it is.
+/// The modification time and length of each file.
 type Stamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
 /// Starts taking requests. When this returns, the listeners are bound and served.
@@ -54,7 +54,7 @@ pub async fn start(
     let stamps = stamps(&config.certificates);
     let reading = certificates.read(&config.certificates).context("ingress.certificates")?;
     if let Some(error) = reading.failed.into_iter().next() {
-        // There is no earlier one that could stay, and whoever starts it is there to read this.
+        // At startup there is no earlier certificate to keep, and the operator sees the error.
         return Err(error).context("ingress.certificates");
     }
     let addresses = Addresses {
@@ -69,7 +69,7 @@ pub async fn start(
     Ok(())
 }
 
-/// Where requests from outside are taken.
+/// The addresses that the ingress listens on.
 pub(crate) struct Addresses {
     pub(crate) https: SocketAddr,
     pub(crate) http: Option<SocketAddr>,
@@ -107,7 +107,7 @@ pub(crate) async fn listen(
     Ok(())
 }
 
-/// Reads the certificates again when their files have changed. One that cannot be used is told once, and its earlier one stays.
+/// Reloads the certificates when their files change. An unusable one is logged once, and its predecessor stays in use.
 async fn follow(directory: PathBuf, certificates: PublicCertificates, mut known: Stamps) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;

@@ -1,6 +1,6 @@
 //! The east-west gateway and its admin API.
 //!
-//! [`app`] puts the modules together. Each uses only those on lower floors, which ARCHITECTURE.md shows.
+//! [`app`] puts the modules together. Each uses only modules of lower layers.
 
 pub mod admin;
 pub mod app;

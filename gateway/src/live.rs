@@ -1,4 +1,5 @@
-//! Who calls whom now: what data planes of the own cluster report to this gateway, for 15 minutes. And what happened meanwhile.
+//! Live traffic: the last 15 minutes of calls that this cluster's data planes report to this gateway, and recent
+//! events.
 
 mod events;
 mod first_seen;
@@ -19,13 +20,13 @@ pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often data planes report, unless somebody looks.
+/// The report interval of data planes while there is no viewer.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// How often while somebody does.
+/// The report interval while there is a viewer.
 pub const REPORT_INTERVAL_VIEWED: Duration = Duration::from_secs(2);
-/// How long somebody who has looked counts as looking.
+/// How long a viewer counts after its last query.
 const VIEWED_FOR: Duration = Duration::from_secs(15);
-/// How long the first look waits for the reports that it causes.
+/// How long the first query waits for the reports that it triggers.
 const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
 
 /// The recent calls that data planes of the own cluster report to this gateway. Clones share them.
@@ -33,7 +34,7 @@ const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
 pub struct Live {
     history: Arc<Mutex<History>>,
     began: Instant,
-    /// When somebody last looked.
+    /// The time of the last query.
     viewed: watch::Sender<Option<Instant>>,
     events: Events,
     pub(crate) problems: FirstSeen,
@@ -58,26 +59,27 @@ impl Live {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What happened lately.
+    /// Returns the recent events.
     #[must_use]
     pub fn events(&self) -> &Events {
         &self.events
     }
 
-    /// Taps and longer access logs.
+    /// Returns the taps and temporary access log filters.
     #[must_use]
     pub fn orders(&self) -> &Orders {
         &self.orders
     }
 
-    /// Takes in what `reporter` tells about the time since `covers` ago.
+    /// Records the calls that `reporter` counted during the last `covers`.
     pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, Tally)>) {
         let now = self.began.elapsed();
         let mut history = self.history();
         calls.into_iter().for_each(|(edge, tally)| history.add(reporter, now, covers, edge, &tally));
     }
 
-    /// The calls that `is_wanted`, for somebody who looks at them. Data planes report more often from now on; the first look waits for that.
+    /// Returns the calls that `is_wanted` selects. A query shortens the report interval, and the first one waits for
+    /// new reports.
     pub async fn look(&self, is_wanted: impl Fn(&Edge) -> bool, with_history: bool) -> Vec<Observed> {
         let is_first = !self.is_viewed();
         self.viewed.send_replace(Some(Instant::now()));
@@ -109,7 +111,7 @@ impl Live {
         }
     }
 
-    /// Takes in what the gateway's own data plane counts, until this is dropped.
+    /// Records the calls of the gateway's own data plane until dropped.
     pub async fn follow(self, plane: DataPlane) {
         loop {
             sleep(REPORT_INTERVAL_VIEWED).await;

@@ -1,8 +1,8 @@
-//! The gateway's own keys and certificates, and whom it trusts: kept as the registry says.
+//! Keeps the gateway's keys, certificates and trust bundle in step with the registry.
 //!
-//! A renewal is asked for in the registry and answered there by whoever keeps the root. Until then, and as long as
-//! nobody does, the present certificates stay in use. New keys are on disk before anyone hears of them, so a
-//! renewal that a restart interrupts is the same one afterwards.
+//! A renewal is requested in the registry and answered there by a keeper of the root. Until then the current
+//! certificates stay in use. New keys are written to disk before they are announced, so an interrupted renewal resumes
+//! after a restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often the need for new certificates is looked at. Looking, not sleeping until then, survives clock jumps.
+/// How often to check whether renewal is due. Polling survives clock jumps, unlike one long sleep.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a replica may need after a start until it has the latest certificates.
 const CATCH_UP: Duration = Duration::from_secs(300);
@@ -92,26 +92,26 @@ impl OwnIdentity {
         outdated || now >= not_before + life * 2 / 3
     }
 
-    /// Follows what the registry says of the roots and of denied keys.
+    /// Applies the registry's roots and denied keys.
     fn follow(&self, registry: &Registry, trusted: &mut (Vec<Vec<u8>>, BTreeSet<Digest>)) {
         let roots = registry.root_certificates();
-        let told = (roots, registry.denied_in(&self.cluster));
-        if told.0.is_empty() || told == *trusted {
+        let committed = (roots, registry.denied_in(&self.cluster));
+        if committed.0.is_empty() || committed == *trusted {
             return;
         }
-        match TrustBundle::new(self.federation.clone(), told.0.clone()) {
+        match TrustBundle::new(self.federation.clone(), committed.0.clone()) {
             Ok(bundle) => {
-                self.live.set_trust(bundle.with_denied(Arc::new(told.1.clone())));
-                self.keep_roots(&told.0);
-                *trusted = told;
+                self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
+                self.keep_roots(&committed.0);
+                *trusted = committed;
             }
             Err(error) => {
                 tracing::error!(%error, "the registry's roots are unusable; the old ones stay");
-                // What is denied is denied under the old ones too.
+                // Denied keys apply under the old roots too.
                 if let Some(known) = self.live.trust() {
-                    self.live.set_trust(TrustBundle::clone(&known).with_denied(Arc::new(told.1.clone())));
+                    self.live.set_trust(TrustBundle::clone(&known).with_denied(Arc::new(committed.1.clone())));
                 }
-                *trusted = told;
+                *trusted = committed;
             }
         }
     }
@@ -123,7 +123,7 @@ impl OwnIdentity {
         }
     }
 
-    /// The request that is to be made, if one is: for keys that are kept until they are certified.
+    /// Returns the certificate request to propose, if any. Its keys are kept until they are certified.
     fn request(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         let (Some(node), Some(trust)) = (registry.nodes().get(&self.node), registry.trust()) else { return Ok(None) };
         let is_due = self.is_unknown(node) || self.is_due(node, &trust.issuer().key, SystemTime::now());
@@ -141,7 +141,7 @@ impl OwnIdentity {
         Ok((!waits && node.issued_for(requests).is_none()).then_some(asked))
     }
 
-    /// Takes up what was certified, if it was.
+    /// Installs the new certificates, if they have been issued.
     fn install(&mut self, registry: &Registry) -> Result<(), IdentityError> {
         let Some((keys, requests)) = &self.next else { return Ok(()) };
         let issued = registry.nodes().get(&self.node).and_then(|node| node.issued_for(requests));
@@ -173,7 +173,7 @@ impl OwnIdentity {
         self.live.load_former(&former).map(drop)
     }
 
-    /// Renews the certificates and follows the registry's trust until told to stop.
+    /// Renews the certificates and follows the registry's trust until `shutdown`.
     pub async fn keep(mut self, handle: Handle, shutdown: CancellationToken) {
         let mut registry: watch::Receiver<Arc<Registry>> = handle.registry();
         let mut trusted = (Vec::new(), BTreeSet::new());

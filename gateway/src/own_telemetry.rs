@@ -1,4 +1,4 @@
-//! The gateway's own part: what its data plane logs, traces and counts, and what happens around it.
+//! The gateway's own telemetry: its data plane's logs, traces and call counts, and events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::state::AdminState;
 
-/// How often it is looked whether there are other problems.
+/// How often problems are polled.
 const PROBLEMS_EVERY: Duration = Duration::from_secs(10);
 
-/// Starts to follow it, until `shutdown`.
+/// Starts the telemetry tasks, which run until `shutdown`.
 pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, shutdown: &CancellationToken) {
     let spawn = |work| tasks.spawn(shutdown.clone().run_until_cancelled_owned(work));
     spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
@@ -27,7 +27,7 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     tasks.spawn(async move { plane.export_spans(ended).await });
 }
 
-/// Looks at the present problems again and again, so that it is known since when there are any.
+/// Polls the current problems, to record when each first appeared.
 async fn date_problems(state: AdminState) {
     let mut look = interval(PROBLEMS_EVERY);
     loop {
@@ -38,7 +38,7 @@ async fn date_problems(state: AdminState) {
 
 type Work = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Has the data plane log and trace as `Telemetry` objects for all workloads, and those for the ingress, say.
+/// Applies the `Telemetry` objects for all workloads and for the ingress to the data plane.
 async fn follow_settings(defaults: Settings, state: AdminState, plane: DataPlane) {
     let mut view: watch::Receiver<Arc<View>> = state.snapshots;
     let own = state.config.listen.east_west.ip();

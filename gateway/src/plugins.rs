@@ -1,6 +1,7 @@
-//! The programs of plug-ins, for WasmPlugins: from a directory of the gateway, by HTTPS, or from a registry of images.
+//! Fetches the programs of WasmPlugins: from a directory of the gateway, by HTTPS, or from an image registry.
 //!
-//! Each gateway fetches a program once, and its sidecars get it by its SHA-256. So thousands of sidecars ask no registry, and need no way to one.
+//! Each gateway fetches a program once, and its sidecars get it by its SHA-256. Sidecars therefore neither load a
+//! registry nor need a route to one.
 
 mod image;
 
@@ -43,7 +44,7 @@ const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" 
 const PROGRAM_MIB_LEAST: usize = 4;
 /// Each is a process of the gateway, with up to 32 MiB for the plug-in, and its compiled program.
 const PROCESSES: SharedLimit = SharedLimit { limit: 16, unit: "plug-ins for requests from outside" };
-/// Redirects that are followed: many places that keep files send clients on to others.
+/// The most redirects that are followed. Many file hosts redirect downloads.
 const REDIRECTS_MAX: usize = 5;
 
 /// The programs that are known, by their SHA-256. Clones share them.
@@ -62,7 +63,7 @@ impl Modules for Programs {
     }
 }
 
-/// Where programs come from.
+/// The sources of programs.
 #[derive(Clone)]
 pub(crate) struct Places {
     /// The directory for `file`.
@@ -128,7 +129,7 @@ struct Program {
 struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: Places,
-    /// By key.
+    /// The fetched programs, by key.
     digests: FetchCache<Program>,
     /// The lengths of programs that were fetched, by key, also of those for which there is no room.
     lengths: BTreeMap<String, usize>,
@@ -163,7 +164,7 @@ impl Fetcher {
         }
     }
 
-    /// Keeps what objects need, and notes which of them go without.
+    /// Updates the cache to the programs that objects need, and records the objects that lack theirs.
     fn follow_objects(&mut self, catalog: &LocalCatalog) {
         self.lengths.extend(self.digests.values().map(|(key, program)| (key.clone(), program.bytes.len())));
         let named: BTreeSet<String> = catalog.plugins.values().map(|object| key(&object.plugin.module)).collect();
@@ -198,7 +199,7 @@ impl Fetcher {
                 let fetching = timeout(FETCH_WITHIN, program_at(url, &places, &outside));
                 let (bytes, image) = fetching.await.unwrap_or(Err(FetchError::Timeout(FETCH_WITHIN)))?;
                 let digest = sha256(&bytes);
-                // As in Istio, it may be that of the image.
+                // As in Istio, the expected digest may be the image's.
                 let is_expected =
                     |expected| [Some(digest), image].iter().flatten().any(|known| known.to_string() == expected);
                 if !expected.is_none_or(is_expected) {
@@ -211,9 +212,9 @@ impl Fetcher {
         });
     }
 
-    /// The catalog with the SHA-256 of programs that are there and may run. Others are said to have none, so that no data plane asks for them.
-    /// Data planes learn of an object that is not `known` when it is about something, and its program was fetched or could not be: until then,
-    /// requests go on without it.
+    /// Returns the catalog with the SHA-256 of each program that is fetched and may run. Other programs get no digest,
+    /// so that no data plane asks for them. An object that is not in `known` is published once it selects something and
+    /// its fetch has succeeded or failed; until then, requests proceed without it.
     fn resolve(&self, catalog: &Arc<LocalCatalog>, known: &LocalCatalog) -> Arc<LocalCatalog> {
         if catalog.plugins.is_empty() {
             return catalog.clone();
@@ -257,7 +258,7 @@ async fn program_at(url: &str, places: &Places, outside: &Outside) -> Result<(By
         Some(("oci", image)) => image::program(image, outside).await.map(|(program, image)| (program, Some(image)))?,
         _ => (get(url, outside).await?, None),
     };
-    // WebAssembly begins so (its specification, §5.5.16).
+    // The magic number of WebAssembly (its specification, §5.5.16).
     if program.starts_with(b"\0asm") {
         return Ok((program, image));
     }
@@ -270,7 +271,7 @@ async fn read_file(directory: &Path, path: &str) -> Result<Bytes, FetchError> {
     let no_directory =
         |error| FetchError::Content(format!("{}: {error}; see `plugins` in gateway.yaml", directory.display()));
     let directory = reading(directory.to_owned()).await.map_err(no_directory)?;
-    // One error for both, which does not tell what other files the machine has.
+    // A missing file and one outside the directory give the same error, which reveals no other files.
     let file = reading(directory.join(path)).await.ok().filter(|file| file.starts_with(&directory));
     let file =
         file.ok_or_else(|| FetchError::Content(format!("there is no such file below {}", directory.display())))?;
@@ -294,7 +295,7 @@ async fn get(address: &str, outside: &Outside) -> Result<Bytes, FetchError> {
     Err(FetchError::Content(format!("there are more than {REDIRECTS_MAX} redirects")))
 }
 
-/// Where a redirect leads: an address, or a path at the same server.
+/// Resolves a redirect's location: a URL, or a path on the same server.
 fn redirected(from: &str, location: Option<&http::HeaderValue>) -> Result<String, FetchError> {
     let location = location.and_then(|location| location.to_str().ok()).unwrap_or_default();
     if location.starts_with('/') {
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn programs_come_by_https_also_from_where_a_server_sends_on() {
+    async fn programs_are_fetched_by_https_and_redirects_are_followed() {
         let (answers, watched) = watch::channel(BTreeMap::new());
         let (address, tls) = provider(watched).await;
         let outside = on_loopback(tls);

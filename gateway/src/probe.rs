@@ -1,8 +1,9 @@
-//! Active probing of the own cluster's endpoints: does something still listen where the catalog says?
+//! Active probing of this cluster's endpoints, to check that something listens where the catalog says.
 //!
-//! A probe is a TCP connection that is closed at once. It finds a workload that died without its manifest being told; how well a workload
-//! serves is learnt from requests. Only ports of sidecars and of HTTP are probed: databases and brokers count such connections as
-//! errors, and MariaDB locks out a host that has caused 100 of them. [`health`] makes the checks that services ask for.
+//! A probe is a TCP connection that is closed at once. It detects a workload that died without a change to its
+//! manifest; how well a workload serves is learnt from requests. Only sidecar and HTTP ports are probed: databases and
+//! brokers count such connections as errors, and MariaDB locks out a host that has caused 100 of them. [`health`] runs
+//! the health checks that services configure.
 
 mod health;
 
@@ -28,12 +29,12 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const SILENT_MAX: u32 = 4;
 /// Connections under way at once.
 const AT_ONCE: usize = 64;
-/// Addresses probed per round. Beyond, requests and the source's own readiness have to do.
+/// The most addresses probed per round. The rest rely on request failures and the source's readiness.
 const ADDRESSES_MAX: usize = 4_096;
 /// Addresses that the log names at once.
 const LOGGED_MAX: usize = 3;
 
-/// Where the catalog says that something listens, and whether it is an application behind a sidecar.
+/// Returns the addresses to probe, and whether each is an application behind a sidecar.
 fn addresses(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
     let ports = catalog.services.values().flat_map(|service| {
         let http: BTreeSet<u16> =
@@ -49,7 +50,7 @@ fn addresses(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
     ports.take(ADDRESSES_MAX).collect()
 }
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
     Accepted,
@@ -77,7 +78,7 @@ struct Misses {
 }
 
 impl Misses {
-    /// Takes in the answers of a round of probes to `addresses`, and tells which have failed.
+    /// Records one round of probes to `addresses`, and returns the failed addresses.
     fn round(
         &mut self,
         addresses: &BTreeMap<SocketAddr, bool>,
@@ -100,7 +101,7 @@ impl Misses {
     }
 }
 
-/// Says what has changed, by a few examples: a node that is gone may have had thousands.
+/// Logs the change with a few examples, because a lost node may have had thousands of endpoints.
 fn log(known: &FailedEndpoints, found: &FailedEndpoints) {
     let examples = |of: &FailedEndpoints, without: &FailedEndpoints| {
         of.difference(without).take(LOGGED_MAX).map(SocketAddr::to_string).collect::<Vec<_>>().join(", ")
@@ -109,7 +110,7 @@ fn log(known: &FailedEndpoints, found: &FailedEndpoints) {
     tracing::info!(failed = found.len(), %silent, %back, "the endpoints that do not answer have changed");
 }
 
-/// For a source that tells by itself which endpoints are ready, as Kubernetes does: nothing is probed.
+/// Probes nothing, for a source that reports readiness itself, as Kubernetes does.
 #[must_use]
 pub fn none(shutdown: CancellationToken) -> watch::Receiver<Arc<FailedEndpoints>> {
     let (publish, watch) = watch::channel(Arc::default());
@@ -120,7 +121,7 @@ pub fn none(shutdown: CancellationToken) -> watch::Receiver<Arc<FailedEndpoints>
     watch
 }
 
-/// Probes until told to stop, and publishes the addresses that do not answer.
+/// Probes until `shutdown`, and publishes the addresses that do not answer.
 #[must_use]
 pub fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,

@@ -1,4 +1,4 @@
-//! The process's side of things: signals.
+//! Signal handling.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;

@@ -12,21 +12,22 @@ use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
 use tokio::sync::watch;
 
-/// How long the demand of a sidecar counts that says nothing more. It reports each second.
+/// How long a silent sidecar's demand counts. Sidecars report every second.
 const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
-/// How long that of a gateway counts that is not heard any more. Without a quorum it counts on: the other side of a partition has it still.
+/// How long a silent gateway's demand counts. Without a quorum it does not expire, because the other side of a
+/// partition still uses its share.
 const GATEWAY_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a division holds. Many sidecars ask for their part of the same limit.
 const DIVISION_HOLDS_FOR: Duration = Duration::from_millis(200);
 
-/// What is known of the use of limits. Clones share it.
+/// The known usage of limits. Clones share it.
 #[derive(Clone)]
 pub struct Quotas(Arc<Shared>);
 
 struct Shared {
     status: watch::Receiver<RegistryStatus>,
     table: Mutex<Table>,
-    /// Sidecars that came so far.
+    /// The number of data plane IDs that have been assigned.
     planes: AtomicU64,
 }
 
@@ -40,13 +41,13 @@ struct Table {
     gateways: HashMap<NodeId, Heard>,
 }
 
-/// What another gateway told last.
+/// The last report of another gateway.
 struct Heard {
     at: Instant,
     usages: HashMap<u64, Usage>,
 }
 
-/// What the own data planes told of a limit.
+/// The local data planes' reports about one limit.
 #[derive(Default)]
 struct Limit {
     planes: HashMap<PlaneId, (Usage, Instant)>,
@@ -57,25 +58,25 @@ struct Limit {
 struct Divided {
     at: Instant,
     division: Division,
-    /// The latest period, and what all have used of it.
+    /// The index of the latest period; `used` is the total usage in it.
     index: u64,
     used: u64,
 }
 
 impl Quotas {
-    /// Nothing is known yet. `status` tells whether this gateway knows a quorum.
+    /// Creates an empty table. `status` says whether this gateway has a quorum.
     #[must_use]
     pub fn new(status: watch::Receiver<RegistryStatus>) -> Self {
         Self(Arc::new(Shared { status, table: Mutex::default(), planes: AtomicU64::new(0) }))
     }
 
-    /// A number for a data plane.
+    /// Assigns an ID to a data plane.
     #[must_use]
     pub fn enter(&self) -> PlaneId {
         PlaneId(self.0.planes.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Has the gateway's own data plane take its parts.
+    /// Reports the usage of the gateway's own data plane and applies its shares, until dropped.
     pub async fn keep(self, plane: DataPlane) {
         let (own, limits) = (self.enter(), plane.federated_limits().clone());
         loop {
@@ -84,7 +85,7 @@ impl Quotas {
         }
     }
 
-    /// Takes in what a data plane counted, and returns what it may use.
+    /// Records a data plane's usage, and returns its shares.
     #[must_use]
     pub fn report(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, Part)> {
         let now = Instant::now();
@@ -109,7 +110,7 @@ impl Quotas {
         parts.collect()
     }
 
-    /// What the own data planes use, for other gateways.
+    /// Returns the local data planes' total usage, for other gateways.
     #[must_use]
     pub fn sums(&self) -> Vec<(u64, Usage)> {
         let now = Instant::now();
@@ -118,7 +119,7 @@ impl Quotas {
         sums.filter(|(_, usage)| usage.wanted > 0).collect()
     }
 
-    /// Takes in what another gateway and its sidecars use.
+    /// Records the usage of another gateway and its sidecars.
     pub fn hear(&self, gateway: NodeId, usages: Vec<(u64, Usage)>) {
         let mut table = self.table();
         let before = table.gateways.remove(&gateway).map(|heard| heard.usages).unwrap_or_default();
@@ -126,7 +127,7 @@ impl Quotas {
             return;
         }
         let mut now: HashMap<u64, Usage> = usages.into_iter().collect();
-        // What nobody asks for any more was used all the same.
+        // Usage counts until its period ends, even if the demand is gone.
         for (id, usage) in before {
             let is_over = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)
@@ -144,7 +145,7 @@ impl Quotas {
 }
 
 impl Limit {
-    /// What the own data planes use together: what they let through in the latest period, and what they want now.
+    /// Sums the local data planes' admitted requests in the latest period, and their current demand.
     fn sum(&self, now: Instant) -> Option<Usage> {
         let latest = self.planes.values().map(|(usage, _)| *usage).max_by_key(|usage| usage.index)?;
         let used = self.planes.values().filter(|(usage, _)| usage.index == latest.index).map(|(usage, _)| usage.used);
@@ -156,7 +157,7 @@ impl Limit {
         present.map(|(usage, _)| usage.wanted).collect()
     }
 
-    /// The division among the own data planes, of which one just told its `usage`.
+    /// Returns the division among the local data planes, one of which just reported `usage`.
     fn divide<'a>(&mut self, usage: Usage, others: impl Iterator<Item = &'a Usage>, now: Instant) -> Divided {
         if let Some(known) = self.divided
             && now - known.at < DIVISION_HOLDS_FOR
@@ -193,7 +194,7 @@ mod tests {
         Quotas::new(watch::channel(RegistryStatus { stale_since, ..RegistryStatus::default() }).1)
     }
 
-    /// Somebody who wants this many requests a second, of 100.
+    /// Returns a demand of `requests` a second against a limit of 100.
     fn wants(requests: u64) -> Vec<(u64, Usage)> {
         let quota = Quota { requests: 100, period: 1_000 };
         vec![(LIMIT, Usage { quota, index: 1, used: 0, wanted: requests * 1_000_000 })]

@@ -1,13 +1,12 @@
-//! This gateway's part of a change of root: it tells the federation when it and its sidecars have done what the
-//! present phase asks.
+//! This gateway's part in a root rotation: it acknowledges each phase once it and its sidecars have completed it.
 //!
 //! | phase | the gateway | its sidecars |
 //! | --- | --- | --- |
 //! | distribute | trusts the new root | have acknowledged a view with the new root |
 //! | re-issue | has certificates of the new root | have a certificate of the new intermediate |
 //!
-//! A sidecar that does not follow is detached, comes back and gets everything anew; in the end it is not waited for,
-//! so that one broken sidecar does not keep a federation from retiring a root.
+//! A sidecar that lags is detached, reattaches and gets everything again. Eventually the gateway stops waiting, so that
+//! one broken sidecar cannot keep a federation from retiring a root.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +24,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sidecars::{Attached, Requirement};
 
-/// How often the own part is looked at while there is one: sidecars answer within milliseconds.
+/// The polling interval while a phase is unacknowledged. Sidecars answer within milliseconds.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the sidecars of a gateway that just started may take to come back: a sidecar's longest wait between
 /// attempts (2 s), 5 s for one that fails to connect elsewhere, and 5 s to greet. They must not miss the new root because
 /// their gateway restarted.
 const RETURN_WITHIN: Duration = Duration::from_secs(12);
-/// How long a sidecar may take for what it is asked before it is detached.
+/// How long a sidecar may take to meet a requirement before it is detached.
 const SIDECAR_PATIENCE: Duration = Duration::from_secs(30);
-/// After this long without all of its sidecars, the gateway goes on without the rest. Those that were detached had
-/// the time to come back and be asked once more.
+/// After this long, the gateway continues without the lagging sidecars. Detached ones have had time to reattach and be
+/// asked again.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(60);
 
-/// What keeps a gateway's part of a rotation.
+/// The task that performs this gateway's part in rotations.
 pub struct OwnRotation {
     node: NodeId,
     handle: Handle,
@@ -68,7 +67,7 @@ fn is_reissued(registry: &Registry, node: NodeId, root: &Digest, authority: &Dig
     latest.is_some_and(|issued| issued.certificates.root == *root && issued.authority_key == *authority)
 }
 
-/// What to do about sidecars.
+/// The next action regarding sidecars.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Wait,
@@ -76,7 +75,8 @@ enum Step {
     Acknowledge,
 }
 
-/// `lacking` sidecars have not followed `since_asked` they are asked; the gateway started `since_start` ago.
+/// Decides the next step. `lacking` sidecars lag `since_asked` after the request; the gateway started `since_start`
+/// ago.
 fn step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
     match lacking {
         _ if since_start < RETURN_WITHIN => Step::Wait,
@@ -88,13 +88,14 @@ fn step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
 }
 
 impl OwnRotation {
-    /// That of gateway `node`, which trusts as `identity` does and signs for its sidecars with `authority`.
+    /// Creates the task for gateway `node`, which has the trust bundle of `identity` and signs for its sidecars with
+    /// `authority`.
     #[must_use]
     pub fn new(node: NodeId, handle: Handle, identity: LiveIdentity, authority: LiveAuthority) -> Self {
         Self { node, handle, identity, authority, attached: Attached::default() }
     }
 
-    /// What signs for sidecars.
+    /// Returns the authority that signs for sidecars.
     #[must_use]
     pub fn authority(&self) -> &LiveAuthority {
         &self.authority
@@ -106,7 +107,7 @@ impl OwnRotation {
         &self.attached
     }
 
-    /// Does the gateway's part of every rotation until told to stop.
+    /// Performs the gateway's part in every rotation until `shutdown`.
     pub async fn keep(self, shutdown: CancellationToken) {
         let started = Instant::now();
         let mut registry: watch::Receiver<Arc<Registry>> = self.handle.registry();
@@ -142,7 +143,7 @@ impl OwnRotation {
         }
     }
 
-    /// What the phase asks of sidecars, once the gateway has done its own part.
+    /// Returns the phase's requirement for sidecars, once the gateway has done its own part.
     fn wanted(&self, registry: &Registry, present: &Present) -> Option<Requirement> {
         match present.phase {
             Phase::Distribute => {
@@ -211,8 +212,8 @@ mod tests {
         assert_eq!(present(&registry, FOUNDER), None);
         apply(&mut registry, Command::StartRotation { root: fixture::root(NEW, [FOUNDER]) });
         let root = Digest([NEW; 32]);
-        let told = present(&registry, FOUNDER).expect("a rotation");
-        assert_eq!((told.root, told.phase, told.acknowledged), (root, Phase::Distribute, false));
+        let current = present(&registry, FOUNDER).expect("a rotation");
+        assert_eq!((current.root, current.phase, current.acknowledged), (root, Phase::Distribute, false));
         apply(&mut registry, Command::Acknowledge { node: FOUNDER, root, phase: Phase::Distribute });
         assert!(present(&registry, FOUNDER).expect("a rotation").acknowledged);
         apply(&mut registry, Command::AdvanceRotation { root, from: Phase::Distribute });

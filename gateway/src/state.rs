@@ -36,24 +36,24 @@ use crate::vips::BoundListeners;
 pub(crate) struct Fetched {
     /// The programs of plug-ins.
     pub(crate) programs: Programs,
-    /// Objects that go without.
+    /// The objects whose resources are missing.
     pub(crate) problems: FetchProblems,
 }
 
-/// Everything that the admin API reads, and its way to change the registry. Cheap to clone.
+/// The state that the admin API reads, and its handle for changing the registry. Cheap to clone.
 #[derive(Clone)]
 pub struct AdminState {
     /// The effective configuration.
     pub config: Arc<GatewayConfig>,
-    /// What data planes see.
+    /// The view that data planes read.
     pub snapshots: watch::Receiver<Arc<View>>,
-    /// What is agreed.
+    /// The committed registry.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// How the registry stands.
+    /// The status of this gateway's replica.
     pub status: watch::Receiver<RegistryStatus>,
-    /// What the own cluster has.
+    /// This cluster's catalog and its problems.
     pub source: watch::Receiver<Arc<SourceState>>,
-    /// What other gateways tell.
+    /// The health that other gateways report.
     pub peers: watch::Receiver<Arc<PeerTable>>,
     /// Which virtual addresses are served.
     pub vips: watch::Receiver<Arc<BoundListeners>>,
@@ -65,11 +65,11 @@ pub struct AdminState {
     pub empty_services: EmptyServices,
     /// The sidecars that are attached to this gateway.
     pub attached: Attached,
-    /// The recent calls that data planes report, and what happened meanwhile.
+    /// The recent calls that data planes report, and recent events.
     pub live: Live,
     /// The other gateways, which know of further calls and sidecars. `None` without a federation, in tests.
     pub others: Option<OtherGateways>,
-    /// Who calls workloads in plaintext.
+    /// The plaintext clients of workloads.
     pub plaintext: PlaintextCalls,
     /// The keys and programs that objects refer to.
     pub(crate) fetched: Fetched,
@@ -77,9 +77,9 @@ pub struct AdminState {
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
     /// Clusters that answer this gateway and do not reach it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
-    /// Takes a look at the registry's replicas.
+    /// Reads the state of the registry's replicas.
     pub replicas: ReplicasReader,
-    /// Opens what is sealed to this gateway: the root's key, for a backup.
+    /// Unseals the root's key, for a backup.
     pub opening_key: OpeningKey,
     /// The gateway's pod, if it runs in one.
     pub pod: Option<InPod>,
@@ -102,7 +102,7 @@ pub type ReplicasReader = Arc<dyn Fn() -> Replicas + Send + Sync>;
 
 type Proposal = Pin<Box<dyn Future<Output = Result<Outcome, ProposeError>> + Send>>;
 
-/// Where changes to the registry are proposed: a running replica, or a registry in memory.
+/// The target of proposals to the registry: a running replica, or a registry in memory.
 #[derive(Clone)]
 pub struct Proposals(Arc<dyn Fn(Command) -> Proposal + Send + Sync>);
 

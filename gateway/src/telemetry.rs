@@ -46,13 +46,13 @@ pub struct Telemetry {
 pub struct Exposition(Arc<Gauges>);
 
 impl Exposition {
-    /// What `registry` has, the calls of the data plane's metrics, and what is read off the watched state.
+    /// Exposes `registry`, the data plane's call metrics, and gauges of the watched state.
     #[must_use]
     pub fn new(state: AdminState, registry: Registry, calls: Arc<Metrics>) -> Self {
         Self(Arc::new(Gauges::register(state, registry, calls)))
     }
 
-    /// In the text format. Empty if a metric cannot be written.
+    /// Returns the metrics in the text format. Empty if a metric cannot be written.
     #[must_use]
     pub fn text(&self) -> String {
         self.0.read();
@@ -100,7 +100,7 @@ impl Telemetry {
         })
     }
 
-    /// Serves until told to stop.
+    /// Serves until `shutdown`.
     pub async fn serve(self, state: AdminState, metrics: Exposition, shutdown: CancellationToken) {
         let metrics = Router::new().route("/metrics", get(exposition)).with_state(metrics);
         let readiness = Router::new().route("/readyz", get(readyz)).route("/livez", get(livez)).with_state(state);

@@ -1,6 +1,7 @@
-//! The keys with which issuers sign tokens, for RequestAuthentications that say where they are.
+//! Fetches the signing keys (JWKS) of token issuers, for RequestAuthentications that name them by URL.
 //!
-//! Each gateway fetches them, and its sidecars get them with their view: thousands of sidecars must not ask an identity provider.
+//! Each gateway fetches the keys and its sidecars get them with their view, so that thousands of sidecars do not query
+//! an identity provider.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     servers: Servers,
     issuers: FetchCache<Arc<[Jwk]>>,
-    /// Made when it is needed first: it has all roots that the machine trusts.
+    /// Created on first use, because it loads all system roots.
     outside: Option<Outside>,
     problems: FetchProblems,
 }
@@ -135,7 +136,7 @@ fn used(catalog: &LocalCatalog) -> BTreeSet<(&Label, String)> {
     used.map(|(name, address)| (&name.namespace, address.clone())).collect()
 }
 
-/// What OpenID Connect Discovery says about an issuer.
+/// An issuer's OpenID Connect Discovery document.
 #[derive(Deserialize)]
 struct Discovered {
     jwks_uri: String,

@@ -1,12 +1,13 @@
-//! Listeners for services of the federation: for clients without a sidecar, who connect to what DNS gave them.
+//! Listeners on the virtual addresses of services, for clients without a sidecar, which connect to the address from
+//! DNS.
 //!
-//! Each service has one address in the cluster's range and a listener for each of its ports there. In Kubernetes, the cluster sends what
-//! comes to that address to the gateways, and a port of theirs tells the service. Listeners follow the view; a port that stays keeps its listener and its connections. DNS answers with
-//! an address whether or not it can be listened on, so what cannot is told: logged when it changes, in
-//! `isthmus status`, and as the metric `isthmus_vips_unbound`.
+//! Each service has one address in the cluster's range, with a listener for each of its ports. In Kubernetes, the
+//! cluster forwards that address to the gateways, where the port identifies the service. Listeners follow the view; an
+//! unchanged port keeps its listener and its connections. DNS returns an address even if it cannot be bound, so bind
+//! failures are reported: in the log when they change, in `isthmus status`, and as the metric `isthmus_vips_unbound`.
 //!
-//! All of them together take as many connections as any other listener: a federation of thousands of services must not
-//! mean thousands of times as many.
+//! All these listeners share the connection limit of one listener, so that it does not grow with the number of
+//! services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,11 +32,11 @@ use tokio_util::task::TaskTracker;
 
 /// Listeners at most. Each is one file descriptor; beyond, clients use the forward proxy.
 const LISTENERS_MAX: usize = 8_192;
-/// When a listener that was told to stop has closed its socket.
+/// The time that a cancelled listener takes to close its socket.
 const CLOSED_AFTER: Duration = Duration::from_millis(50);
 /// Pause before addresses that could not be bound are tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// How many of them may fail in a row before the others wait for the next time: a range that is not routed fails at every address alike.
+/// Consecutive bind failures that end a round of retries. A range that is not routed fails at every address alike.
 const RETRIES_MAX: usize = 64;
 /// Lines of the log for one change: a range that is not routed fails at every address alike.
 const LOGGED_MAX: usize = 3;
@@ -43,13 +44,13 @@ const LOGGED_MAX: usize = 3;
 /// Which virtual addresses are served.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BoundListeners {
-    /// How many have a listener.
+    /// The number of addresses with a listener.
     pub bound: usize,
-    /// Those that have none, and why.
+    /// The addresses without a listener, with the reason.
     pub unbound: BTreeMap<SocketAddr, String>,
 }
 
-/// Where services have their listeners.
+/// The addresses at which services have their listeners.
 pub enum Places {
     /// At their virtual addresses, which are routed to this machine.
     Virtual,
@@ -58,7 +59,7 @@ pub enum Places {
 }
 
 impl Places {
-    /// Waits until the listeners that are wanted may be others. False if they never will.
+    /// Waits until the desired listeners may have changed. Returns false once they cannot change any more.
     async fn changed(&mut self, view: &mut watch::Receiver<Arc<View>>) -> bool {
         match self {
             Self::Virtual => view.changed().await.is_ok(),
@@ -67,25 +68,26 @@ impl Places {
     }
 }
 
-/// What a listener is for: a service and its port.
+/// The service and port that a listener serves.
 type Target = (ServiceName, u16);
 
-/// The listeners, and where they tell how they are.
+/// The listeners, and the channel that publishes their state.
 pub struct Vips {
     plane: DataPlane,
     places: Places,
     /// Proxies whose `X-Forwarded-*` fields are kept.
     trusted_proxies: Vec<IpNet>,
-    /// Where the connections to every address count.
+    /// The connection limit that all addresses share.
     gate: ConnectionLimit,
     served: watch::Sender<Arc<BoundListeners>>,
-    /// What is wanted at each address. Two services want the same one only while two gateways have assigned it: the first one has it.
+    /// The desired targets of each address. An address has two only while two gateways have assigned it; the first
+    /// wins.
     wanted: BTreeMap<SocketAddr, Vec<Target>>,
     /// The first address beyond [`LISTENERS_MAX`]. All gateways of a cluster serve the lowest ones, because clients use any gateway.
     limit: Option<SocketAddr>,
     /// Whether a listener was replaced by another one at its address, which cannot be opened before the first has closed.
     has_replaced: bool,
-    /// Each with what stops it.
+    /// The open listeners, each with its target and cancellation token.
     open: BTreeMap<SocketAddr, (Target, CancellationToken)>,
     /// The last address that was retried. The next round starts after it, so that every address gets its turn.
     retried: Option<SocketAddr>,
@@ -145,7 +147,7 @@ impl Change {
     }
 }
 
-/// Where a service has to be listened for.
+/// Returns the addresses to listen on for a service.
 fn addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
     let vip = service.vip.filter(|_| service.federated);
     let target = |port: u16| (service.name.clone(), port);
@@ -187,13 +189,13 @@ impl Vips {
         }
     }
 
-    /// What is served, now and as it changes.
+    /// Returns a channel with the state of the listeners.
     #[must_use]
     pub fn served(&self) -> watch::Receiver<Arc<BoundListeners>> {
         self.served.subscribe()
     }
 
-    /// Keeps the listeners until told to stop, then lets their connections finish.
+    /// Maintains the listeners until `shutdown`, then drains their connections.
     pub async fn keep(mut self, shutdown: CancellationToken) {
         let mut view = self.plane.watch();
         let mut wanted = DesiredListeners::default();
@@ -222,7 +224,7 @@ impl Vips {
         self.tasks.wait().await;
     }
 
-    /// Closes what is not wanted any more, and opens what is new.
+    /// Closes withdrawn listeners and opens added ones.
     fn apply(&mut self, change: Change, shutdown: &CancellationToken) {
         let mut touched = BTreeSet::new();
         for (address, target) in change.withdrawn {
@@ -248,7 +250,7 @@ impl Vips {
         };
         touched.extend(passed.into_iter().flat_map(|range| self.wanted.range(range)).map(|(address, _)| *address));
         let settled = touched.into_iter().map(|address| (address, self.settle(address, shutdown))).collect();
-        self.tell(settled);
+        self.publish(settled);
     }
 
     /// Tries again to open addresses, until [`RETRIES_MAX`] in a row have failed.
@@ -268,12 +270,12 @@ impl Vips {
                 break;
             }
         }
-        // Or `tell` would have to copy it.
+        // Otherwise `publish` would have to clone it.
         drop(served);
-        self.tell(settled);
+        self.publish(settled);
     }
 
-    /// Has at `address` what is wanted there. Returns why that is impossible.
+    /// Opens or closes the listener at `address` as desired. Returns the reason if it cannot be opened.
     fn settle(&mut self, address: SocketAddr, shutdown: &CancellationToken) -> Option<String> {
         let wanted = self.wanted.get(&address).and_then(|targets| targets.first());
         let is_within = self.limit.is_none_or(|limit| address < limit);
@@ -306,8 +308,9 @@ impl Vips {
         None
     }
 
-    /// Publishes what is served, and logs what is news about it. `settled` has the addresses that may have changed, with why they are not served.
-    fn tell(&self, mut settled: BTreeMap<SocketAddr, Option<String>>) {
+    /// Publishes the listeners' state and logs new failures. `settled` has the addresses that may have changed, each
+    /// with its failure, if any.
+    fn publish(&self, mut settled: BTreeMap<SocketAddr, Option<String>>) {
         self.served.send_if_modified(|known| {
             settled.retain(|address, failure| known.unbound.get(address) != failure.as_ref());
             if settled.is_empty() && known.bound == self.open.len() {
@@ -354,7 +357,7 @@ mod tests {
     use crate::state::fixture::World;
 
     #[tokio::test]
-    async fn an_address_that_cannot_be_listened_on_is_told_once() {
+    async fn a_bind_failure_is_reported_once() {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let mut vips = Vips::limited(
@@ -369,9 +372,9 @@ mod tests {
         let withdrawn = Change { withdrawn: change.added.clone(), added: Vec::new() };
         assert_eq!(wanted.follow(&current), Change::default());
         vips.apply(change, &shutdown);
-        let told = served.borrow_and_update().clone();
-        let addresses: Vec<String> = told.unbound.keys().map(SocketAddr::to_string).collect();
-        assert_eq!((told.bound, addresses), (0, vec!["10.11.0.1:80".to_owned()]));
+        let published = served.borrow_and_update().clone();
+        let addresses: Vec<String> = published.unbound.keys().map(SocketAddr::to_string).collect();
+        assert_eq!((published.bound, addresses), (0, vec!["10.11.0.1:80".to_owned()]));
         vips.retry(&shutdown);
         assert!(!served.has_changed().expect("the sender lives"), "a further try changes nothing");
         vips.apply(withdrawn, &shutdown);
@@ -449,7 +452,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_many_addresses_that_cannot_be_listened_on_few_are_tried_again_until_one_can() {
+    async fn few_unbound_addresses_are_retried_until_one_binds() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let mut vips = Vips::limited(plane, Limits::REACHED_BY_STRANGERS);
@@ -487,7 +490,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_addresses_do_not_have_each_as_many_connections_as_a_listener_may() {
+    async fn all_addresses_share_one_connection_limit() {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);

@@ -8,10 +8,10 @@ use isthmus_proxy::log::one_line;
 
 /// Lines that are kept.
 const LINES_MAX: usize = 500;
-/// What is kept of each, in bytes.
+/// The most bytes that are kept of each line.
 const LINE_LEN_MAX: usize = 1_000;
 
-/// Those of this process, as the log is the process's too.
+/// The kept lines. Global, like the log itself.
 static LAST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 /// A writer for the log that keeps its last lines.

@@ -1,6 +1,6 @@
-//! Backups: the registry as this gateway knows it, sealed to whom the operator names.
+//! Backups: this gateway's copy of the registry, sealed to a recipient that the operator names.
 //!
-//! What leaves the process is sealed already; nothing of it is written to disk here.
+//! A backup is sealed before it leaves the process, and is not written to disk here.
 
 use axum::body::Bytes;
 use axum::extract::State;

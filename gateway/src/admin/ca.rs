@@ -1,7 +1,7 @@
-//! Roots of trust: what they are, and the change from one to the next.
+//! Roots of trust and their rotation.
 //!
-//! Where the next root comes from is in `next_root`. Everything after the beginning is agreed step by step, so that any
-//! gateway of an administering cluster can be asked to go on.
+//! `next_root` provides the next root. Every later step is committed to the registry, so any gateway of an
+//! administering cluster can continue the rotation.
 
 mod next_root;
 mod routes;
@@ -24,7 +24,7 @@ use crate::state::AdminState;
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, Failure> {
     let reading = state.read(SystemTime::now().into());
     if let Some(root) = under_way(&reading.registry) {
-        return goes_on(root, next.as_ref());
+        return already_started(root, next.as_ref());
     }
     let root = next_root::make(&reading, &state.opening_key, next.clone())?;
     let key = root.key;
@@ -33,11 +33,11 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
             tracing::info!(root = %key, "began to rotate the root");
             Ok(api::RotationStarted { root: key, changed: true })
         }
-        // Someone else was quicker, or an earlier request whose answer was lost.
+        // A concurrent request started it, or an earlier one whose response was lost.
         Err(ProposeError::Refused(Refusal::RotationUnderWay)) => {
             let unheard = || Failure::new(StatusCode::SERVICE_UNAVAILABLE, Refusal::RotationUnderWay.to_string());
             let registry = state.registry.borrow().clone();
-            goes_on(under_way(&registry).ok_or_else(unheard)?, next.as_ref())
+            already_started(under_way(&registry).ok_or_else(unheard)?, next.as_ref())
         }
         Err(error) => Err(error.into()),
     }
@@ -50,7 +50,7 @@ fn under_way(registry: &Registry) -> Option<&Root> {
 }
 
 /// The answer when a rotation is under way, if it is to the root that is asked for.
-fn goes_on(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, Failure> {
+fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, Failure> {
     if next.is_some_and(|next| !next_root::is_such(root, next)) {
         let message = format!(
             "a rotation to another root is under way, {}: finish it with `isthmus ca rotate`, or give it up with --abort",
@@ -61,7 +61,7 @@ fn goes_on(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationSta
     Ok(api::RotationStarted { root: root.key, changed: false })
 }
 
-/// Goes on to the next phase. Of the clusters that may be fenced, those are that have not done their part.
+/// Advances to the next phase. Fences the clusters that have not completed this one; the request must list them all.
 async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, Failure> {
     let api::Advance { root, from, fence } = request;
     let (unsigned, waits_for) = state.read(SystemTime::now().into()).waited_for(&root, from);
@@ -94,7 +94,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
     Ok(api::RotationChanged { changed: outcome == Outcome::Changed, fenced: waits_for })
 }
 
-/// Gives the rotation up.
+/// Aborts the rotation.
 async fn abort(state: &AdminState) -> Result<api::RotationChanged, Failure> {
     let aborted = state.proposals.propose(Command::AbortRotation).await;
     let outcome = aborted.map_err(|error| match error {

@@ -1,7 +1,7 @@
-//! What waits for the root, and the answers that an operator brings from where its key is.
+//! Pending certificate requests, and the import of certificates that an operator signed with the offline root.
 //!
-//! An answer is judged here against the registry's root and the request that waits in it, so that a bad file is
-//! refused with its reason: the registry itself does not parse certificates. Proposing the same answer again changes nothing.
+//! The registry does not parse certificates, so they are checked here against its root and the pending request, and a
+//! bad file is refused with a reason. Importing the same certificates again changes nothing.
 
 use std::time::SystemTime;
 
@@ -34,7 +34,7 @@ impl Reading {
         self.registry.trust().ok_or_else(|| Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 
-    /// What `signed` does, once it is shown to be the root's answer.
+    /// Verifies that the root issued `signed` for a pending request, or finds that it is already imported.
     fn judge(&self, signed: &Signed) -> Result<Judged, Failure> {
         let refused = |message: String| Failure::new(StatusCode::CONFLICT, message);
         let who = format!("{}/{}", signed.cluster, signed.gateway);
@@ -45,7 +45,7 @@ impl Reading {
             Failure::new(StatusCode::NOT_FOUND, message)
         })?;
         if let Some(known) = node.issued.iter().find(|issued| issued.authority_key == signed.authority_key) {
-            return Ok(Judged::Known(told(*id, node, false, known.certificates.not_after)));
+            return Ok(Judged::Known(issued_response(*id, node, false, known.certificates.not_after)));
         }
         let pending = node.pending.as_ref().filter(|pending| pending.requests.authority_key == signed.authority_key);
         let pending = pending.ok_or_else(|| {
@@ -58,25 +58,25 @@ impl Reading {
         let (root, now) = (&self.trust()?.issuer().certificate.0, self.now.into());
         let judged = check_issued(root, federation, &pending.requests, &identity, &signed.certificates, now);
         let certificates = judged.map_err(|error| refused(format!("{who}: {error}")))?;
-        let answer = told(*id, node, true, certificates.not_after);
+        let answer = issued_response(*id, node, true, certificates.not_after);
         let command = Command::Issue { node: *id, authority_key: signed.authority_key, certificates };
         Ok(Judged::Good(Box::new(command), answer))
     }
 }
 
 enum Judged {
-    /// To be agreed on, and what to say then.
+    /// The command to propose, and the response once it is committed.
     Good(Box<Command>, CaIssued),
-    /// Taken before.
+    /// Already imported.
     Known(CaIssued),
 }
 
-fn told(node: NodeId, record: &Node, changed: bool, certificates_end: UnixMillis) -> CaIssued {
+fn issued_response(node: NodeId, record: &Node, changed: bool, certificates_end: UnixMillis) -> CaIssued {
     let (cluster, gateway) = (record.cluster.clone(), record.gateway.clone());
     CaIssued { node, cluster, gateway, changed, certificates_end }
 }
 
-/// Takes what the root signed for one gateway, and agrees on it with the federation.
+/// Imports the certificates that the root signed for one gateway, and commits them to the registry.
 pub(super) async fn take(state: &AdminState, signed: &Signed) -> Result<CaIssued, Failure> {
     let judged = state.read(SystemTime::now().into()).judge(signed);
     match judged.inspect_err(|error| tracing::warn!(%error, "refused certificates that an operator brought"))? {

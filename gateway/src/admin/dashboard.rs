@@ -20,12 +20,12 @@ use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
 use crate::state::{AdminState, Reading};
 
-/// A root is replaced in phases that wait for every cluster: a year before its end there is time enough.
+/// A rotation's phases wait for every cluster. A year before the root expires leaves enough time.
 const ROOT_DUE_DAYS: u64 = 365;
-/// Gateways renew their certificates 30 days before these end.
+/// Gateways renew their certificates 30 days before expiry.
 const GATEWAY_DUE_DAYS: u64 = 14;
 
-/// What it reads.
+/// The API routes that the dashboard reads.
 pub(super) fn routes() -> Router<AdminState> {
     Router::new()
         .route("/v1/overview", get(overview))

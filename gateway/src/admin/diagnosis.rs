@@ -1,4 +1,4 @@
-//! What a bug report needs. A list of what goes in, and never a filter of what stays out.
+//! The data for a bug report. Its content is chosen by an allowlist, never by a denylist.
 
 use axum::extract::State;
 use axum::{Extension, Json};

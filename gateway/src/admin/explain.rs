@@ -1,4 +1,4 @@
-//! Gathers what is needed to explain a call: the caller's sidecar, and what that finds when it tries the way.
+//! Gathers the facts that explain a call: the caller's sidecar, and the result of its dry run.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::explain::{self, Facts};
 use crate::kube::look_up;
 use crate::state::AdminState;
 
-/// How long the sidecar may take: longer than it gives itself.
+/// The timeout for the sidecar's result; longer than the sidecar's own.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
 pub(super) async fn answer(
@@ -33,7 +33,7 @@ pub(super) async fn answer(
     let workload = asked.from.to_string();
     let callers = proxies.iter().filter(|proxy| proxy.workload == workload || addresses.contains(&proxy.address));
     let mut callers: Vec<&Proxy> = callers.collect();
-    // One that answers, if there is any.
+    // Prefer a responsive sidecar.
     callers.sort_by_key(|proxy| (proxy.silent_for_ms.is_some(), proxy.behind_for_ms));
     let service = now.snapshot.services.get(&asked.to);
     let port = asked.port.or_else(|| service.and_then(|service| Some(service.ports.first()?.port)));

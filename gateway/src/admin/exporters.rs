@@ -1,4 +1,4 @@
-//! Rules about who may export what, and what they mean for the own cluster.
+//! Sets the rules that say which clusters may export which services.
 
 use isthmus_api::{ExportRule, ExportRuleSet};
 use isthmus_model::command::{Command, Outcome};

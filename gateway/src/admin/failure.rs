@@ -1,4 +1,4 @@
-//! Why a request was not answered, as HTTP.
+//! The HTTP error responses of the admin API.
 
 use axum::Json;
 use axum::body::Bytes;

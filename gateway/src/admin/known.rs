@@ -1,4 +1,5 @@
-//! What the sidecars of a workload know: a sidecar that has an old view, or left out an instance that failed, sends requests elsewhere than others.
+//! The views of a workload's sidecars. A sidecar with a stale view or an ejected instance routes differently from the
+//! others.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Changes to who is a member: draining, leaving, fencing, and who administers; and what was done.
+//! Membership changes (drain, leave, fence, set administrators) and the audit log.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use isthmus_model::registry::Registry;
 use super::failure::Failure;
 use crate::state::{AdminState, Reading};
 
-/// How long a cluster that leaves waits to hear that it has. Its connections are cut when the others hear it, so that
-/// the answer may not arrive; the entry itself comes with the log.
+/// How long a leaving cluster waits for confirmation. The others close its connections once they apply the departure,
+/// so the response may be lost; the entry itself arrives by log replication.
 const DEPARTURE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Makes a change to a cluster's membership.
@@ -52,7 +52,7 @@ async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> R
         outcome = proposed => outcome,
         heard = heard => return Ok(if heard.is_ok() { Outcome::Changed } else { Outcome::Unchanged }),
     };
-    // A second try was made by one that is no member any more.
+    // A retry fails if the first attempt has already removed this cluster.
     match refused {
         Err(ProposeError::Refused(Refusal::NotMember { .. }) | ProposeError::NoQuorum { .. }) => {
             let mut registry = state.registry.clone();
@@ -64,7 +64,7 @@ async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> R
 }
 
 impl Reading {
-    /// What was done to membership and trust.
+    /// Returns the audit log of membership and trust changes.
     pub(super) fn audit(&self) -> api::Audit {
         api::Audit { records: self.registry.audit().iter().cloned().collect() }
     }

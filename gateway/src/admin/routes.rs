@@ -1,4 +1,4 @@
-//! The routes of both surfaces, and what every request is checked for before it reaches one.
+//! The routes of both surfaces, and the checks that precede them.
 
 use std::time::SystemTime;
 
@@ -27,7 +27,7 @@ use crate::state::{AdminState, Reading};
 /// The largest request. A token request has under 300 bytes.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// Who can send a request.
+/// The listener that a request arrives on, which determines its rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surface {
     /// Any process of this machine, through the loopback port: may read.
@@ -36,7 +36,7 @@ pub enum Surface {
     Socket,
 }
 
-/// The API as `surface` has it.
+/// Builds the router for `surface`.
 pub fn router(state: AdminState, surface: Surface) -> Router {
     let routes = Router::new()
         .route("/v1/status", get(async |State(now): State<Reading>| Json(now.status())))
@@ -143,7 +143,7 @@ async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>,
     Ok(Json(api::NameLookup { failure: look_up().await.err() }))
 }
 
-/// The pod, or template of pods, with a sidecar.
+/// Returns the pod or pod template with a sidecar added.
 async fn sidecar(
     State(state): State<AdminState>,
     pod: Result<Json<Map<String, Value>>, JsonRejection>,

@@ -21,25 +21,25 @@ const SOCKET_MODE: u32 = 0o600;
 /// Why the admin listeners did not come up.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The port.
+    /// The port cannot be bound.
     #[error("cannot listen on {address} (`listen.admin`): {source}; does another gateway use it?")]
     Port {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The socket.
+    /// The socket cannot be created.
     #[error(
         "cannot create {path} (the admin socket in `data_dir`): {source}; is the directory writable, and its path short (under 100 characters)?"
     )]
     Socket {
         /// Its path.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Someone answers on the socket.
+    /// Another process listens on the socket.
     #[error("another gateway answers on {0}: each needs a `data_dir` of its own")]
     SocketTaken(PathBuf),
 }
@@ -79,7 +79,7 @@ impl AdminServer {
         self.address
     }
 
-    /// Serves until told to stop, and then until open requests are answered.
+    /// Serves until `shutdown`, then finishes open requests.
     pub async fn serve(self, state: AdminState, metrics: Exposition, shutdown: CancellationToken) {
         let port = serve_http(self.port, router(state.clone(), Surface::Loopback), shutdown.clone());
         let routes = router(state, Surface::Socket).layer(Extension(metrics));

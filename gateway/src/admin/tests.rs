@@ -52,7 +52,7 @@ impl Asked {
 }
 
 #[tokio::test]
-async fn status_tells_who_leads_and_how_old_the_state_is() {
+async fn status_reports_the_leader_and_the_age_of_the_state() {
     let status: api::Status = World::sample().on(Surface::Loopback).get("/v1/status").await;
     assert_eq!((status.registry.node, status.registry.role, status.registry.term), (1, api::Role::Leader, 3));
     let leader = status.registry.leader.expect("known");
@@ -78,7 +78,7 @@ async fn clusters_and_problems_are_listed() {
 }
 
 #[tokio::test]
-async fn services_tell_their_backends_and_endpoints_their_shares() {
+async fn services_list_their_backends_and_endpoints_their_shares() {
     let asked = World::sample().on(Surface::Loopback);
     let services: api::Services = asked.get("/v1/services").await;
     let reviews = &services.services[0];
@@ -116,7 +116,7 @@ async fn unknown_services_ports_and_routes_are_not_found() {
 }
 
 #[tokio::test]
-async fn the_replicas_are_told_with_their_gateways() {
+async fn replicas_are_listed_with_their_gateways() {
     let view: api::RegistryView = World::sample().on(Surface::Loopback).get("/v1/registry").await;
     let roles: Vec<_> = view.replicas.iter().map(|replica| (replica.member.node, &*replica.role)).collect();
     assert_eq!(roles, [(1, "leader"), (2, "learner")]);
@@ -149,7 +149,7 @@ async fn a_join_token_is_minted_listed_and_revoked() {
     }
     let used = listed.tokens.iter().find(|token| token.state == api::TokenState::Used).expect("us-west joined");
     assert_eq!(asked.refusal("DELETE", &format!("/v1/tokens/{}", used.id), "").await.0, 409);
-    // What a token vouched for is taken back also when its record is gone.
+    // A token can be revoked even after its record is gone.
     let (status, unknown) = asked.call("DELETE", "/v1/tokens/0000000000000000", "").await;
     assert_eq!((status, unknown["known"].as_bool(), unknown["changed"].as_bool()), (200, Some(false), Some(true)));
     assert_eq!(asked.refusal("DELETE", "/v1/tokens/nothing", "").await.0, 400);
@@ -229,7 +229,7 @@ async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
     let recipient = isthmus_identity::Recipient(world.state.opening_key.public()).to_string();
     let request = json!({ "recipient": recipient }).to_string();
     assert_eq!(world.on(Surface::Loopback).refusal("POST", "/v1/backup", request.clone()).await.0, 405);
-    // One that does not keep the root's key says who does.
+    // A gateway without the root's key names the keepers.
     let status = isthmus_federation::RegistryStatus { node: 2, ..world.state.status.borrow().clone() };
     let state = AdminState { status: watch::Sender::new(status).subscribe(), ..world.state.clone() };
     let asked = Asked { router: router(state, Surface::Socket), host: "localhost" };
@@ -252,7 +252,7 @@ async fn a_rebound_name_is_refused() {
     }
 }
 
-/// What waits is listed on both surfaces; an answer is taken on the socket only, and only from the root.
+/// Both surfaces list pending requests. Only the socket imports certificates, and only if the root signed them.
 #[tokio::test]
 async fn requests_for_the_root_are_listed_and_answers_are_judged() {
     use isthmus_model::command::Entry;

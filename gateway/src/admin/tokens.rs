@@ -1,6 +1,6 @@
-//! Tokens: the one thing that an operator changes through the admin API.
+//! Minting, listing and revoking tokens.
 //!
-//! The secret exists in this process only while the answer is written; the registry and the log never see it.
+//! The secret exists in this process only while the response is written; the registry and the log never see it.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -18,12 +18,12 @@ use isthmus_model::time::UnixMillis;
 use super::failure::Failure;
 use crate::state::{AdminState, Reading};
 
-/// The longest life of a join token. It is used within minutes, or it lies around.
+/// The longest lifetime of a join token. Most are used within minutes; the rest would stay valid unused.
 const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The longest life of a workload token: it is part of a deployment, and a year is a deployment's age.
+/// The longest lifetime of a workload token. The token is part of a deployment, which may last a year.
 const WORKLOAD_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// Mints a token and agrees on it with the federation.
+/// Mints a token and commits it to the registry.
 pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Result<api::TokenCreated, Failure> {
     let reading = state.read(SystemTime::now().into());
     if matches!(request.grant, api::Grant::Join(_)) {
@@ -36,10 +36,10 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
     Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), expires_at })
 }
 
-/// A join token for another gateway of the own cluster, which reaches this one at `contact`.
+/// Mints a join token for another gateway of this cluster, which reaches this one at `contact`.
 ///
 /// # Errors
-/// Why there is none at present.
+/// The reason why the token could not be minted or committed.
 pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duration) -> Result<BearerToken, String> {
     let cluster = Some(state.config.cluster.clone());
     let grant = api::Grant::Join(api::Invitation { cluster, region: None, from: None, uses: 1 });
@@ -65,7 +65,7 @@ fn check_reachable(state: &AdminState, reading: &Reading) -> Result<(), Failure>
     Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
 }
 
-/// Makes a token useless.
+/// Revokes a token.
 pub(super) async fn revoke(state: &AdminState, id: TokenId) -> Result<api::TokenRevoked, Failure> {
     let known = state.registry.borrow().token(&id).is_ok();
     let outcome = state.proposals.propose(Command::RevokeToken { id: id.clone() }).await?;
@@ -115,13 +115,14 @@ fn mint(reading: &Reading, request: api::TokenRequest) -> Result<Minted, Failure
     Ok(Minted { token, command, expires_at })
 }
 
-/// The root that a gateway shows to whom comes with a token: the one that signed its certificates. During a rotation
-/// gateways differ.
+/// Returns the root that a gateway presents to token holders: the one that signed its certificates. Gateways differ
+/// during a rotation.
 fn shown_root(registry: &Registry, node: NodeId) -> Option<Digest> {
     Some(registry.nodes().get(&node)?.latest()?.certificates.root)
 }
 
-/// Whom a newcomer calls, in order: the gateway that minted, then the others that show the same root.
+/// Returns the addresses that a joining gateway tries, in order: the minting gateway, then others that present the same
+/// root.
 fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<SocketAddr> {
     let shows = |id: &NodeId| shown_root(registry, *id).is_some_and(|shown| shown == *root);
     let mut members: Vec<(&NodeId, &Node)> = registry.members().filter(|(id, _)| **id == own || shows(id)).collect();
@@ -129,7 +130,8 @@ fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<Soc
     members.into_iter().map(|(_, node)| node.east_west).take(CONTACTS_MAX).collect()
 }
 
-/// Whom a sidecar calls, in order: this gateway, then the others of its cluster that show the same root.
+/// Returns the addresses that a sidecar tries, in order: this gateway, then others of its cluster that present the same
+/// root.
 fn control_contacts(reading: &Reading, root: &Digest) -> Vec<SocketAddr> {
     let shows = |id: &NodeId| shown_root(&reading.registry, *id).is_some_and(|shown| shown == *root);
     let others = reading
@@ -181,7 +183,7 @@ impl Reading {
     }
 }
 
-/// What became of a token.
+/// Returns the token's state at `now`.
 pub(super) fn token_state(token: &Token, now: UnixMillis) -> api::TokenState {
     if token.is_used_up() {
         api::TokenState::Used

@@ -1,4 +1,4 @@
-//! What the data planes of the federation tell: calls, and the sidecars themselves.
+//! The calls that the federation's data planes report, and the list of sidecars.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,21 +7,21 @@ use isthmus_api as api;
 use isthmus_model::telemetry::Edge;
 
 use crate::live::{Observed, STEP};
-use crate::peers::Told;
+use crate::peers::Answers;
 use crate::sidecars::own_proxies;
 use crate::state::AdminState;
 
-/// The seconds of which the present calls are.
+/// The window of the current call rates, in seconds.
 const PRESENT_SECONDS: f64 = 10.0;
 
 /// The sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
-    let Told { entries: mut proxies, silent } = match &state.others {
+    let Answers { entries: mut proxies, silent } = match &state.others {
         Some(others) => others.sidecars().await,
-        None => Told::default(),
+        None => Answers::default(),
     };
     proxies.extend(own_proxies(&state.attached, &state.config.gateway));
-    // One that was lost here may be attached elsewhere by now.
+    // A sidecar that one gateway lost may have attached to another.
     let key = |proxy: &api::Proxy| (proxy.workload.clone(), proxy.address);
     let alive: BTreeSet<(String, IpAddr)> =
         proxies.iter().filter(|proxy| proxy.silent_for_ms.is_none()).map(key).collect();
@@ -35,7 +35,7 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
     let others = async {
         match &state.others {
             Some(others) => others.recent(with_history).await,
-            None => Told::default(),
+            None => Answers::default(),
         }
     };
     let (own, others) = tokio::join!(state.live.look(|_| true, with_history), others);
@@ -88,15 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_that_several_gateways_tell_of_are_added() {
+    fn calls_reported_by_several_gateways_are_summed() {
         let observed = |source: &str, count| Observed {
             edge: Edge { source: source.into(), ..Edge::default() },
             present: Tally { count, failed: 1, ..Tally::default() },
             steps: vec![(count, 1), (0, 0)],
         };
         let traffic = joined([observed("a/a", 10), observed("a/b", 90), observed("a/a", 20)]);
-        let told: Vec<_> = traffic.calls.iter().map(|calls| (calls.per_second, calls.history.clone())).collect();
-        assert_eq!(told, [(9.0, vec![90, 0]), (3.0, vec![30, 0])]);
+        let rates: Vec<_> = traffic.calls.iter().map(|calls| (calls.per_second, calls.history.clone())).collect();
+        assert_eq!(rates, [(9.0, vec![90, 0]), (3.0, vec![30, 0])]);
         assert_eq!((traffic.calls[1].failed_per_second, traffic.calls[1].p99_ms), (0.2, None));
     }
 }

@@ -45,41 +45,41 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const WAITING_MAX: usize = 4;
 /// Certificates that one stream may ask for in [`CERTIFICATE_WINDOW`]: renewal needs one in hours.
 const CERTIFICATES_PER_WINDOW: u32 = 10;
-/// Plaintext clients that are read of one message; sidecars send fewer.
+/// The most plaintext clients that are read from one message; sidecars send fewer.
 const PLAINTEXT_CLIENTS_MAX: usize = 64;
 const CERTIFICATE_WINDOW: Duration = Duration::from_secs(60);
 
-/// What sidecars are served from.
+/// The state that the control service needs.
 pub struct Inputs {
     /// The own cluster.
     pub site: Site,
-    /// Signs their certificates.
+    /// Signs the sidecars' certificates.
     pub authority: LiveAuthority,
-    /// How long these are good for.
+    /// The lifetime of those certificates.
     pub certificate_ttl: Duration,
-    /// Who comes over the control socket.
+    /// The workload of each user of the control socket.
     pub users: Users,
-    /// Where tokens are looked up.
+    /// The registry, for looking up tokens.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// What they are told, each its part.
+    /// The view, of which each sidecar gets its part.
     pub view: watch::Receiver<Arc<View>>,
-    /// Who is attached.
+    /// The attached sidecars.
     pub attached: Attached,
     /// Confirms service accounts, in Kubernetes.
     pub reviewer: Option<Reviewer>,
     /// Sidecars that were refused.
     pub refused: RefusedSidecars,
-    /// Where calls of services without instances are recorded.
+    /// Records calls to services without instances.
     pub empty_services: EmptyServices,
-    /// Where plaintext clients are recorded.
+    /// Records plaintext clients.
     pub plaintext: PlaintextCalls,
     /// Divides limits for the whole federation.
     pub quotas: Quotas,
-    /// Where their calls are recorded.
+    /// Records the calls that sidecars report.
     pub live: Live,
     /// The programs of their plug-ins.
     pub(crate) programs: Programs,
-    /// What they log, unless an object says otherwise.
+    /// The sidecars' telemetry settings, unless an object overrides them.
     pub telemetry: Arc<Settings>,
     /// Ends every stream.
     pub shutdown: CancellationToken,
@@ -89,7 +89,7 @@ pub struct Inputs {
 pub struct ControlService(Arc<Inputs>);
 
 impl ControlService {
-    /// Serves what `inputs` say.
+    /// Creates the service.
     #[must_use]
     pub fn new(inputs: Inputs) -> Self {
         Self(Arc::new(inputs))
@@ -102,18 +102,18 @@ struct Session {
     identity: SpiffeId,
     warrant: Warrant,
     asked: Asked,
-    /// Whether it was told in the log that the sidecar does not understand what is about its workload.
-    overtaxed: bool,
-    /// Whether it lacks routes for being too old, which was said.
-    unrouted: bool,
+    /// Whether the warning was logged that the sidecar is too old for its workload's policies.
+    warned_of_policies: bool,
+    /// Whether the warning was logged that the sidecar is too old for some routes.
+    warned_of_routes: bool,
     seat: Seat,
     plane: PlaneId,
-    /// What the sidecar has been sent.
+    /// The view that the sidecar was last sent.
     sent: View,
-    /// How late the state is that it trusts by, if that is later than this gateway's: then it keeps what it knows.
-    knows_later: Option<Epoch>,
-    /// The generation with which it was told the roots, until it acknowledges that.
-    roots_told: Option<u64>,
+    /// The epoch of the sidecar's trust state, if newer than this gateway's. The sidecar then keeps its own roots.
+    newer_epoch: Option<Epoch>,
+    /// The generation that carried the roots, until the sidecar acknowledges it.
+    roots_sent_in: Option<u64>,
     certificates: u32,
     window_began: tokio::time::Instant,
 }
@@ -159,7 +159,7 @@ impl Session {
         }
     }
 
-    /// Whether the sidecar wants to know more since then.
+    /// Handles a message. Returns whether the sidecar asked for more of the view.
     async fn take(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
         match message.message {
             // Without an answer, the sidecar attaches again after a while. Then the API may confirm it.
@@ -195,7 +195,8 @@ impl Session {
             }
             Some(FromSidecarMessage::Acknowledged(generation)) => {
                 self.seat.acknowledged(generation);
-                if self.knows_later.is_none() && self.roots_told.take_if(|told| *told <= generation).is_some() {
+                if self.newer_epoch.is_none() && self.roots_sent_in.take_if(|sent_in| *sent_in <= generation).is_some()
+                {
                     self.seat.trusts(self.sent.roots.clone());
                 }
                 Ok(false)
@@ -223,17 +224,17 @@ impl Session {
         Ok((chain, authority.key_digest()))
     }
 
-    /// Tells the sidecar to renew its certificate, if another authority signs by now.
+    /// Asks the sidecar to renew its certificate if the signing authority has changed.
     async fn renew(&mut self, outgoing: &Outgoing) -> Result<(), Status> {
         if self.seat.has_to_renew() { send(outgoing, ToSidecar::Renew(Renew {})).await } else { Ok(()) }
     }
 
     async fn update(&mut self, current: &View, outgoing: &Outgoing) -> Result<(), Status> {
-        if self.knows_later.take_if(|known| *known <= current.epoch).is_some() {
-            // What it did not take over from this gateway is the latest now, even if it is the same still.
+        if self.newer_epoch.take_if(|known| *known <= current.epoch).is_some() {
+            // This gateway has caught up. Resend the roots, even if unchanged, because the sidecar ignored them.
             self.sent.roots = Arc::from([]);
         }
-        if is_sidecar_too_old(current, &self.asked) && !std::mem::replace(&mut self.overtaxed, true) {
+        if is_sidecar_too_old(current, &self.asked) && !std::mem::replace(&mut self.warned_of_policies, true) {
             let identity = &self.identity;
             tracing::warn!(
                 %identity,
@@ -244,7 +245,7 @@ impl Session {
         }
         let (next, update) = difference(&self.sent, current, &self.asked);
         if next.roots != self.sent.roots {
-            self.roots_told = Some(next.generation);
+            self.roots_sent_in = Some(next.generation);
         }
         self.sent = next;
         self.warn_of_missing_routes(current);
@@ -259,14 +260,14 @@ impl Session {
         }
     }
 
-    /// Says once that the sidecar is too old for a service's routes.
+    /// Warns once that the sidecar is too old for a service's routes.
     fn warn_of_missing_routes(&mut self, current: &View) {
-        if self.asked.rules_form >= FORM || self.unrouted {
+        if self.asked.rules_form >= FORM || self.warned_of_routes {
             return;
         }
         let form = |name: &ServiceName| current.services.get(name).map_or(0, |service| service.routes.form());
         let Some(service) = self.sent.services.keys().find(|name| form(name) > self.asked.rules_form) else { return };
-        self.unrouted = true;
+        self.warned_of_routes = true;
         let identity = &self.identity;
         tracing::warn!(%identity, %service, "this sidecar is too old for the HTTPRoutes of the service, and does not follow them; upgrade isthmus-proxy there");
     }
@@ -347,22 +348,22 @@ async fn serve(
     let session = Session {
         seat,
         plane: inputs.quotas.enter(),
-        knows_later: Some(known).filter(|known| *known > inputs.view.borrow().epoch),
-        roots_told: None,
+        newer_epoch: Some(known).filter(|known| *known > inputs.view.borrow().epoch),
+        roots_sent_in: None,
         sent: View::empty(site, coverage),
         inputs,
         identity,
         warrant,
         asked,
-        overtaxed: false,
-        unrouted: false,
+        warned_of_policies: false,
+        warned_of_routes: false,
         certificates: 0,
         window_began: tokio::time::Instant::now(),
     };
     let detached = session.seat.detached();
     tokio::select! {
         ended = session.run(incoming, outgoing) => ended,
-        // Also while it does not read.
+        // Also ends the stream of a sidecar that does not read.
         () = detached.cancelled() => Err(Status::aborted("out of step with the gateway: attach again")),
     }
 }
@@ -384,7 +385,7 @@ async fn introduce(
     };
     authenticated.inspect_err(|status| {
         let why = status.message();
-        // Anyone on this machine can connect to the socket, as often as they like: that shall not fill the log.
+        // Any local user can connect to the socket repeatedly, which must not flood the log.
         if stranger {
             tracing::debug!(%own_address, why, "refused a sidecar");
         } else {
@@ -445,7 +446,7 @@ impl control_server::Control for ControlService {
         let incoming = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = serve(inputs, client, incoming, &outgoing).await {
-                // The sidecar may be gone already; then nobody is left to tell.
+                // Sending fails if the sidecar is already gone.
                 let _ = outgoing.send(Err(status)).await;
             }
         });

@@ -36,8 +36,8 @@ impl ControlListener {
         self.accepting.local_addr()
     }
 
-    /// Hands connections to `server` until told to stop. A sidecar at its first contact has no certificate
-    /// yet, and one that was switched off may have an expired one, so that no valid certificate is required here. The service decides.
+    /// Hands connections to `server` until `shutdown`. No valid certificate is required here: a sidecar has none at
+    /// first contact, and may have an expired one after downtime. The service authenticates it.
     pub async fn serve(self, plane: DataPlane, server: mpsc::Sender<PeerStream>, shutdown: CancellationToken) {
         let identity = plane.identity().clone();
         let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::AllowFormer, &[ALPN_H2]));

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use super::attach::Inputs;
 
-/// How much goes into one message.
+/// The bytes of a program per message.
 const PART_LEN: usize = 256 * 1024;
 
 pub(super) type Parts = mpsc::Sender<Result<ModulePart, Status>>;

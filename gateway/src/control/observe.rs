@@ -1,4 +1,4 @@
-//! The second stream of a sidecar: it reports its traffic, and receives log settings, taps and probes.
+//! A sidecar's `Observe` stream: it reports its traffic, and receives log settings, taps and dry runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::attach::{HELLO_TIMEOUT, Inputs};
 use crate::live::REPORT_INTERVAL;
 use crate::sidecars::attached::{Question, Watched};
 
-/// The shortest time between two reports. Sidecars leave a second.
+/// The shortest interval between two reports. Sidecars wait at least a second.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 pub(super) type Outgoing = mpsc::Sender<Result<Instruction, Status>>;
@@ -51,10 +51,10 @@ async fn follow(
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
     let gone = |_| Status::cancelled("the sidecar is gone");
-    // The number of the last probe, and where its answer goes.
+    // The number of the last dry run, and the channel for its result.
     let (mut dry_run, mut waiting) = (0, None::<oneshot::Sender<DryRunResult>>);
     let (mut view, orders) = (inputs.view.clone(), inputs.live.orders());
-    let (mut interval, mut told, mut taps) = (REPORT_INTERVAL, None, None);
+    let (mut interval, mut sent_settings, mut taps) = (REPORT_INTERVAL, None, None);
     let mut ordered_anew = orders.watch();
     let mut reported = Instant::now();
     loop {
@@ -62,7 +62,7 @@ async fn follow(
         ordered_anew.mark_unchanged();
         let ordered = orders.of(&current, watched.address);
         let settings = settings_for(&inputs.telemetry, &current, watched, ordered.logged);
-        let (next, is_new) = (inputs.live.report_interval(), told.as_ref() != Some(&settings));
+        let (next, is_new) = (inputs.live.report_interval(), sent_settings.as_ref() != Some(&settings));
         // The first instruction has all taps: the sidecar may know some of another gateway.
         let has_other_taps = taps.as_ref() != Some(&ordered.taps);
         if is_new || next != interval || has_other_taps {
@@ -72,7 +72,7 @@ async fn follow(
                 taps: has_other_taps.then(|| Taps { taps: ordered.taps.clone() }),
                 dry_run: None,
             };
-            (interval, told, taps) = (next, Some(settings), Some(ordered.taps));
+            (interval, sent_settings, taps) = (next, Some(settings), Some(ordered.taps));
             outgoing.send(Ok(instruction)).await.map_err(gone)?;
         }
         tokio::select! {
@@ -89,13 +89,13 @@ async fn follow(
             report = incoming.message() => {
                 let Some(mut report) = report? else { return Ok(()) };
                 if let Some(dry_run_result) = report.dry_run_result.take() {
-                    // The client of an earlier probe has given up.
+                    // Drop the result of an earlier dry run, whose client has given up.
                     if let Some(answer) = waiting.take_if(|_| dry_run_result.number == dry_run) {
                         let _ = answer.send(dry_run_result);
                     }
                     continue;
                 }
-                // One that comes too early waits, and with it those that follow.
+                // Delay an early report, and thereby all later ones.
                 sleep_until(reported + REPORT_INTERVAL_MIN).await;
                 reported = Instant::now();
                 watched.heard(UnixMillis(report.clock), None);
@@ -110,7 +110,7 @@ async fn follow(
     }
 }
 
-/// Returns when the client of the probe has given up.
+/// Returns when the client of the dry run has given up.
 async fn given_up(waiting: &mut Option<oneshot::Sender<DryRunResult>>) {
     match waiting {
         Some(answer) => answer.closed().await,
@@ -139,12 +139,12 @@ fn take(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Result<(), Sta
     Ok(())
 }
 
-/// Calls as this sidecar can make or get them: it chooses the name of its app only within its own namespace.
+/// Restricts a report to calls that this sidecar can make or receive: it may name an app only in its own namespace.
 fn vouched_for(identity: &SpiffeId, edge: Edge, tally: Tally) -> (Edge, Tally) {
     let own = identity.trust_domain.cluster.as_str();
     let namespace = identity.as_workload().map_or("", |workload| workload.namespace.as_str());
     if edge.source.is_empty() {
-        // Calls that it got.
+        // Inbound calls.
         let is_own = edge.service.split_once('/').is_some_and(|(of, _)| of == namespace);
         let service = if is_own { edge.service } else { "".into() };
         return (Edge { source_cluster: "".into(), cluster: own.into(), service, ..edge }, tally);
@@ -161,13 +161,13 @@ mod tests {
     #[test]
     fn a_sidecar_speaks_only_for_its_own_namespace_and_cluster() {
         let identity = "spiffe://us-east.acme.mesh/ns/shop/sa/web".parse().expect("valid");
-        let told = |source: &str, cluster: &str| {
+        let vouched = |source: &str, cluster: &str| {
             let edge =
                 Edge { source: source.into(), source_cluster: "x".into(), cluster: cluster.into(), ..Edge::default() };
             let (edge, _) = vouched_for(&identity, edge, Tally::default());
             [edge.source, edge.source_cluster, edge.cluster].map(String::from)
         };
-        assert_eq!(told("bank/web", "us-west"), ["shop/web", "us-east", "us-west"]);
-        assert_eq!(told("", "us-west"), ["", "", "us-east"]);
+        assert_eq!(vouched("bank/web", "us-west"), ["shop/web", "us-east", "us-west"]);
+        assert_eq!(vouched("", "us-west"), ["", "", "us-east"]);
     }
 }

@@ -12,12 +12,12 @@ use kube::{Api, Client};
 use tokio::time::timeout;
 use tonic::Status;
 
-/// How long each of two answers may take: the sidecar waits for 5 seconds.
+/// The timeout of each of the two API requests. The sidecar waits 5 seconds in total.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Longer tokens are refused without a request to the API server. Its own tokens have about 1 KiB.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
-/// Where a review has the name of the pod that a token is bound to.
+/// The key under which a review names the pod that a token is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 
 /// Asks the API server of the own cluster.
@@ -35,8 +35,8 @@ impl Reviewer {
         Self { reviews: Api::all(client.clone()), client, audience: audience(domain) }
     }
 
-    /// The workload that a token is of. It has to be the token of the pod at `address`, because a stolen one must not work elsewhere.
-    /// `Unavailable` if the API server does not answer.
+    /// Returns the token's workload. The token must belong to the pod at `address`, so that a stolen one does not work
+    /// elsewhere. Fails with `Unavailable` if the API server does not answer.
     pub(super) async fn review(&self, token: &str, address: IpAddr) -> Result<WorkloadName, Status> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(Status::invalid_argument("the service account's token is too long"));

@@ -1,13 +1,13 @@
-//! The control socket: sidecars of this machine, by the user that they run as.
+//! The control socket, which identifies local sidecars by their user.
 //!
-//! It speaks HTTP/2 without TLS, because both ends are on this machine and the kernel tells which user the client is.
+//! The protocol is HTTP/2 without TLS, because both ends are on this machine and the kernel reports the client's user.
 
 use isthmus_config::ControlSocketConfig;
 use isthmus_proxy::net::unix::{BindError, Bounds, Callers, UnixServer};
 
 use super::STREAMS_PER_CONNECTION;
 
-/// A machine runs some hundreds of workloads, a user's in some dozens of instances. Messages of sidecars are small.
+/// Sized for some hundred workloads per machine and some dozen instances per user. Sidecars send small messages.
 const BOUNDS: Bounds =
     Bounds { connections: 2_048, per_user: 64, streams: STREAMS_PER_CONNECTION, stream_window: 64 * 1024 };
 

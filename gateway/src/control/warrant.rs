@@ -1,7 +1,8 @@
-//! Why a sidecar is believed to be a workload, and for how long: pure.
+//! Authenticates a sidecar as a workload, and decides how long that holds. Pure.
 //!
-//! A sidecar shows a token once, and from then on its certificate, even an expired one. This works without Kubernetes, and a machine that
-//! was switched off returns without an operator. Another kind of proof is another variant of `Warrant`.
+//! A sidecar presents a token once, and from then on its certificate, even an expired one. This works without
+//! Kubernetes, and a machine that was switched off returns without an operator. Each kind of proof is a variant of
+//! `Warrant`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -23,36 +24,37 @@ const RETURNS_WITHIN: Duration = Duration::from_secs(90 * 24 * 3600);
 const RENEWED_OVER_SOCKET: &str =
     "no token vouched for this certificate: it is renewed where it was got, over the control socket";
 
-/// What a connection shows of whoever made it.
+/// The credential that a connection carries.
 pub(super) enum Shown {
-    /// Nothing: the hello has to.
+    /// No credential: the hello must carry a token.
     Nothing,
     /// A certificate.
     Certificate(Verified),
     /// A certificate that has expired, or whose root was replaced.
     Former(Arc<FormerIdentity>),
-    /// The user: it came over the control socket.
+    /// The user ID of a client of the control socket.
     User(u32),
 }
 
-/// Why a stream's identity is believed.
+/// The proof of a stream's identity.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Warrant {
-    /// It presented the secret of this token, or a former certificate that was issued for the token.
+    /// The secret of this token, or a former certificate that was issued for the token.
     Token(TokenId),
-    /// It showed a certificate that ends then, and that somebody got with this token.
+    /// A certificate that was issued for the token `voucher` and expires at `not_after`.
     Certificate { voucher: TokenId, not_after: SystemTime },
-    /// The Kubernetes API confirmed its service account. It shows a token each time that it attaches, and a pod that is gone has no connection.
+    /// A service account that the Kubernetes API confirmed. The sidecar presents a token at every attach, and a deleted
+    /// pod has no connection.
     ServiceAccount,
-    /// The Kubernetes API does not answer, but the sidecar showed a certificate that it got as this service account and that ends then. Until
-    /// the API answers, it gets no other one.
+    /// A service account's certificate that expires at `not_after`, presented while the Kubernetes API does not answer.
+    /// The sidecar gets no new certificate until the API answers.
     Unconfirmed { not_after: SystemTime },
-    /// It runs as a user that the operator made the workload's. That is known of this machine alone, so that such a
-    /// certificate does not renew itself anywhere else.
+    /// A user that the operator mapped to the workload. The mapping holds only on this machine, so the certificate
+    /// cannot be renewed elsewhere.
     User,
 }
 
-/// The workload that a stream speaks for, and why.
+/// Returns the workload that a stream belongs to, and the proof.
 pub(super) fn authenticate(
     hello: &Hello,
     shown: Shown,
@@ -161,7 +163,7 @@ fn by_former(
 }
 
 impl Warrant {
-    /// The token that certificates which are signed on this warrant name.
+    /// Returns the token to name in certificates that are signed on this warrant.
     pub(super) fn voucher(&self) -> Option<&TokenId> {
         match self {
             Self::Token(voucher) | Self::Certificate { voucher, .. } => Some(voucher),
@@ -169,8 +171,8 @@ impl Warrant {
         }
     }
 
-    /// Whether the stream may go on and get further certificates. A token's expiry ends first contacts, not streams
-    /// and renewals; its revocation ends all three.
+    /// Checks that the stream may continue and get more certificates. A token's expiry prevents only first contacts;
+    /// its revocation also ends streams and renewals.
     pub(super) fn still_holds(
         &self,
         cluster: &ClusterName,
@@ -295,7 +297,7 @@ mod tests {
             ("nothing", &hello(None), Shown::Nothing, &good, Some(Code::Unauthenticated)),
             ("the certificate", &hello(None), by_certificate(), &good, None),
             ("a certificate by a revoked token", &hello(None), by_certificate(), &revoked, Some(Code::Unauthenticated)),
-            // Its record may be gone once it has expired.
+            // A token's record may be gone once it has expired.
             ("one by an old token", &hello(None), certificate("us-east", Some(&unknown), now), &good, None),
             (
                 "one that no token got",

@@ -1,21 +1,21 @@
-//! What depends on what: callers to the left, callees to the right. Pure, and the same for the same calls.
+//! The dependency graph: callers to the left, callees to the right. Pure and deterministic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::{Calls, Graph, GraphEdge, Node, Sum, TrafficReport};
 
-/// More cannot be told apart on a screen.
+/// More nodes are not legible on a screen.
 const NODES_MAX: usize = 40;
-/// Places below each other.
+/// Nodes per column.
 const ROWS_MAX: usize = 12;
-/// Where calls come from that nobody vouches for.
+/// The source node of unauthenticated calls.
 const OUTSIDE: &str = "outside";
 
-/// A place of the graph: a service in a cluster, or all of a namespace there.
+/// A node of the graph: a service or a whole namespace in a cluster.
 type Place = (Option<String>, String);
 
-/// The graph of the present calls. If it has too many places, only the busiest stand alone, and the others of a namespace together. Those of
-/// namespaces that are `open` all stand alone.
+/// Builds the graph of the current calls. With too many nodes, all but the busiest are grouped by namespace. Namespaces
+/// in `open` are not grouped.
 pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
     let present: Vec<&Calls> = traffic.calls.iter().filter(|calls| calls.per_second > 0.0).collect();
     let mut all = busiest(&present, |place| place);
@@ -33,7 +33,7 @@ pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
     };
     let mut sizes: BTreeMap<Place, usize> = BTreeMap::new();
     all[alone..].iter().filter_map(namespace).for_each(|namespace| *sizes.entry(namespace).or_default() += 1);
-    // One that is left of its namespace needs no group.
+    // A namespace with one remaining node needs no group.
     sizes.retain(|_, size| *size > 1);
     let alone: BTreeSet<&Place> = all[..alone].iter().collect();
     let group = |place: Place| {
@@ -59,7 +59,7 @@ pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
         let column = columns.get(place).copied().unwrap_or_default();
         let row = rows.entry(column).or_default();
         *row += 1;
-        // A column that is too long for a screen continues beside itself.
+        // A column that is too long for a screen wraps into another.
         let before: usize = sizes_of_columns.range(..column).map(|(_, size)| size.div_ceil(ROWS_MAX)).sum();
         let (column, row) = (before + (*row - 1) / ROWS_MAX, (*row - 1) % ROWS_MAX);
         let services = sizes.get(place).copied().unwrap_or(1);
@@ -75,7 +75,7 @@ pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
     Graph { nodes: shown.iter().map(node).collect(), edges: edges.iter().map(edge).collect(), left_out }
 }
 
-/// All places of calls after `group`, the busiest first.
+/// Returns the nodes of all calls, mapped by `group`, the busiest first.
 fn busiest(calls: &[&Calls], group: impl Fn(Place) -> Place) -> Vec<Place> {
     let mut busy: BTreeMap<Place, f64> = BTreeMap::new();
     for calls in calls {
@@ -100,7 +100,7 @@ fn id((cluster, name): &Place) -> String {
     format!("{}|{name}", cluster.as_deref().unwrap_or_default())
 }
 
-/// The distance of each place from one that nobody calls. In a circle, the first by name begins.
+/// Returns each node's distance from a node without callers. A cycle starts at its first node by name.
 fn columns<'a>(places: &BTreeSet<Place>, edges: impl Iterator<Item = &'a (Place, Place)>) -> BTreeMap<Place, usize> {
     let mut callees: BTreeMap<&Place, Vec<&Place>> = BTreeMap::new();
     let mut is_called = BTreeSet::new();

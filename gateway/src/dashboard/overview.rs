@@ -1,4 +1,4 @@
-//! The first page: does anything fail for callers now, where, since when, and what next?
+//! The overview page: whether calls fail, where, since when, and the command to run next.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::state::Reading;
 const WORST_MAX: usize = 8;
 /// Events on the page.
 const EVENTS_MAX: usize = 12;
-/// The share of failed calls that is worth a sentence: what Istio's and most users' alerts begin with.
+/// The share of failed calls that the verdict mentions: the usual alert threshold, also in Istio.
 const FAILURES_NOTABLE: f64 = 0.01;
-/// The share that is bad.
+/// The share of failed calls that makes the verdict `Bad`.
 const FAILURES_BAD: f64 = 0.05;
 /// Calls a second below which a share says little.
 const RATE_NOTABLE: f64 = 0.5;
@@ -87,7 +87,7 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
         sums.entry(key).or_default().add(calls);
     }
     let mut worst: Vec<_> = sums.into_iter().collect();
-    // By the number of failures: one failed call of two is less than a hundred of a thousand.
+    // Sort by the number of failures: 100 of 1,000 matter more than 1 of 2.
     worst.sort_by(|(_, one), (_, other)| {
         let slowness = |sum: &Sum| sum.p99_ms().unwrap_or_default();
         other.failed_per_second.total_cmp(&one.failed_per_second).then(slowness(other).total_cmp(&slowness(one)))
@@ -104,7 +104,7 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
     worst.into_iter().take(WORST_MAX).map(row).collect()
 }
 
-/// The worst that is known, in a sentence.
+/// Summarizes the worst known problem in a sentence.
 fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &[WorstCalls]) -> Verdict {
     let mut sum = Sum::default();
     calls.iter().for_each(|calls| sum.add(calls));
@@ -151,7 +151,7 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
     }
 }
 
-/// How many services others serve in place of a cluster.
+/// Describes how many services of a cluster other clusters serve in its place.
 fn moved(now: &Reading, cluster: &ClusterName) -> String {
     let mut had = now.snapshot.services.values().filter(|service| {
         service.remotes.iter().any(|remote| remote.cluster.name == *cluster && remote.capacity.ready > 0)

@@ -1,4 +1,4 @@
-//! What is said about a service: routes, and policies about who may call its instances here.
+//! The routes of a service, and the authorization policies of its local instances.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use crate::state::Reading;
 
 /// Rows of the list.
 const ROWS_MAX: usize = 100;
-/// Matches of a rule that are told.
-const MATCHES_TOLD_MAX: usize = 3;
+/// The most matches that are shown per rule.
+const MATCHES_SHOWN_MAX: usize = 3;
 
 /// The rules about a service, by object.
 pub(super) fn rules(now: &Reading, name: &ServiceName) -> Vec<RuleRow> {
@@ -50,15 +50,15 @@ fn access(action: &authorization::Action) -> &'static str {
 }
 
 fn requests(rule: &Rule) -> String {
-    let told: Vec<String> = rule.matches.iter().take(MATCHES_TOLD_MAX).map(meant).collect();
-    match rule.matches.len().saturating_sub(MATCHES_TOLD_MAX) {
-        0 if told.is_empty() => "all".to_owned(),
-        0 => told.join(", or "),
-        further => format!("{}, or {further} further", told.join(", or ")),
+    let shown: Vec<String> = rule.matches.iter().take(MATCHES_SHOWN_MAX).map(describe_match).collect();
+    match rule.matches.len().saturating_sub(MATCHES_SHOWN_MAX) {
+        0 if shown.is_empty() => "all".to_owned(),
+        0 => shown.join(", or "),
+        further => format!("{}, or {further} further", shown.join(", or ")),
     }
 }
 
-fn meant(one: &Match) -> String {
+fn describe_match(one: &Match) -> String {
     let path = match &one.path {
         path if path.is_any() => String::new(),
         PathMatch::Exact(path) => path.clone(),

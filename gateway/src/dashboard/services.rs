@@ -1,4 +1,4 @@
-//! Which service is worst, and for one of them: who calls it, and where do these calls go?
+//! The list of services, worst first, and the page of one service with its callers and destinations.
 
 use std::collections::BTreeMap;
 

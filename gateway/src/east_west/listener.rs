@@ -45,14 +45,14 @@ const RETIRED_AT_ONCE: usize = 64;
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
 
-/// A connection that was opened for this gateway.
+/// A connection whose TLS this gateway terminates.
 type Opened = PeerStream<Prefixed<TcpStream>>;
 
 /// This gateway among those of its cluster.
 pub struct Named {
     /// Its name.
     pub gateway: Label,
-    /// Where the others are, if they share a load balancer with it.
+    /// The other gateways' addresses, if they share a load balancer with this one.
     pub siblings: Option<Siblings>,
 }
 
@@ -62,16 +62,16 @@ pub struct EastWestListener {
     load_balancers: LoadBalancers,
 }
 
-/// A connection of which is known whose it is.
+/// A connection whose client address is known.
 struct Admitted {
     stream: TcpStream,
-    /// The one that a load balancer named, or who connected.
+    /// The client that the PROXY header names, or else the TCP peer.
     peer: SocketAddr,
-    /// It counts as that one's as long as this lives.
+    /// Counts the connection against that client's limit until dropped.
     entry: ConnectionPermit,
 }
 
-/// What every connection needs.
+/// The state that all connections share.
 struct Shared {
     plane: DataPlane,
     named: Named,
@@ -79,7 +79,7 @@ struct Shared {
     load: Load,
     /// TLS with a certificate required: other gateways and sessions that end here.
     known: TlsAcceptor,
-    /// TLS for those who have no certificate yet.
+    /// TLS for joining gateways, which have no certificate yet.
     newcomers: TlsAcceptor,
     gateway_server: mpsc::Sender<Opened>,
     newcomer_server: mpsc::Sender<Opened>,
@@ -87,7 +87,7 @@ struct Shared {
 }
 
 impl EastWestListener {
-    /// Binds the port. What comes from `load_balancers` has to say whose connection it is, by the PROXY protocol.
+    /// Binds the port. Connections from `load_balancers` must begin with a PROXY header.
     ///
     /// # Errors
     /// [`BindError`].
@@ -101,7 +101,7 @@ impl EastWestListener {
         self.accepting.local_addr()
     }
 
-    /// Serves until told to stop, then lets sessions finish for a while.
+    /// Serves until `shutdown`, then drains sessions for a while.
     pub async fn serve(
         self,
         plane: DataPlane,
@@ -171,8 +171,8 @@ impl Shared {
         }
     }
 
-    /// Reads whose a connection is and what it wants, and counts it for whose it is. `None`, counted, when that comes to
-    /// nothing.
+    /// Reads the PROXY header, if expected, and the ClientHello, and counts the connection against its client. Returns
+    /// `None` on failure, which the metrics count.
     async fn open(&self, accepted: Accepted) -> Option<(Admitted, ClientHello, PendingConnection)> {
         let Accepted { mut stream, peer, permit: mut entry, .. } = accepted;
         let (stop, metrics) = (&self.shutdown, self.metrics());
@@ -188,12 +188,12 @@ impl Shared {
         self.plane.metrics()
     }
 
-    /// Has the own cluster's sidecars end the sessions that pass through this gateway. Their callers cannot see that it stops, if another one
-    /// shares its address.
+    /// Asks this cluster's sidecars to end the sessions that pass through this gateway. Their callers cannot see it
+    /// stop if another gateway shares its address.
     async fn retire_sessions(&self) {
         let sidecars = self.load.addresses().into_iter().filter(|address| address.port() != 0);
-        let telling = |sidecar| self.plane.retire_sessions(sidecar);
-        futures_util::stream::iter(sidecars).for_each_concurrent(RETIRED_AT_ONCE, telling).await;
+        let retire = |sidecar| self.plane.retire_sessions(sidecar);
+        futures_util::stream::iter(sidecars).for_each_concurrent(RETIRED_AT_ONCE, retire).await;
     }
 
     async fn hand_over(
@@ -213,8 +213,8 @@ impl Shared {
         }
     }
 
-    /// A session for a service: unopened to a sidecar, or opened here for instances without one. One for a group of `clients` goes to the
-    /// same instance each time.
+    /// Passes a session for a service through to a sidecar, or terminates it for instances without one. Sessions of one
+    /// group of `clients` always go to the same instance.
     async fn session(
         &self,
         service: &Service,
@@ -233,7 +233,7 @@ impl Shared {
         for Landing { address, has_sidecar } in landings.iter().copied().take(ATTEMPTS_MAX) {
             let counted = self.load.enter(address);
             if !has_sidecar {
-                // Boxed, so that a session that passes unopened costs no more than its own way takes.
+                // Boxed, so that passthrough sessions do not pay for the size of this future.
                 Box::pin(self.terminated(Prefixed::new(read, client), peer, pending)).await;
                 return drop((counted, entry));
             }
@@ -247,17 +247,17 @@ impl Shared {
             return;
         }
         if landings.is_empty() {
-            // Says that no instance is ready.
+            // Terminate TLS to respond that no instance is ready.
             return Box::pin(self.terminated(Prefixed::new(read, client), peer, pending)).await;
         }
         self.metrics().handshake_failed(Reason::Connect);
     }
 
-    /// A connection that the load balancer gave to this gateway instead of another one of the cluster.
+    /// Forwards a connection that the load balancer gave to this gateway instead of `gateway`.
     async fn pass_on(&self, gateway: &Label, admitted: Admitted, read: Bytes) {
         let Admitted { stream: client, peer, entry } = admitted;
         let siblings = self.named.siblings.as_ref().map(|siblings| siblings.borrow().clone()).unwrap_or_default();
-        // Once only: gateways that take each other for a third one would pass it on for ever.
+        // Forward only once: gateways that mistake each other for a third would loop forever.
         let is_passed_on = siblings.values().any(|address| address.ip() == peer.ip());
         let address = siblings.get(gateway).filter(|_| !is_passed_on);
         let Some(address) = address else { return self.metrics().handshake_failed(Reason::Name) };
@@ -268,7 +268,7 @@ impl Shared {
         drop(entry);
     }
 
-    /// A session that is opened here.
+    /// Terminates a session's TLS and serves it.
     async fn terminated(&self, stream: Prefixed<TcpStream>, peer: SocketAddr, pending: PendingConnection) {
         if let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await {
             serve_terminated(tls, self.plane.clone(), peer, self.shutdown.clone()).await;

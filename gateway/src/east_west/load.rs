@@ -18,17 +18,18 @@ pub(super) struct Landing {
 
 impl Landing {
     fn of(endpoint: &Endpoint) -> Self {
-        // Nothing connects to the port 0: it only stands for the instance.
+        // Port 0 only identifies the instance; nothing connects to it.
         let address = SocketAddr::new(endpoint.address, endpoint.sidecar_port.unwrap_or(0));
         Self { address, has_sidecar: endpoint.sidecar_port.is_some() }
     }
 }
 
-/// Open sessions by where they landed. An address without one is not in the map, so that it is no larger than the number of connections.
+/// Open sessions by destination. Addresses without sessions are removed, so the map is bounded by the number of
+/// connections.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Load {
     sessions: Arc<Mutex<HashMap<SocketAddr, usize>>>,
-    /// Has equally loaded instances take turns.
+    /// The round-robin counter for equally loaded instances.
     turn: Arc<AtomicUsize>,
 }
 

@@ -1,4 +1,4 @@
-//! What a server name on the east-west port means. Pure.
+//! Maps a server name (SNI) on the east-west port to its target. Pure.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::selection::Selection;
 use isthmus_model::view::{Extent, Service, View};
 
-/// Where a connection goes.
+/// The target of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SniTarget {
     /// This gateway's services for other gateways.
     Gateway,
-    /// Those of the gateway of this name, which may be another one behind the same load balancer.
+    /// The services of the named gateway, which may be another one behind the same load balancer.
     GatewayNamed(Label),
     /// A newcomer's first contact.
     Newcomer,
     /// Instances of a service that this cluster exports.
     Service {
-        /// The service with these.
+        /// The service, with only the selected instances.
         service: Arc<Service>,
-        /// The group of clients that stays with one of them.
+        /// The group of clients that has affinity to one instance.
         clients: Option<u8>,
     },
     /// Nothing here: another cluster's name, a service that is not exported, or no name of ours.
@@ -51,7 +51,7 @@ impl SniTarget {
             return Self::Service { service: service.clone(), clients: None };
         };
         let (selected, clients) = match &selection {
-            // It gets what is for it whether it is ready or not.
+            // An instance that is addressed by name gets the session even if it is not ready.
             Selection::Instance(hostname) => match service.named(cluster, hostname) {
                 Some(instance) => (service.within(Extent::Instance(instance.address)), None),
                 None => return Self::Unknown,

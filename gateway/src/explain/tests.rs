@@ -101,7 +101,7 @@ fn each_cause_is_found_at_its_step() {
 }
 
 #[test]
-fn a_caller_that_finds_no_names_is_told_before_all_else() {
+fn a_dns_failure_of_the_caller_is_reported_first() {
     let lost = dry_run_result(Cause::Connection, "a reason")
         .map(|dry_run_result| DryRunResult { unresolved: "no such name".to_owned(), ..dry_run_result });
     let (step, text, remedy) = failure(&question("shop/reviews", Some(80)), Some(proxy()), lost).expect("it fails");

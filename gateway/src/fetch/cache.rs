@@ -1,4 +1,4 @@
-//! What objects refer to by an address: it is fetched, and kept as long as an object names it.
+//! A cache of resources that objects refer to by URL. An entry is kept as long as an object names it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,14 +19,14 @@ const RETRY_LAST: Duration = Duration::from_secs(60);
 /// Each fetch can hold a whole program in memory.
 const FETCHES: SharedLimit = SharedLimit { limit: 8, unit: "fetches at once" };
 
-/// What is known of one address.
+/// The state of one address.
 struct Entry<T> {
     value: Option<T>,
-    /// When it is fetched next. `None`: it is being fetched, or never again.
+    /// The time of the next fetch. `None` during a fetch, or if there will be none.
     due: Option<Instant>,
     /// The last pause and error, if the last attempt failed.
     failed: Option<(Duration, Problem)>,
-    /// The namespace in whose turn it is fetched.
+    /// The namespace whose share of the queue the fetch uses.
     namespace: Label,
     fetching: Option<AbortHandle>,
 }
@@ -40,11 +40,11 @@ pub(crate) struct FetchCache<T> {
     renewed_every: Option<Duration>,
 }
 
-/// What comes next.
+/// An event that the cache's owner has to handle.
 pub(crate) enum Event {
-    /// Something has to be fetched.
+    /// A fetch may be due.
     Due,
-    /// Something was. With an error that begins an outage.
+    /// A fetch has ended. Carries the error only for the first failure in a row.
     Fetched(String, Option<FetchError>),
 }
 
@@ -57,17 +57,17 @@ impl<T: Send + 'static> FetchCache<T> {
         self.entries.get(address)?.value.as_ref()
     }
 
-    /// All that there are, by their addresses.
+    /// Returns all fetched values, with their addresses.
     pub(crate) fn values(&self) -> impl Iterator<Item = (&String, &T)> {
         self.entries.iter().filter_map(|(address, entry)| Some((address, entry.value.as_ref()?)))
     }
 
-    /// Whether an address is followed.
+    /// Whether the cache has an entry for an address.
     pub(crate) fn has(&self, address: &str) -> bool {
         self.entries.contains_key(address)
     }
 
-    /// Whether nothing has come of an address yet.
+    /// Whether the first fetch of an address has yet to end.
     pub(crate) fn is_pending(&self, address: &str) -> bool {
         self.entries.get(address).is_some_and(|entry| entry.value.is_none() && entry.failed.is_none())
     }
@@ -82,7 +82,8 @@ impl<T: Send + 'static> FetchCache<T> {
     pub(crate) fn follow(&mut self, named: &BTreeSet<(&Label, String)>) {
         let mut counts: BTreeMap<&Label, usize> = BTreeMap::new();
         named.iter().for_each(|(namespace, _)| *counts.entry(namespace).or_default() += 1);
-        // An address of several namespaces waits with the one that has the fewest: naming it too must not delay it.
+        // A shared address is queued under the namespace with the fewest addresses, so that another namespace cannot
+        // delay it.
         let mut by_count: Vec<_> = named.iter().collect();
         by_count.sort_by_key(|(namespace, _)| Reverse(counts.get(namespace)));
         let owners: BTreeMap<&String, &Label> = by_count.iter().map(|(owner, address)| (address, *owner)).collect();
@@ -118,7 +119,7 @@ impl<T: Send + 'static> FetchCache<T> {
                     let error = self.take(&address, fetched);
                     Event::Fetched(address, error)
                 }
-                // It was aborted.
+                // The fetch was aborted.
                 Err(_) => Event::Due,
             },
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Event::Due,
@@ -144,7 +145,7 @@ impl<T: Send + 'static> FetchCache<T> {
         }
     }
 
-    /// Has everything fetched again at once.
+    /// Makes every entry due at once.
     #[cfg(test)]
     pub(crate) fn expire(&mut self) {
         self.entries.values_mut().for_each(|entry| entry.due = Some(Instant::now()));

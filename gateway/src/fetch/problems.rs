@@ -8,7 +8,7 @@ use isthmus_sources::{Kind, ObjectKey};
 
 use super::{FetchError, GetError};
 
-/// Why an object goes without.
+/// The reason why an object's resource is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     /// The text for the object's status.
@@ -18,7 +18,7 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// The same, about what is at `address`.
+    /// Returns the problem, prefixed with `address`.
     pub(crate) fn at(&self, address: &str) -> Self {
         Self { reason: format!("{address}: {}", self.reason), cause: self.cause.clone() }
     }
@@ -47,12 +47,12 @@ impl From<&FetchError> for Problem {
     }
 }
 
-/// These objects, with their problems. Clones share them.
+/// The problems by object. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct FetchProblems(Arc<Mutex<BTreeMap<ObjectKey, Problem>>>);
 
 impl FetchProblems {
-    /// Replaces those of a kind.
+    /// Replaces the problems of all objects of `kind`.
     pub(crate) fn replace(&self, kind: Kind, problems: Vec<(NamespacedName, Problem)>) {
         let key = |NamespacedName { namespace, name }| ObjectKey { kind, namespace, name };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_of_an_object_tells_no_hosts_apart() {
+    fn the_status_of_an_object_does_not_distinguish_unreachable_hosts() {
         let errors = [
             FetchError::Io(ErrorKind::ConnectionRefused.into()),
             FetchError::Io(ErrorKind::InvalidData.into()),

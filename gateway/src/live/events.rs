@@ -1,5 +1,5 @@
-//! What happened: clusters and sidecars that fell silent, a new leader, services without a ready instance. A curve without its cause is half an
-//! answer.
+//! Events that help to explain the charts: silent clusters and sidecars, a new leader, services without a ready
+//! instance.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -18,11 +18,11 @@ use crate::sidecars::Attached;
 
 /// Events that are kept.
 const EVENTS_MAX: usize = 500;
-/// Until a gateway has heard all others after its start, what it hears of services is no change.
+/// Service changes are ignored for this long after startup, while the gateway first hears from the others.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 /// The most services, or sidecars, that get an event each when many change at once.
-const TOLD_MAX: usize = 10;
-/// How often it is looked which sidecars are silent.
+const REPORTED_MAX: usize = 10;
+/// How often sidecars are checked for silence.
 const SIDECARS_EVERY: Duration = Duration::from_secs(5);
 
 /// The last events. Clones share them.
@@ -36,7 +36,7 @@ impl Events {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
     }
 
-    /// Notes what changes in the view, and of the sidecars of this gateway, until this is dropped.
+    /// Records changes of the view and of this gateway's sidecars until dropped.
     pub async fn follow(self, mut view: watch::Receiver<Arc<View>>, attached: Attached) {
         let mut before = view.borrow_and_update().clone();
         let (mut known, mut look) = (Sidecars::new(), interval(SIDECARS_EVERY));
@@ -91,10 +91,10 @@ fn sidecar_changes(before: &Sidecars, now: &Sidecars) -> News {
         let changed =
             now.iter().filter(|(sidecar, is_silent)| **is_silent == silence && was_silent(sidecar) != silence);
         let changed: Vec<_> = changed.map(|(sidecar, _)| sidecar).collect();
-        for (workload, address) in changed.iter().take(TOLD_MAX) {
+        for (workload, address) in changed.iter().take(REPORTED_MAX) {
             news.push((severity, format!("the sidecar of {workload} at {address} {what}"), None));
         }
-        if let further @ 1.. = changed.len().saturating_sub(TOLD_MAX) {
+        if let further @ 1.. = changed.len().saturating_sub(REPORTED_MAX) {
             news.push((severity, format!("the same happened to {further} further sidecars"), None));
         }
     }
@@ -103,7 +103,7 @@ fn sidecar_changes(before: &Sidecars, now: &Sidecars) -> News {
 
 type News = Vec<(Severity, String, Option<ServiceName>)>;
 
-/// What is worth telling of the difference between two views.
+/// Returns the events for the difference between two views.
 fn changes(before: &View, now: &View) -> News {
     let mut news = News::new();
     let reach = |view: &View| -> BTreeMap<ClusterName, bool> {
@@ -150,7 +150,7 @@ fn service_changes(
         if were == are {
             continue;
         }
-        if news.len() >= TOLD_MAX {
+        if news.len() >= REPORTED_MAX {
             further += 1;
             continue;
         }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sidecars_that_fall_silent_and_return_are_news_and_those_that_end_are_none() {
+    fn silent_and_returning_sidecars_cause_events_but_stopped_ones_do_not() {
         let sidecar = |number: u8| ("shop/reviews".to_owned(), IpAddr::from([10, 0, 0, number]));
         let texts = |before: &Sidecars, now: &Sidecars| -> Vec<String> {
             sidecar_changes(before, now).into_iter().map(|(_, text, _)| text).collect()
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(texts(&one, &well), ["the sidecar of shop/reviews at 10.0.0.3 answers again"]);
         assert_eq!(texts(&one, &Sidecars::new()), [""; 0]);
         let none = well.keys().map(|sidecar| (sidecar.clone(), true)).collect();
-        let told = texts(&well, &none);
-        assert_eq!((told.len(), told[10].as_str()), (11, "the same happened to 2 further sidecars"));
+        let reported = texts(&well, &none);
+        assert_eq!((reported.len(), reported[10].as_str()), (11, "the same happened to 2 further sidecars"));
     }
 }

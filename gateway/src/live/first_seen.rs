@@ -1,4 +1,4 @@
-//! Since when there is a problem.
+//! The time at which each problem was first seen.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,7 @@ use isthmus_model::time::UnixMillis;
 pub(crate) struct FirstSeen(Arc<Mutex<BTreeMap<Problem, UnixMillis>>>);
 
 impl FirstSeen {
-    /// Notes in all the present problems when they were first seen, and forgets the others.
+    /// Sets `since` in each of the current problems, and forgets resolved ones.
     pub(crate) fn date(&self, now: UnixMillis, problems: &mut [Problem]) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let dated = |problem: &Problem| (problem.clone(), known.get(problem).copied().unwrap_or(now));

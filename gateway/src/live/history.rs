@@ -1,4 +1,4 @@
-//! Fifteen minutes of calls, by caller and destination. Pure: the time comes with what is counted.
+//! Fifteen minutes of calls, by caller and destination. Pure: the time is an argument.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -7,23 +7,24 @@ use std::time::Duration;
 
 use isthmus_model::telemetry::{Edge, Tally};
 
-/// Callers and destinations. Each takes about 2 kB: 16 MB together. When there are more, those that were idle longest go.
+/// The most pairs of caller and destination. Each takes about 2 kB, 16 MB in total. Beyond, the longest idle are
+/// evicted.
 const EDGES_MAX: usize = 8_000;
-/// Those of one reporter, so that none of them can fill the table.
+/// The most edges per reporter, so that no reporter can fill the table.
 const EDGES_PER_REPORTER_MAX: usize = 1_000;
 /// The steps in which the last seconds are counted, with durations.
 const FINE_STEP: Duration = Duration::from_secs(2);
 const FINE_STEPS: usize = 12;
 /// The steps whose sum is shown as the present.
 const PRESENT_STEPS: u64 = 5;
-/// The latest steps, which are not part of it, because some reports about them have not come yet.
+/// The latest steps, which are left out of that sum because their reports are incomplete.
 const LATE_STEPS: u64 = 2;
-/// The steps of the last 15 minutes.
+/// The length of a step in the 15-minute history.
 pub const STEP: Duration = Duration::from_secs(10);
-/// Their number.
+/// The number of steps in that history.
 pub const STEPS: usize = 90;
 
-/// What was seen of calls with one caller and destination.
+/// The recorded calls of one caller and destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observed {
     /// Caller and destination.
@@ -38,7 +39,7 @@ pub struct Observed {
 #[derive(Debug, Default)]
 pub(super) struct History {
     edges: HashMap<Edge, Box<Rings>>,
-    /// How many of them each reporter was the first to tell of.
+    /// The number of edges that each reporter created.
     reporters: HashMap<Arc<str>, usize>,
 }
 
@@ -68,7 +69,7 @@ impl<T: Copy + Default, const LENGTH: usize> Ring<T, LENGTH> {
         usize::try_from(step % LENGTH as u64).unwrap_or_default()
     }
 
-    /// Moves on to `step`, and forgets what is then too old.
+    /// Advances to `step`, and clears the steps that fall out of the ring.
     fn advance(&mut self, step: u64) {
         for passed in (self.last + 1..=step).take(LENGTH) {
             self.steps[Self::place(passed)] = T::default();
@@ -87,7 +88,7 @@ impl<T: Copy + Default, const LENGTH: usize> Ring<T, LENGTH> {
         self.advance(last);
         let parts = u32::try_from(number(covers.saturating_add(length / 2), length)).unwrap_or(u32::MAX).max(1);
         for part in (0..parts).take(LENGTH) {
-            // What is from before the gateway's start is not shown.
+            // Calls from before the gateway's start are dropped.
             let Some(step) = last.checked_sub(part.into()) else { return };
             add(&mut self.steps[Self::place(step)], part, parts);
         }
@@ -158,7 +159,7 @@ impl History {
         });
     }
 
-    /// Those of the edges that `is_wanted` that had a call in the last 15 minutes. Older edges are forgotten.
+    /// Returns the edges that `is_wanted` selects and that had a call in the last 15 minutes. Removes older edges.
     pub(super) fn recent(
         &mut self,
         now: Duration,
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_is_forgotten() {
+    fn old_calls_are_forgotten() {
         let mut history = History::default();
         history.add("a", SECOND, SECOND, edge(1), &calls(10));
         let later = history.recent(SECOND * 60, |_| true, true);

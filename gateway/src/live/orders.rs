@@ -1,4 +1,4 @@
-//! Taps, and access logs that have more lines for a while: what operators ask of the sidecars of a service.
+//! Operators' orders to the sidecars of a service: taps and temporary access log filters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,25 +16,25 @@ use tokio::time::Instant;
 const TAPS_MAX: usize = 8;
 /// A tap ends if its client has not asked for records for this long.
 const ASKED_WITHIN: Duration = Duration::from_secs(10);
-/// And after this long in any case.
+/// The longest duration of a tap.
 const TAP_LASTS_MAX: Duration = Duration::from_secs(600);
-/// Records between two questions.
+/// The most records that are buffered between two polls.
 const RECORDS_MAX: usize = 1_000;
 /// Services for which more is logged.
 const LOGS_MAX: usize = 100;
-/// For how long more can be logged. What is switched on at night stays on for months otherwise.
+/// The longest duration of a temporary log filter. A forgotten one would otherwise stay on for months.
 pub const LOG_LASTS_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Why an order is not taken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
-    /// There are enough.
+    /// The limit on concurrent taps is reached.
     #[error("{TAPS_MAX} taps run already: end one of them")]
     TooManyTaps,
-    /// It ran long enough.
+    /// The tap has reached its longest duration.
     #[error("a tap ends after ten minutes")]
     Over,
-    /// There are enough.
+    /// The limit on services with a temporary log filter is reached.
     #[error("more is logged for {LOGS_MAX} services already: wait until that ends")]
     TooManyLogs,
 }
@@ -69,14 +69,14 @@ impl Running {
     }
 }
 
-/// What one sidecar is to do.
+/// The orders for one sidecar.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ordered {
     /// Its taps.
     pub taps: Vec<Tap>,
-    /// What it logs instead of what the settings say.
+    /// The log filter that overrides the settings.
     pub logged: Option<LogFilter>,
-    /// When that changes.
+    /// The time at which the first of these orders ends.
     pub until: Option<Instant>,
 }
 
@@ -85,7 +85,7 @@ impl Orders {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a tap at the instances of a service, or goes on with it: returns what was seen since the last question.
+    /// Starts or continues a tap on a service's instances. Returns the records since the last poll.
     ///
     /// # Errors
     /// [`OrderError`].
@@ -113,7 +113,7 @@ impl Orders {
         })
     }
 
-    /// Has other requests logged for a while, on both sides of the workloads of a service.
+    /// Overrides the log filter of a service's workloads for `lasts`, inbound and outbound.
     ///
     /// # Errors
     /// [`OrderError::TooManyLogs`].
@@ -129,7 +129,7 @@ impl Orders {
         Ok(())
     }
 
-    /// What the sidecar of the workload at this address is to do.
+    /// Returns the orders for the sidecar of the workload at `address`.
     #[must_use]
     pub fn of(&self, view: &View, address: IpAddr) -> Ordered {
         let (state, now) = (self.state(), Instant::now());
@@ -144,7 +144,7 @@ impl Orders {
         }
     }
 
-    /// Takes in what the sidecar at this address saw.
+    /// Stores the tap records of the sidecar at `from`.
     pub fn take(&self, from: IpAddr, tapped: Vec<Tapped>) {
         let mut state = self.state();
         for Tapped { id, records, seen } in tapped {
@@ -156,7 +156,7 @@ impl Orders {
         }
     }
 
-    /// Tells when there is a new order.
+    /// Returns a channel that signals each new order.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<()> {
         self.changed.subscribe()

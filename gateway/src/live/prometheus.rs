@@ -1,4 +1,4 @@
-//! Calls of the last days, which a Prometheus server keeps. It is asked by fixed queries only.
+//! Calls of the last days, read from a Prometheus server with fixed queries only.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -24,19 +24,19 @@ const ANSWER_LEN_MAX: usize = 4 << 20;
 /// Why there are no charts.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// The URL is of another kind.
+    /// The URL is neither HTTP nor HTTPS.
     #[error("it is neither an address of HTTP nor of HTTPS")]
     Address,
-    /// Nobody answers there.
+    /// The connection failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// It takes too long.
+    /// The query timed out.
     #[error("no answer within {ANSWER_WITHIN:?}")]
     Timeout,
-    /// The answer is of no use.
+    /// The HTTP request failed.
     #[error("{0}")]
     Get(String),
-    /// It is something else.
+    /// The response is not a Prometheus query result.
     #[error("the answer is not that of Prometheus")]
     Content,
 }
@@ -122,7 +122,7 @@ async fn query(
             let place = (at - as_number(start)) / as_number(step);
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a float saturates")]
             let place = rates.get_mut(place.round() as usize);
-            // Without any call, a rate is no number.
+            // Without any call, a rate is NaN.
             if let (Some(place), Some(rate)) = (place, rate.parse::<f64>().ok().filter(|rate| rate.is_finite())) {
                 *place = rate;
             }

@@ -1,7 +1,7 @@
-//! Which other clusters reach this gateway.
+//! Detects clusters that cannot reach this gateway.
 //!
-//! Every gateway opens a health stream to each other one. A cluster that answers here, and has no stream to here, cannot connect: the way
-//! back is blocked, or the address that this gateway announces leads elsewhere.
+//! Every gateway opens a health stream to each other one. A cluster that answers this gateway but has no stream to it
+//! cannot connect: the return path is blocked, or this gateway advertises the wrong address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// How often to look. A stream that was opened and broke between two looks does not count.
+/// The polling interval. A stream that opens and breaks between two polls does not count.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a cluster may take. New gateways, and those that come back, try every quarter of a second.
 const REACHES_WITHIN: Duration = Duration::from_secs(30);
@@ -27,7 +27,8 @@ pub struct Watchers(Arc<Mutex<BTreeMap<ClusterName, usize>>>);
 pub(super) struct Watching(Watchers, ClusterName);
 
 impl Watchers {
-    /// No streams yet. Also returns which clusters answer this gateway and do not reach it, until `shutdown`.
+    /// Starts with no streams. Also returns the clusters that answer this gateway but do not reach it, updated until
+    /// `shutdown`.
     #[must_use]
     pub fn start(
         own: &ClusterName,

@@ -1,4 +1,4 @@
-//! The telling side of the health stream.
+//! The sending side of the health stream.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -30,7 +30,7 @@ use crate::quotas::Quotas;
 /// Updates that may wait for a slow peer. It gets fewer, newer ones instead of more.
 const WAITING_MAX: usize = 4;
 
-/// Tells other gateways of the own cluster's capacity.
+/// Reports this cluster's capacity to other gateways.
 pub struct HealthService {
     view: watch::Receiver<Arc<View>>,
     quotas: Quotas,
@@ -39,7 +39,7 @@ pub struct HealthService {
 }
 
 impl HealthService {
-    /// Tells what `view` and `quotas` say, until told to stop. `watchers` are counted.
+    /// Creates a service that reports `view` and `quotas` until `shutdown`, and counts its streams in `watchers`.
     #[must_use]
     pub fn new(
         view: watch::Receiver<Arc<View>>,
@@ -51,7 +51,7 @@ impl HealthService {
     }
 }
 
-/// What the own cluster offers. While it is draining, it can take less and less.
+/// Returns this cluster's offer. Its capacity shrinks gradually while it drains.
 fn offered(view: &View, now: UnixMillis) -> Offered {
     let remaining =
         |since, capacity: &Capacity| Capacity { ready: drain::remaining(capacity.ready, since, now), ..*capacity };
@@ -100,17 +100,17 @@ fn within_limit<T>(
     all.iter().filter(|(name, _)| admitted.contains(name)).map(|(name, part)| (name.clone(), part.clone())).collect()
 }
 
-async fn tell(
+async fn send_updates(
     mut view: watch::Receiver<Arc<View>>,
     quotas: Quotas,
     updates: mpsc::Sender<Result<HealthUpdate, Status>>,
     shutdown: CancellationToken,
 ) {
-    let mut told = Offered::default();
+    let mut last_sent = Offered::default();
     loop {
         let current = view.borrow_and_update().clone();
         let limits = quota::encode(&quotas.sums());
-        let update = HealthUpdate { limits, ..news(&current, &mut told) };
+        let update = HealthUpdate { limits, ..news(&current, &mut last_sent) };
         if updates.send(Ok(update)).await.is_err() {
             return;
         }
@@ -123,11 +123,11 @@ async fn tell(
     }
 }
 
-/// What has changed since `told`, or that nothing has.
-fn news(view: &View, told: &mut Offered) -> HealthUpdate {
+/// Returns the changes since `last_sent`, or a heartbeat if there are none.
+fn news(view: &View, last_sent: &mut Offered) -> HealthUpdate {
     let current = offered(view, SystemTime::now().into());
-    let change = health::changes(told, &current).unwrap_or_else(health::heartbeat);
-    *told = current;
+    let change = health::changes(last_sent, &current).unwrap_or_else(health::heartbeat);
+    *last_sent = current;
     let (stale, clock) = (view.agreement.stale_since.is_some(), UnixMillis::from(SystemTime::now()).0);
     HealthUpdate { stale, protocol: LATEST, keeps_clients: true, knows_sidecars: true, clock, ..change }
 }
@@ -139,9 +139,9 @@ impl health_server::Health for HealthService {
     async fn watch(&self, request: Request<HealthRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let watching = self.watchers.enter(caller::gateway(&request)?.id().trust_domain.cluster.clone());
         let (updates, stream) = mpsc::channel(WAITING_MAX);
-        let telling = tell(self.view.clone(), self.quotas.clone(), updates, self.shutdown.clone());
+        let sending = send_updates(self.view.clone(), self.quotas.clone(), updates, self.shutdown.clone());
         tokio::spawn(async move {
-            telling.await;
+            sending.await;
             drop(watching);
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -161,16 +161,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_gateway_says_for_as_long_as_it_lasts_that_it_is_without_a_quorum() {
+    async fn a_gateway_reports_a_lost_quorum_until_it_returns() {
         let agreed = |stale_since| {
             let agreement = Agreement { leader: None, stale_since };
             Arc::new(View { agreement, ..View::empty(site(), Coverage::Complete) })
         };
         let (view, watched) = watch::channel(agreed(None));
-        let (updates, mut told) = mpsc::channel(WAITING_MAX);
+        let (updates, mut receiver) = mpsc::channel(WAITING_MAX);
         let quotas = Quotas::new(watch::Sender::default().subscribe());
-        tokio::spawn(tell(watched, quotas, updates, CancellationToken::new()));
-        let mut next = async || told.recv().await.expect("an update").expect("no error").stale;
+        tokio::spawn(send_updates(watched, quotas, updates, CancellationToken::new()));
+        let mut next = async || receiver.recv().await.expect("an update").expect("no error").stale;
         assert!(!next().await, "the first word");
         view.send_replace(agreed(Some(UnixMillis(1))));
         assert!(next().await, "the change");

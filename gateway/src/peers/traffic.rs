@@ -1,7 +1,8 @@
-//! What gateways tell each other about calls and sidecars, when somebody looks.
+//! On-demand queries between gateways about calls and sidecars.
 //!
-//! A gateway hears about calls that have an end in its cluster; one of the own cluster, or of a cluster that administers the federation, about
-//! all. A stolen cluster must not get a map of the others, and can report only its own calls.
+//! A gateway learns only of calls that start or end in its cluster. Gateways of the same cluster, or of an
+//! administering one, learn of all. A compromised cluster must not get a map of the others, and can report only its own
+//! calls.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -38,10 +39,10 @@ use crate::sidecars::{Attached, own_proxies};
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
 /// The largest answer.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// What is kept of all answers together.
+/// The most entries that are kept of all answers together.
 const CALLS_MAX: usize = 50_000;
 
-/// Tells other gateways about calls and sidecars.
+/// Answers other gateways' queries about calls and sidecars.
 pub struct TrafficService {
     /// The calls that this gateway knows.
     pub live: Live,
@@ -49,13 +50,13 @@ pub struct TrafficService {
     pub attached: Attached,
     /// Its own name and cluster.
     pub own: (ClusterName, Label),
-    /// Says who administers the federation.
+    /// The registry, which names the administering clusters.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// Says where the instances of services are.
+    /// The view, which locates the instances of services.
     pub view: watch::Receiver<Arc<View>>,
 }
 
-/// What a gateway of `asking` hears.
+/// Returns the calls that a gateway of cluster `asking` may see.
 async fn recent(live: &Live, hears_all: bool, asking: &str, with_history: bool) -> RecentCalls {
     let has_end_there = |edge: &Edge| *edge.source_cluster == *asking || *edge.cluster == *asking;
     let observed = live.look(|edge| hears_all || has_end_there(edge), with_history).await;
@@ -130,15 +131,15 @@ impl Traffic for TrafficService {
     }
 }
 
-/// What the other gateways told, and the names of those that did not: they do not answer, or are of an earlier version.
-pub struct Told<T> {
-    /// All that they told.
+/// The other gateways' answers, and the names of gateways that are unreachable or too old to answer.
+pub struct Answers<T> {
+    /// The entries of all answers.
     pub entries: Vec<T>,
-    /// `cluster/gateway` of the others.
+    /// `cluster/gateway` of each gateway that did not answer.
     pub silent: Vec<String>,
 }
 
-impl<T> Default for Told<T> {
+impl<T> Default for Answers<T> {
     fn default() -> Self {
         Self { entries: Vec::new(), silent: Vec::new() }
     }
@@ -153,7 +154,7 @@ pub struct OtherGateways {
 }
 
 impl OtherGateways {
-    /// Those besides `own`, which is of `cluster`.
+    /// Creates a client for all gateways except `own`, which belongs to `cluster`.
     #[must_use]
     pub fn new(handle: Handle, own: NodeId, cluster: ClusterName) -> Self {
         Self { handle, own, cluster }
@@ -164,7 +165,7 @@ impl OtherGateways {
         &self,
         is_asked: impl Fn(&ClusterName) -> bool,
         question: impl Fn(TrafficClient<Channel>, ClusterName) -> F,
-    ) -> Told<T> {
+    ) -> Answers<T> {
         let registry = self.handle.registry().borrow().clone();
         let others = registry.members().filter(|(id, node)| **id != self.own && is_asked(&node.cluster));
         let answers: Vec<_> = others
@@ -179,30 +180,30 @@ impl OtherGateways {
             })
             .collect();
         drop(registry);
-        let mut told = Told::default();
+        let mut collected = Answers::default();
         for answer in join_all(answers).await {
             match answer {
-                Ok(entries) => told.entries.extend(entries),
-                Err(name) => told.silent.push(name),
+                Ok(entries) => collected.entries.extend(entries),
+                Err(name) => collected.silent.push(name),
             }
         }
-        told
+        collected
     }
 
     /// The recent calls that they know.
-    pub async fn recent(&self, with_history: bool) -> Told<Observed> {
+    pub async fn recent(&self, with_history: bool) -> Answers<Observed> {
         let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
             let answer = client.recent(RecentRequest { with_history }).await.ok()?.into_inner();
             let history = answer.history.into_iter().take(CALLS_PER_GATEWAY_MAX);
             Some(history.filter_map(|history| read(history, cluster.as_str())).collect())
         };
-        let mut told = self.ask(|_| true, question).await;
-        told.entries.truncate(CALLS_MAX);
-        told
+        let mut collected = self.ask(|_| true, question).await;
+        collected.entries.truncate(CALLS_MAX);
+        collected
     }
 
     /// The sidecars that are attached to other gateways of the own cluster.
-    pub async fn sidecars(&self) -> Told<Proxy> {
+    pub async fn sidecars(&self) -> Answers<Proxy> {
         let question = |mut client: TrafficClient<Channel>, _| async move {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
             serde_json::from_slice(&answer.proxies).ok()
@@ -211,7 +212,7 @@ impl OtherGateways {
     }
 
     /// Begins a tap at the other gateways of the own cluster, or goes on with it.
-    pub async fn watch(&self, service: &ServiceName, tap: &Tap) -> Told<Watched> {
+    pub async fn watch(&self, service: &ServiceName, tap: &Tap) -> Answers<Watched> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = WatchRequest { service: service.to_string(), tap: Some(tap.clone()) };
             async move { client.watch(request).await.ok().map(|answer| vec![answer.into_inner()]) }
@@ -219,8 +220,8 @@ impl OtherGateways {
         self.ask(|cluster| *cluster == self.cluster, question).await
     }
 
-    /// Has more logged by the sidecars that are attached to the other gateways of the own cluster.
-    pub async fn log(&self, service: &ServiceName, filter: &LogFilter, lasts: Duration) -> Told<Logging> {
+    /// Sets a temporary log filter at the other gateways of this cluster.
+    pub async fn log(&self, service: &ServiceName, filter: &LogFilter, lasts: Duration) -> Answers<Logging> {
         let lasts = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = LogRequest { service: service.to_string(), filter: filter.to_string(), lasts };
@@ -229,7 +230,7 @@ impl OtherGateways {
         self.ask(|cluster| *cluster == self.cluster, question).await
     }
 
-    /// Has a sidecar that is attached to one of the other gateways of the own cluster try something.
+    /// Requests a dry run from a sidecar that is attached to another gateway of this cluster.
     pub async fn dry_run(
         &self,
         gateway: &Label,
@@ -247,7 +248,8 @@ impl OtherGateways {
     }
 }
 
-/// Calls that a gateway of `cluster` can know: those that data planes there made, or got from clients without an identity.
+/// Decodes calls if a gateway of `cluster` can know them: its data planes made them, or received them from clients
+/// without an identity.
 fn read(History { calls, counts, failed }: History, cluster: &str) -> Option<Observed> {
     let (edge, present) = decode_calls(&calls?).ok()?;
     let reporter = if edge.source.is_empty() { &edge.cluster } else { &edge.source_cluster };

@@ -1,4 +1,4 @@
-//! The listening side of the health stream.
+//! The receiving side of the health stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use tonic::{Status, Streaming};
 use super::SILENCE_MAX;
 use crate::quotas::Quotas;
 
-/// Pause before a gateway that does not answer is asked again: the interval of active probing.
+/// The pause between attempts to reconnect to a gateway that is down.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a stream that broke is opened again before the gateway counts as down: a channel may need one failure to
 /// notice that its connection is gone. A gateway that was killed refuses at once.
 const REOPENINGS: u32 = 2;
-/// Pause between those.
+/// The pause between those reopenings.
 const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
 /// Watches every other gateway of the registry.
@@ -40,19 +40,19 @@ pub struct PeerWatcher {
 }
 
 impl PeerWatcher {
-    /// A watcher for the gateway with node id `own`. `quotas` hear what the others use of limits.
+    /// Creates a watcher for the gateway `own`. `quotas` receives the other gateways' usage of limits.
     #[must_use]
     pub fn new(handle: Handle, own: NodeId, quotas: Quotas) -> Self {
         Self { handle, own, table: watch::Sender::default(), quotas }
     }
 
-    /// What is known of the others. That a peer was merely heard again is stored but not signalled.
+    /// Returns the other gateways' health. A mere heartbeat is stored but not signalled.
     #[must_use]
     pub fn table(&self) -> watch::Receiver<Arc<PeerTable>> {
         self.table.subscribe()
     }
 
-    /// Watches until told to stop.
+    /// Watches until `shutdown`.
     pub async fn keep(self, shutdown: CancellationToken) {
         let mut registry = self.handle.registry();
         let mut watched: BTreeMap<NodeId, (PeerAddress, CancellationToken)> = BTreeMap::new();
@@ -95,9 +95,9 @@ impl PeerWatcher {
 
 /// How a health stream ended.
 enum Ended {
-    /// The connection broke, after a word of health or before.
-    Broken { why: String, after_word: bool },
-    /// The gateway ended it, fell silent, or told nonsense.
+    /// The connection broke; `after_update` is whether an update had arrived.
+    Broken { why: String, after_update: bool },
+    /// The gateway ended the stream, fell silent, or sent an invalid update.
     Over(String),
 }
 
@@ -116,8 +116,8 @@ impl Peer {
         loop {
             match timeout(SILENCE_MAX, self.open(&dialer)).await {
                 Ok(Ok(stream)) => match self.listen(stream).await {
-                    // It cuts connections whose certificate is of a root that was retired, and takes new ones.
-                    Ended::Broken { after_word: true, .. } => {
+                    // A gateway closes connections with a certificate of a retired root, but accepts new ones.
+                    Ended::Broken { after_update: true, .. } => {
                         lenient = REOPENINGS;
                         continue;
                     }
@@ -142,7 +142,7 @@ impl Peer {
         Ok(client.watch(HealthRequest {}).await?.into_inner())
     }
 
-    /// Takes in a stream to its end, and says how it ended.
+    /// Reads a stream to its end, and returns how it ended.
     async fn listen(&self, mut stream: Streaming<HealthUpdate>) -> Ended {
         let mut first = true;
         loop {
@@ -155,7 +155,7 @@ impl Peer {
                 }
                 Ok(Ok(None)) => return Ended::Over("it ended its health stream".to_owned()),
                 Ok(Err(status)) => {
-                    return Ended::Broken { why: status.message().to_owned(), after_word: !first };
+                    return Ended::Broken { why: status.message().to_owned(), after_update: !first };
                 }
                 Err(_) => return Ended::Over("it fell silent".to_owned()),
             }

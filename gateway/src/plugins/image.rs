@@ -22,14 +22,14 @@ const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application
                          application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json";
 /// The name of the program in an archive.
 const PROGRAM: &str = "plugin.wasm";
-/// Where Docker's images are that name no registry.
+/// The default registry, for images that name none.
 const DOCKER: &str = "registry-1.docker.io";
 
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(default)]
     layers: Vec<Layer>,
-    /// Those of a list.
+    /// The entries of a manifest list.
     #[serde(default)]
     manifests: Vec<Listed>,
 }
@@ -54,7 +54,7 @@ struct Layer {
     digest: String,
 }
 
-/// Registries name it one way, the other, or both.
+/// A token response. Registries use either field name, or both.
 #[derive(Deserialize)]
 struct Token {
     token: Option<String>,
@@ -91,7 +91,7 @@ impl Registry<'_> {
         let mut address = address;
         for _ in 0..=REDIRECTS_MAX {
             let mut headers: Vec<(HeaderName, String)> = vec![(ACCEPT, accept.to_owned())];
-            // The token is for the registry alone, and not for where it keeps files.
+            // Send the token only to the registry, not to the storage that it redirects to.
             let is_registry = address.split('/').nth(2) == origin.split('/').nth(2);
             headers.extend(
                 self.token.as_ref().filter(|_| is_registry).map(|token| (AUTHORIZATION, format!("Bearer {token}"))),
@@ -125,7 +125,7 @@ impl Registry<'_> {
         Ok((manifest.map_err(unreadable)?, sha256(&text)))
     }
 
-    /// Gets the token that registries give everybody.
+    /// Gets an anonymous pull token.
     async fn log_in(&self, asked: &str) -> Result<String, FetchError> {
         let refused = || FetchError::Content("the registry wants a login, which is not supported".to_owned());
         let field = |name: &str| {
@@ -148,7 +148,7 @@ pub(super) async fn program(image: &str, outside: &Outside) -> Result<(Bytes, Di
     let mut registry = Registry { outside, token: None };
     let base = format!("https://{host}/v2/{repository}");
     let (mut manifest, image) = registry.manifest(&base, reference).await?;
-    // Builders add lists of what they did, for no platform.
+    // Skip build attestations, whose platform is `unknown`.
     if let Some(listed) = manifest.manifests.iter().find(|listed| listed.platform.os != "unknown") {
         manifest = registry.manifest(&base, &listed.digest).await?.0;
     }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks which checks are due.
+/// The interval of polling for due checks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long an answer may take.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ struct Target {
     ports: Vec<SocketAddr>,
 }
 
-/// The instances to check, by the address that is probed.
+/// Returns the instances to check, by the address of the check.
 fn targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, Target> {
     let targets = catalog.services.values().flat_map(|service| {
         let asked = service.health.as_ref().and_then(|check| {
@@ -48,16 +48,16 @@ fn targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, Target> {
     targets.take(INSTANCES_MAX).collect()
 }
 
-/// What is known of an instance.
+/// The health state of an instance.
 struct Health {
     due: Instant,
     has_failed: bool,
-    /// Answers in a row that say the opposite.
+    /// Consecutive results that contradict `has_failed`.
     against: u32,
 }
 
 impl Health {
-    /// Takes in an answer. The first one decides at once, so that an application that starts gets no requests.
+    /// Records a result. The first one decides at once, so that a starting application gets no requests.
     fn hear(known: Option<Self>, check: &HealthCheck, is_good: bool, now: Instant) -> Self {
         let due = now + check.every;
         let Some(Self { has_failed, against, .. }) = known else {
@@ -78,11 +78,11 @@ impl Health {
 async fn ask(address: SocketAddr, check: Arc<HealthCheck>) -> (SocketAddr, bool) {
     let probe = AppHealthCheck { port: address.port(), path: check.path.clone(), grpc: None, headers: Vec::new() };
     let answer = timeout(ANSWER_WITHIN, probe.run(address)).await;
-    // As the kubelet judges.
+    // 2xx and 3xx pass, as with the kubelet.
     (address, matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection()))
 }
 
-/// Checks until told to stop, and publishes the addresses of instances that have failed.
+/// Checks until `shutdown`, and publishes the addresses of failed instances.
 pub(super) fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     shutdown: CancellationToken,

@@ -1,5 +1,5 @@
-//! The sidecars that are attached: what each is known to trust, and by which authority it is certified. A rotation of
-//! the root waits for them.
+//! The attached sidecars, with the roots that each trusts and the authority that certified it. A root rotation waits
+//! for them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Sidecars of one workload that one gateway serves. Each takes 25 KB here, and whoever has a workload token can attach as
-/// many as it likes. A workload with more instances needs further gateways.
+/// The most sidecars of one workload per gateway. Each takes 25 KB, and a workload token could otherwise attach any
+/// number. A workload with more instances needs more gateways.
 pub(crate) const PER_WORKLOAD_MAX: usize = 1_024;
 
 /// After this long without a sign of life, a sidecar counts as silent: two reports are missing.
@@ -33,7 +33,7 @@ const SOFTWARE_LEN_MAX: usize = 32;
 #[derive(Clone, Default)]
 pub struct Attached {
     seats: Arc<Mutex<Seats>>,
-    /// The authority, by its key, that every sidecar shall have its certificate of; `None` while any will do.
+    /// The key of the authority that must certify every sidecar; `None` while any will do.
     issuer: watch::Sender<Option<Digest>>,
 }
 
@@ -41,15 +41,15 @@ pub struct Attached {
 struct Seats {
     next: u64,
     taken: BTreeMap<u64, Sidecar>,
-    /// How many of `taken` each identity has; those without any are taken out.
+    /// The number of entries in `taken` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
-    /// Sidecars whose stream has ended, and since when they say nothing. Those that close their connection have left; the others have
-    /// stopped answering. The end of the stream comes first.
+    /// Sidecars whose stream has ended, with the start of their silence. A sidecar that then closes its connection has
+    /// left; the others have stopped answering.
     ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, Proof)>,
 }
 
 impl Seats {
-    /// The number of the seat, or `None` when the workload has as many as it may.
+    /// Adds a sidecar and returns its number, or `None` if its workload is at the limit.
     fn take(&mut self, sidecar: Sidecar) -> Option<u64> {
         let of_workload = self.by_identity.entry(sidecar.identity.clone()).or_default();
         if *of_workload >= PER_WORKLOAD_MAX {
@@ -62,7 +62,7 @@ impl Seats {
         Some(self.next)
     }
 
-    /// Forgets those that have left by themselves, and those that were lost a while ago.
+    /// Removes the sidecars that closed their connection, or were lost more than [`LOST_FOR`] ago.
     fn forget_left(&mut self) {
         self.ended.retain(|_, (_, since, proof)| !proof.has_closed() && since.elapsed() < LOST_FOR);
     }
@@ -85,7 +85,7 @@ impl Seats {
     }
 }
 
-/// What a gateway knows of a sidecar that is attached to it, or was until it stopped answering.
+/// The state of a sidecar that is attached, or was until it stopped answering.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedSidecar {
     /// The workload's identity.
@@ -98,11 +98,11 @@ pub struct AttachedSidecar {
     pub behind_for: Option<Duration>,
     /// When its certificate ends, if it has one.
     pub certificate_ends: Option<SystemTime>,
-    /// The version of its software, if it tells.
+    /// Its software version, if reported.
     pub software: Option<Box<str>>,
-    /// For how long it has been silent, if it gives signs of life and that is too long.
+    /// The length of its silence, if it sends reports and they are overdue.
     pub silent_for: Option<Duration>,
-    /// How many milliseconds its machine's clock is ahead, if it tells.
+    /// The milliseconds that its machine's clock is ahead, if reported.
     pub clock_ahead: Option<i64>,
     /// Its plug-ins.
     pub plugins: Vec<PluginState>,
@@ -115,7 +115,7 @@ struct Sidecar {
     since: Instant,
     /// The generation of the last view that it was sent.
     sent: u64,
-    /// Since when it has not acknowledged that.
+    /// The time since which it has lagged behind that view.
     behind_since: Option<Instant>,
     certificate_ends: Option<SystemTime>,
     /// The roots of the last view that it acknowledged.
@@ -125,16 +125,16 @@ struct Sidecar {
     /// Identifies the sidecar in its `Observe` stream.
     ticket: Digest,
     software: Option<Box<str>>,
-    /// When the second stream last told something.
+    /// The time of the last report on its `Observe` stream.
     heard: Option<Instant>,
     clock_ahead: Option<i64>,
     plugins: Vec<PluginState>,
-    /// Takes what it is to try, if it can.
+    /// The channel for dry runs, once it has an `Observe` stream.
     dry_runs: Option<mpsc::Sender<Question>>,
     detach: CancellationToken,
 }
 
-/// A probe, and who takes the answer.
+/// A dry run, and the channel for its result.
 pub(crate) type Question = (DryRun, oneshot::Sender<DryRunResult>);
 
 impl Sidecar {
@@ -153,12 +153,12 @@ impl Sidecar {
     }
 }
 
-/// What is asked of every sidecar.
+/// A requirement that every sidecar has to meet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// That it trusts this root (DER).
+    /// The sidecar trusts this root (DER).
     Trust(Vec<u8>),
-    /// That it has a certificate of the authority with this key.
+    /// The sidecar has a certificate from the authority with this key.
     CertifiedBy(Digest),
 }
 
@@ -172,7 +172,7 @@ impl Requirement {
 }
 
 impl Attached {
-    /// Takes a seat for a sidecar that just attached; `None` when its workload has [`PER_WORKLOAD_MAX`].
+    /// Registers a sidecar that just attached; `None` when its workload has [`PER_WORKLOAD_MAX`].
     pub(crate) fn sit_down(
         &self,
         identity: SpiffeId,
@@ -207,7 +207,7 @@ impl Attached {
         self.seats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All of them, by identity and address, with those that stopped answering a while ago.
+    /// Lists the sidecars by identity and address, including recently lost ones.
     #[must_use]
     pub fn list(&self) -> Vec<AttachedSidecar> {
         let mut seats = self.seats();
@@ -222,7 +222,7 @@ impl Attached {
         list
     }
 
-    /// How many of them run plug-ins on a kernel without Landlock.
+    /// Counts the sidecars that run plug-ins on a kernel without Landlock.
     #[must_use]
     pub fn without_landlock(&self) -> usize {
         let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
@@ -234,7 +234,7 @@ impl Attached {
         self.seats().taken.values().any(|sidecar| sidecar.ticket.0 == *ticket)
     }
 
-    /// The sidecar whose second stream begins with this ticket, and what it is to try.
+    /// Returns the sidecar whose `Observe` stream begins with this ticket, and the receiver of its dry runs.
     pub(crate) fn watch(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
         let mut seats = self.seats();
         let (number, sidecar) = seats.taken.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
@@ -250,7 +250,7 @@ impl Attached {
         Some((watched, asked))
     }
 
-    /// Has the sidecar of `workload` at `address` try something. `None` if there is none that answers such questions.
+    /// Requests a dry run from the sidecar of `workload` at `address`. `None` if no such sidecar answers.
     pub async fn dry_run(&self, workload: &WorkloadName, address: IpAddr, dry_run: DryRun) -> Option<DryRunResult> {
         let is_meant =
             |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
@@ -260,7 +260,7 @@ impl Attached {
         answered.await.ok()
     }
 
-    /// How many sidecars of a service tell what they see.
+    /// Counts the sidecars of a service that send reports.
     #[must_use]
     pub fn watchable(&self, view: &View, service: &ServiceName) -> u32 {
         let is_there = |sidecar: &&Sidecar| view.has_instance(service, sidecar.address);
@@ -277,13 +277,14 @@ impl Attached {
         });
     }
 
-    /// How many sidecars lack what is wanted.
+    /// Counts the sidecars that do not meet `wanted`.
     #[must_use]
     pub fn lacking(&self, wanted: &Requirement) -> usize {
         self.seats().taken.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
     }
 
-    /// Detaches those that lack what is wanted and had `patience` for it. They come back and start over.
+    /// Detaches the sidecars that do not meet `wanted` and have been attached for `patience`. They reattach and start
+    /// over.
     pub fn detach_lacking(&self, wanted: &Requirement, patience: Duration) {
         let is_stuck = |sidecar: &&Sidecar| {
             !wanted.is_had_by(sidecar) && sidecar.since.elapsed() >= patience && !sidecar.detach.is_cancelled()
@@ -297,10 +298,10 @@ impl Attached {
     }
 }
 
-/// An attached sidecar's place; given back when dropped.
+/// An attached sidecar's registration, which is removed on drop.
 pub(crate) struct Seat {
     number: u64,
-    /// Tells whether the sidecar has closed its connection.
+    /// Shows whether the sidecar has closed its connection.
     proof: Proof,
     detach: CancellationToken,
     issuer: watch::Receiver<Option<Digest>>,
@@ -335,7 +336,7 @@ impl Seat {
         self.note(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
     }
 
-    /// Whether the sidecar has to be told to renew its certificate.
+    /// Whether the sidecar must be asked to renew its certificate.
     pub(crate) fn has_to_renew(&mut self) -> bool {
         let wanted = self.issuer.borrow_and_update().map(Requirement::CertifiedBy);
         let lacks = |wanted: Requirement| {
@@ -345,7 +346,7 @@ impl Seat {
         wanted.is_some_and(lacks)
     }
 
-    /// Returns when something else is asked of the sidecar than before.
+    /// Returns when the required issuer changes.
     pub(crate) async fn asked(&mut self) {
         if self.issuer.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -360,13 +361,13 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        // Its second stream ends, too.
+        // Ends its `Observe` stream too.
         self.detach.cancel();
         self.attached.seats().leave(self.number, &self.proof);
     }
 }
 
-/// An attached sidecar as its second stream knows it.
+/// The `Observe` stream's handle to an attached sidecar.
 pub(crate) struct Watched {
     number: u64,
     pub(crate) identity: SpiffeId,
@@ -376,13 +377,13 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// The sidecar told something: its machine's time, and first also its version.
+    /// Records a report: the sidecar's clock and, in the first one, its version.
     pub(crate) fn heard(&self, clock: UnixMillis, software: Option<String>) {
         if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
             sidecar.heard = Some(Instant::now());
             let now = UnixMillis::from(SystemTime::now());
             let clocks = i64::try_from(clock.0).ok().zip(i64::try_from(now.0).ok());
-            // 0: it does not tell.
+            // 0 means not reported.
             sidecar.clock_ahead = clocks.filter(|(its, _)| *its > 0).map(|(its, own)| its - own);
             if let Some(software) = software {
                 sidecar.software = Some(software.chars().take(SOFTWARE_LEN_MAX).collect());
@@ -390,7 +391,7 @@ impl Watched {
         }
     }
 
-    /// The sidecar told what became of its plug-ins.
+    /// Records the reported state of the sidecar's plug-ins.
     pub(crate) fn has_plugins(&self, plugins: Vec<PluginState>) {
         if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
             sidecar.plugins = plugins;
@@ -498,7 +499,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_had_time_enough_is_detached() {
+    async fn only_sidecars_that_had_enough_time_are_detached() {
         let attached = Attached::default();
         let patience = Duration::from_secs(30);
         let (slow, fine) = (attach(&attached), attach(&attached));

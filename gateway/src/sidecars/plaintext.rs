@@ -1,4 +1,4 @@
-//! Who calls workloads in plaintext, as their sidecars report it, for `isthmus check`.
+//! The plaintext clients of workloads, as their sidecars report them, for `isthmus check`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// How long a report counts. Sidecars repeat theirs every ten minutes.
 const REPORTED_FOR: Duration = Duration::from_secs(3600);
 const WORKLOADS_MAX: usize = 1_024;
-/// Clients of one workload. More would not tell an operator more.
+/// The most clients per workload. More would not help an operator.
 const CLIENTS_MAX: usize = 64;
 
 /// Clients by workload. Clones share them.
@@ -33,7 +33,7 @@ impl PlaintextCalls {
         }
     }
 
-    /// Those of the last hour.
+    /// Returns the clients of the last hour.
     #[must_use]
     pub fn current(&self) -> BTreeMap<WorkloadName, Vec<IpAddr>> {
         let recent = self.recent();

@@ -37,7 +37,7 @@ manifests: manifests
 vip_range: 10.11.0.0/16
 ";
 
-/// What us-east's gateway sees, and the registry behind it.
+/// The state of us-east's gateway, and the registry behind it.
 pub struct World {
     /// The state that the admin API reads.
     pub state: AdminState,

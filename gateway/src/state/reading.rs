@@ -1,4 +1,4 @@
-//! What the admin API shows, computed from one reading of the watched state. Pure: the time comes with it.
+//! The admin API's responses, computed from one reading of the watched state. Pure: the reading includes the time.
 
 mod clusters;
 mod exports;
@@ -32,7 +32,7 @@ use super::{AdminState, ReplicasReader};
 use crate::fetch::problems::Problem;
 use crate::vips::BoundListeners;
 
-/// What to check when a service is called that has no instance.
+/// The problem text for a service that was called and has no instance.
 const WITHOUT_INSTANCES: &str =
     "it was called and has no instance: add an EndpointSlice for it, or a ServiceExport in the cluster where it runs";
 
@@ -86,7 +86,7 @@ impl AdminState {
         }
     }
 
-    /// What is wrong, and since when.
+    /// Returns the current problems, with the time at which each was first seen.
     pub(crate) fn problems(&self) -> api::Problems {
         let now = self.read(SystemTime::now().into());
         let mut page = now.problems();
@@ -221,7 +221,8 @@ impl Reading {
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
 
-    /// Objects that go without what they refer to, and plug-ins that this gateway has fetched and cannot run.
+    /// Returns the problems of objects whose resources are missing, and of fetched plug-ins that this gateway cannot
+    /// run.
     fn of_objects(&self) -> impl Iterator<Item = api::Problem> {
         let failed = self.plugins.iter().filter_map(|(NamespacedName { namespace, name }, plugin)| {
             let object = ObjectKey { kind: Kind::WasmPlugin, namespace: namespace.clone(), name: name.clone() };
@@ -231,7 +232,7 @@ impl Reading {
         unfetched.chain(failed).map(|(object, why)| api::Problem::about(object.to_string(), "error", &why))
     }
 
-    /// Clusters with a gateway whose clock is not this one's, and how many milliseconds it is ahead.
+    /// Returns the clusters whose gateway's clock is skewed, with the milliseconds that it is ahead.
     pub(crate) fn clocks_apart(&self) -> BTreeMap<&ClusterName, i64> {
         let apart = self.peers.iter().filter_map(|(id, peer)| {
             let ahead =

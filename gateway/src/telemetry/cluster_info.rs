@@ -1,4 +1,4 @@
-//! Where the clusters are, to join with other metrics: one label less on each of their series.
+//! The locality of each cluster, as an info metric. Joining with it saves a label on the series of other metrics.
 
 use isthmus_api::Clusters;
 use prometheus_client::encoding::EncodeLabelSet;

@@ -1,4 +1,4 @@
-//! Gauges of the registry's replicas. Those that only the leader can tell are there on the leader alone.
+//! Gauges of the registry's replicas. Lag and quorum margin are known and exposed only on the leader.
 
 use isthmus_api::{RegistryView, Replica};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Whose replica it is.
+/// The gateway that a replica belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReplicaLabels {
     cluster: String,

@@ -15,7 +15,7 @@ fn key_set(id: &str) -> String {
 }
 
 #[tokio::test]
-async fn keys_are_fetched_also_by_the_issuers_own_word_and_nothing_else_is() {
+async fn keys_are_fetched_directly_or_by_discovery_and_other_content_is_refused() {
     let (answers, watched) = watch::channel(BTreeMap::new());
     let (address, tls) = provider(watched).await;
     let outside = on_loopback(tls);

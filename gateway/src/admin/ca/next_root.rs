@@ -1,8 +1,8 @@
-//! Where the next root comes from.
+//! Creates or checks the next root of a rotation.
 //!
-//! For a new root, the gateway that gets the request creates the key, seals it to the keepers, and does not store it. This gateway has to be a
-//! keeper, so that the key is never in the memory of another one. The command line seals the key of an operator's own root, and an offline root
-//! comes without its key.
+//! For a new root, the gateway that gets the request creates the key, seals it to the keepers, and does not store it.
+//! This gateway has to be a keeper, so that the key is never in the memory of another one. The command line seals the
+//! key of an operator's own root, and an offline root comes without its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,7 +42,7 @@ impl Reading {
     }
 }
 
-/// Whether `root` is the one that is asked for.
+/// Whether `root` matches the request `next`.
 pub(super) fn is_such(root: &Root, next: &NextRoot) -> bool {
     match next {
         NextRoot::Sealed => root.custody != Custody::Offline,
@@ -51,7 +51,7 @@ pub(super) fn is_such(root: &Root, next: &NextRoot) -> bool {
     }
 }
 
-/// Makes the root that is asked for, or one that is kept as the present one is.
+/// Builds the requested root. Without a request, creates a sealed one, unless the current root is offline.
 pub(super) fn make(reading: &Reading, opening_key: &OpeningKey, next: Option<NextRoot>) -> Result<Root, Failure> {
     let present = reading.federation()?.trust.issuer();
     match next {
@@ -98,8 +98,8 @@ fn new(reading: &Reading) -> Result<Root, Failure> {
     Ok(Root { certificate: authority.certificate().to_vec().into(), key: authority.digest(), custody })
 }
 
-/// An operator's own root, if this gateway can open it and all other keepers have an envelope: the next root must
-/// not turn out to be nobody's.
+/// Accepts an operator's own root if this gateway can unseal its key and every keeper has an envelope. Otherwise the
+/// next root could be unusable.
 fn own(reading: &Reading, opening_key: &OpeningKey, root: Root) -> Result<Root, Failure> {
     check_keeps(reading)?;
     let Custody::Sealed { envelopes } = &root.custody else { return Ok(root) };

@@ -1,4 +1,4 @@
-//! The routes about roots: one that reads, for everyone, and those that change, for the owner of the socket.
+//! The routes for roots: read-only ones on both surfaces, and mutating ones on the socket.
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
@@ -14,14 +14,14 @@ use crate::state::{AdminState, Reading};
 /// The largest request for a rotation: a certificate and envelopes for more gateways than ever vote, in hexadecimal.
 const NEXT_ROOT_BYTES_MAX: usize = 64 * 1024;
 
-/// What everyone may ask.
+/// The read-only routes.
 pub(in crate::admin) fn reads() -> Router<AdminState> {
     Router::new()
         .route("/v1/ca", get(async |State(now): State<Reading>| Json(now.ca())))
         .route("/v1/ca/keepers", get(async |State(now): State<Reading>| now.keepers().map(Json)))
 }
 
-/// What changes something.
+/// The mutating routes.
 pub(in crate::admin) fn changes() -> Router<AdminState> {
     Router::new()
         .route("/v1/ca/rotation", post(start).delete(abort).layer(DefaultBodyLimit::max(NEXT_ROOT_BYTES_MAX)))

@@ -1,4 +1,4 @@
-//! The roots and the rotation as one reading has them.
+//! The roots and the rotation's progress, computed from a `Reading`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,8 +73,8 @@ impl Reading {
         Some(api::Rotation { root: root.key, phase, started_at, clusters: clusters.collect() })
     }
 
-    /// The clusters that `phase` of the change to `root` waits for, first those that only wait for the root itself; none
-    /// when another phase is the present one.
+    /// Returns the clusters that `phase` of the rotation to `root` waits for: those that only lack the offline root's
+    /// signature, and the rest. Both lists are empty in another phase.
     pub(super) fn waited_for(&self, root: &Digest, phase: Phase) -> (Vec<ClusterName>, Vec<ClusterName>) {
         let rotation = self.rotation().filter(|rotation| (rotation.root, rotation.phase) == (*root, phase));
         let missing = rotation.iter().flat_map(api::Rotation::waits_for);
@@ -83,7 +83,7 @@ impl Reading {
         (names(unsigned), names(missing))
     }
 
-    /// Open tokens that pin another root than the one that signs: whom they lead to shows that one now, or soon.
+    /// Counts the open tokens that pin a root other than the signing one, which their gateways present or soon will.
     fn outdated_tokens(&self) -> usize {
         let Some(issuer) = self.registry.trust().map(|trust| trust.issuer().key) else { return 0 };
         let open = |token: &&Token| token_state(token, self.now) == TokenState::Open;

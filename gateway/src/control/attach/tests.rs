@@ -22,7 +22,7 @@ use crate::control::bind;
 /// More than any step takes; a test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Where sidecars say that their workload is.
+/// The workload address that sidecars claim.
 const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
 
 /// A gateway's control service, and what it knows.
@@ -52,7 +52,7 @@ fn authority() -> ClusterAuthority {
     ClusterAuthority::new(key, signed).expect("matches")
 }
 
-/// What a gateway knows at that revision of the registry.
+/// Returns a gateway's view at that revision of the registry.
 fn knowing(roots: &[u8], revision: u64) -> Arc<View> {
     let epoch = Epoch { revision, ..Epoch::default() };
     let roots = roots.iter().map(|root| vec![*root]).collect();
@@ -159,22 +159,22 @@ async fn trusted(attached: &Attached, root: u8) {
 }
 
 #[tokio::test]
-async fn a_sidecar_that_knows_more_is_told_the_roots_again_once_the_gateway_has_caught_up() {
-    // It knows a second root, of revision 9, which was given up since. This gateway lags.
+async fn roots_are_resent_to_a_newer_sidecar_once_the_gateway_has_caught_up() {
+    // The sidecar knows a second root from revision 9, whose rotation was since aborted. This gateway lags.
     let served = TestServer::start(knowing(&[1], 8));
     let mut sidecar = served.attach(9).await;
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 8));
-    // It has kept what it knows: its word does not count for what it was told.
+    // The sidecar kept its own roots, so its acknowledgement does not count for the ones sent.
     let wanted = crate::sidecars::Requirement::Trust(vec![1]);
     assert_eq!(served.attached.lacking(&wanted), 1);
-    // The same roots as before, and news for this sidecar.
+    // The roots are unchanged, but new to this sidecar.
     served.view.send_replace(knowing(&[1], 10));
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 10));
     trusted(&served.attached, 1).await;
 }
 
 #[tokio::test]
-async fn a_sidecar_that_knows_less_is_told_the_roots_once() {
+async fn roots_are_sent_once_to_a_sidecar_with_an_older_epoch() {
     let served = TestServer::start(knowing(&[1], 8));
     let mut sidecar = served.attach(3).await;
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 8));
@@ -186,7 +186,7 @@ async fn a_sidecar_that_knows_less_is_told_the_roots_once() {
 }
 
 #[tokio::test]
-async fn a_sidecar_that_does_not_understand_the_policies_about_its_workload_is_not_told_that_it_is_there() {
+async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
     let instance = Arc::new(catalog::Endpoint {
         address: OWN,
         ports: [(80, 8080)].into(),
@@ -212,15 +212,15 @@ async fn a_sidecar_that_does_not_understand_the_policies_about_its_workload_is_n
         authorization::AuthorizationPolicy { selects: vec![authorization::Selector::All], says: Arc::new(nobody) };
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded = View { authorizations: [(name, policy)].into_iter().collect(), ..full.clone() };
-    let told = async |served: &TestServer, rules_form: u32| {
+    let received = async |served: &TestServer, rules_form: u32| {
         let mut sidecar = served.greeted(Hello { rules_form, ..Hello::default() }).await;
         let ToSidecar::Update(update) = sidecar.next().await else { panic!("an update") };
         let instances = update.services.iter().map(|service| service.endpoints.len()).sum::<usize>();
-        (instances, update.authorizations.map_or(0, |told| told.policies.len()))
+        (instances, update.authorizations.map_or(0, |sent| sent.policies.len()))
     };
     let served = TestServer::start(Arc::new(full));
-    assert_eq!(told(&served, 0).await, (1, 0), "nothing that it could leave out");
+    assert_eq!(received(&served, 0).await, (1, 0), "nothing that it could leave out");
     served.view.send_replace(Arc::new(guarded));
-    assert_eq!(told(&served, FORM).await, (1, 1));
-    assert_eq!(told(&served, 0).await, (0, 0), "it would let in whom the policy does not");
+    assert_eq!(received(&served, FORM).await, (1, 1));
+    assert_eq!(received(&served, 0).await, (0, 0), "it would let in whom the policy does not");
 }

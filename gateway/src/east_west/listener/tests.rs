@@ -1,4 +1,4 @@
-//! The port behind a load balancer: whose a connection is, and at whose cost.
+//! The port behind a load balancer: client addresses, and the limits that connections count against.
 
 use std::io;
 use std::net::IpAddr;
@@ -65,7 +65,7 @@ impl Port {
         timeout(SOON, self.client.connect(name, stream)).await.expect("it is taken or closed")
     }
 
-    /// Whose the next session is, as the server for newcomers is told.
+    /// Returns the client address of the next session, as the join server sees it.
     async fn newcomer(&mut self) -> IpAddr {
         let stream = timeout(SOON, self.newcomers.recv()).await.expect("in time").expect("handed over");
         let mut request = tonic::Request::new(());
@@ -118,7 +118,7 @@ async fn a_load_balancers_connection_is_its_clients() {
     for (source, words, expected) in [
         (BALANCER, version_1(client), client),
         (BALANCER, version_2(1, client), client),
-        // Its own, to see whether it is answered.
+        // The load balancer's own health check.
         (BALANCER, version_2(0, client), BALANCER),
         (BALANCER, b"PROXY UNKNOWN\r\n".to_vec(), BALANCER),
         (SOMEBODY, Vec::new(), SOMEBODY),
@@ -131,7 +131,7 @@ async fn a_load_balancers_connection_is_its_clients() {
 }
 
 #[tokio::test]
-async fn a_load_balancer_has_to_say_whose_a_connection_is_and_nobody_else_may() {
+async fn load_balancers_must_send_a_proxy_header_and_others_must_not() {
     let port = Port::serve();
     port.handshake(BALANCER, b"").await.expect_err("a ClientHello is no header");
     port.until("the missing header to be counted", |port| port.failed(Reason::ProxyHeader) == 1).await;
@@ -143,14 +143,14 @@ async fn a_load_balancer_has_to_say_whose_a_connection_is_and_nobody_else_may() 
         is_closed(port.connect(SOMEBODY, &words).await).await;
     }
     port.until("each to be counted as no TLS", |port| port.failed(Reason::Tls) == 3).await;
-    // Who only looks whether anything listens is not counted, before and behind a header.
+    // A bare TCP check is not counted as a failure, with or without a header.
     drop((port.connect(BALANCER, b"").await, port.connect(BALANCER, &version_1(SOMEBODY)).await));
     port.until("every connection to be over", |port| port.open() == 0).await;
     assert_eq!((port.failed(Reason::ProxyHeader), port.failed(Reason::Tls)), (2, 3));
 }
 
 #[tokio::test]
-async fn who_is_silent_behind_a_load_balancer_displaces_nobody_but_itself() {
+async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connections() {
     raise_file_limit();
     let mut port = Port::serve();
     let (hostile, good) = ([192, 0, 2, 66], [192, 0, 2, 7]);

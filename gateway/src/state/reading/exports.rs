@@ -37,7 +37,7 @@ impl Reading {
         forbidden.map(problem).collect()
     }
 
-    /// Tells the first exporter of services that others export too, although no rule says that they may.
+    /// Returns a notice about services that this cluster exported first and others export too, without an export rule.
     pub(crate) fn shared_exports(&self) -> Option<api::Problem> {
         let own = &self.config.cluster;
         let offered = self.registry.exports_of(own);

@@ -14,7 +14,7 @@ use isthmus_model::view::{Gateway, RemoteBackend, Service};
 
 use super::{Reading, clusters};
 
-/// What was asked for does not exist.
+/// The requested service or port does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotFound {
     /// No such service.
@@ -29,7 +29,7 @@ pub(crate) enum NotFound {
         service: ServiceName,
         /// The port that was asked for.
         port: u16,
-        /// Those that there are.
+        /// The ports that the service has.
         ports: String,
     },
 }
@@ -142,7 +142,7 @@ impl Reading {
             gateway: Some(gateway.name.clone()),
             address: gateway.east_west,
             used: shares.contains_key(&key),
-            // Gateways behind a load balancer have their share together.
+            // Gateways behind one load balancer split its share.
             share_permille: shares.get(&key).copied().unwrap_or(0) / beside.max(1),
             reach: Some(gateway.reach),
             ready: backend.capacity.ready,
