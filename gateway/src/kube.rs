@@ -46,7 +46,7 @@ use crate::control::review::Reviewer;
 /// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn at the same moment that its pod is terminating, and
 /// need most of this time to stop sending it connections. Without open requests, it ends a second later.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(28);
-/// How long an answer of the API server may pause: longer than its bookmarks, which come every minute.
+/// The longest pause in a response of the API server: longer than the interval of its bookmarks, one minute.
 const READ_WITHIN: Duration = Duration::from_secs(90);
 
 /// A pod and what is known of its surroundings. Cheap to clone.
@@ -54,17 +54,17 @@ const READ_WITHIN: Duration = Duration::from_secs(90);
 pub struct InPod {
     pod: Pod,
     client: Client,
-    /// Where other clusters reach this gateway, once that is known.
+    /// The address at which other clusters reach this gateway, once known.
     pub outside: watch::Receiver<Option<SocketAddr>>,
-    /// Where this cluster's other gateways are.
+    /// The addresses of this cluster's other gateways.
     pub siblings: Siblings,
-    /// Those of them that take new connections.
+    /// The siblings that accept new connections.
     pub ready_siblings: watch::Receiver<Arc<BTreeSet<SocketAddr>>>,
     /// The networks of the cluster's Services.
     service_cidrs: watch::Receiver<Vec<String>>,
 }
 
-/// Why something fails, if it does. The log has each reason once.
+/// The last failure's reason, so that each is logged once.
 #[derive(Default)]
 struct LastFailure(String);
 

@@ -1,6 +1,6 @@
-//! Too much of what each by itself is allowed, on every listener of the data plane that takes HTTP/2: the connection ends or stalls,
-//! little of it reaches the application, memory stays flat, and who was there before is served on. So is what only announces too much.
-//! One test, and a process of its own, because the memory is the process's.
+//! Floods of individually valid frames, on every listener of the data plane that accepts HTTP/2: the connection ends or
+//! stalls, little reaches the application, memory stays flat, and existing clients are still served. The same holds for
+//! messages that only announce an excessive size. One test in its own process, because memory is measured per process.
 
 #![allow(missing_docs, dead_code, unused_imports)] // the modules are those of `data_plane`, and not all of them is used
 
@@ -42,7 +42,7 @@ const UNREAD_MAX: u64 = 320 << 20;
 /// Uploads to an application that reads none of them, and how long each is.
 const UPLOADS: usize = 450;
 const UPLOAD_LEN: u64 = 2 << 20;
-/// When all have been sent as far as they go.
+/// The time within which all uploads have stalled.
 const SENT_WITHIN: Duration = Duration::from_secs(5);
 /// How much the process may grow by them: it is both data planes on the way, and a sidecar has 256 MiB.
 const UPLOADS_MAX: u64 = 256 << 20;
@@ -53,7 +53,7 @@ const MEANWHILE: usize = 10;
 async fn floods_cost_little_and_disturb_nobody() {
     let surfaces = Surfaces::start().await;
     let floods = http2::floods("/", &authority());
-    // What is detected is served as at the ways beside it, but for HTTP/2 within HTTP/2.
+    // Listeners that detect the protocol serve it like their counterparts, except for HTTP/2 within HTTP/2.
     for way in Way::all().filter(|way| !way.detects()) {
         for flood in &floods {
             flooded(&surfaces, way, flood).await;
@@ -62,7 +62,7 @@ async fn floods_cost_little_and_disturb_nobody() {
     for way in Way::all() {
         announced(&surfaces, way).await;
     }
-    // There the application would have to speak HTTP/2 too.
+    // With protocol detection, the application would have to speak HTTP/2 too.
     for way in Way::all().filter(|way| !way.detects()) {
         unread(&surfaces, way).await;
     }
@@ -72,7 +72,7 @@ async fn floods_cost_little_and_disturb_nobody() {
 /// Uploads of many clients over the sessions between two data planes, to an application that hangs.
 async fn stuck(surfaces: &Surfaces) {
     let address = surfaces.east.address;
-    // It has used a part of its window by the time that windows shrink.
+    // This tunnel has used part of its window by the time that windows shrink.
     let mut tunnel = connect_via_proxy(address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
     let mut echo = async |length: usize| {
         let ((mut from, mut to), sent, mut back) = (tunnel.split(), vec![7; length], vec![0; length]);
@@ -151,18 +151,18 @@ async fn announced(surfaces: &Surfaces, way: Way) {
         let before = resident(std::process::id());
         let (status, most) = peak(std::process::id(), call(surfaces, way, message)).await;
         let heard = surfaces.recorder.take();
-        let told = format!("{} at {way:?}: {status}, {heard:?}", message.what);
+        let note = format!("{} at {way:?}: {status}, {heard:?}", message.what);
         let as_it_is = |call: &Request| call.body == message.bytes && call.says(grpc::CONTENT_TYPE);
-        assert!(status == 200 && heard.len() == 1 && heard.iter().all(as_it_is), "{told}");
+        assert!(status == 200 && heard.len() == 1 && heard.iter().all(as_it_is), "{note}");
         let grown = most.saturating_sub(before);
-        assert!(grown < ANNOUNCED_MAX, "{told}: grew by {grown}");
-        assert!(bystander.is_served().await, "{told}: the bystander");
+        assert!(grown < ANNOUNCED_MAX, "{note}: grew by {grown}");
+        assert!(bystander.is_served().await, "{note}: the bystander");
     }
 }
 
 /// The status that a call with that message is answered with, or 0.
 async fn call(surfaces: &Surfaces, way: Way, message: &grpc::Message) -> u16 {
-    // There the application would have to speak HTTP/2 too.
+    // With protocol detection, the application would have to speak HTTP/2 too.
     if !way.detects() {
         let mut peer = surfaces.peer(way).await;
         peer.send(&message.in_http2("/", &authority())).await;
@@ -187,7 +187,7 @@ async fn unread(surfaces: &Surfaces, way: Way) {
         let mut peer = Peer::open_with(surfaces.open(way).await, &[0, 4, 0x7f, 0xff, 0xff, 0xff]).await;
         peer.send(&frame(WINDOW_UPDATE, 0, 0, &0x7000_0000_u32.to_be_bytes())).await;
         let block = request("GET", Recorder::LARGE_TARGET, &authority());
-        // There one source has as many requests as one connection, and the bystander is of the same.
+        // At the ingress a source may have as many requests as one connection, and the bystander shares this source.
         let others = u32::from(way.is_edge());
         for number in 0..STREAMS - others {
             peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, 2 * number + 1, &block)).await;

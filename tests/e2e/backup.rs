@@ -16,18 +16,18 @@ fn shown(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-fn told(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// A recipient's key in the cluster's directory, and the recipient.
+/// Generates a recipient's key in the cluster's directory. Returns its path and the recipient.
 pub(crate) async fn keygen(cluster: &Cluster, name: &str) -> (PathBuf, String) {
     let key = cluster.path(name);
     let answer = cluster.ask(["backup", "keygen", "--out", shown(&key)]).await;
     (key, text(&answer["recipient"]))
 }
 
-/// A backup that the cluster's gateway makes, as soon as the root's key is sealed to it.
+/// Creates a backup on the cluster's gateway, as soon as the root's key is sealed to that gateway.
 pub(crate) async fn backup(cluster: &Cluster, recipient: &str) -> PathBuf {
     let file = cluster.path("federation.backup");
     let what = format!("{} to make a backup", cluster.name);
@@ -77,18 +77,18 @@ fn is_private_and_sealed(key: &Path, file: &Path) {
     }
 }
 
-/// Nothing is made of a backup that was altered or is for another key.
-async fn refuses_what_is_not_as_it_was_written(cluster: &Cluster, file: &Path, key: &Path) {
+/// Checks that a backup is refused if it was altered or is sealed to another key.
+async fn refuses_altered_backups_and_wrong_keys(cluster: &Cluster, file: &Path, key: &Path) {
     let (other, _) = keygen(cluster, "other.key").await;
     let refused = restore(cluster, file, &other).await;
-    assert!(told(&refused).contains("sealed to another key"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("sealed to another key"), "{}", stderr_of(&refused));
     let (sealed, spoilt) = (fs::read(file).expect("read"), cluster.path("spoilt.backup"));
     let middle = sealed.len() / 2;
     let flipped = [&sealed[..middle], &[sealed[middle] ^ 1], &sealed[middle + 1..]].concat();
     for content in [&flipped, &sealed[..sealed.len() - 1], &sealed[..middle]] {
         fs::write(&spoilt, content).expect("written");
         let refused = restore(cluster, &spoilt, key).await;
-        assert!(told(&refused).contains("altered or cut short"), "{}", told(&refused));
+        assert!(stderr_of(&refused).contains("altered or cut short"), "{}", stderr_of(&refused));
     }
     assert!(!cluster.path("data/registry.redb").exists());
 }
@@ -98,11 +98,11 @@ async fn reports_another_registry(cluster: &Cluster, other: &str) {
     let what = format!("{} to report the registry of {other}", cluster.name);
     wait_until(SOON, &what, async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
-        let told = |problem: &Value| {
+        let is_reported = |problem: &Value| {
             let reason = text(&problem["reason"]);
             problem["about"] == "registry" && reason.contains(other) && reason.contains("`isthmus registry discard`")
         };
-        problems.as_array().is_some_and(|problems| problems.iter().any(told))
+        problems.as_array().is_some_and(|problems| problems.iter().any(is_reported))
     })
     .await;
     let status = cluster.status().await;
@@ -125,7 +125,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     })
     .await;
 
-    // The backup: its owner's alone, and without a word that can be read.
+    // Only its owner can read the backup, and it contains no plaintext.
     let (key, recipient) = keygen(&west, "backup.key").await;
     let file = backup(&west, &recipient).await;
     is_private_and_sealed(&key, &file);
@@ -137,19 +137,19 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     assert!(!west.cli(["backup", "keygen", "--out", shown(&key)]).await.status.success());
     assert!(!west.cli(["backup", "create", shown(&file), "--recipient", &recipient]).await.status.success());
 
-    // Everything stops. A registry that is there is not replaced.
+    // All gateways stop. A restore does not replace an existing registry.
     for cluster in [&mut east, &mut west, &mut eu] {
         cluster.crash().await;
     }
     let refused = restore(&west, &file, &key).await;
-    assert!(told(&refused).contains("registry.redb exists"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("registry.redb exists"), "{}", stderr_of(&refused));
     lose_registry(&west);
-    refuses_what_is_not_as_it_was_written(&west, &file, &key).await;
+    refuses_altered_backups_and_wrong_keys(&west, &file, &key).await;
 
-    // West starts the federation again: same members, exports and tokens; a join token that may have been used since
-    // the backup is worth nothing.
+    // West restores the federation with the same members, exports and tokens. Join tokens are invalid, because they may
+    // have been used since the backup.
     let restored = restore(&west, &file, &key).await;
-    assert!(restored.status.success(), "{}", told(&restored));
+    assert!(restored.status.success(), "{}", stderr_of(&restored));
     let answer: Value = serde_json::from_slice(&restored.stdout).expect("JSON");
     assert_eq!(answer["kept_identity"], true);
     west.start(None);
@@ -170,7 +170,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
         cluster.crash().await;
     }
 
-    // Without it, both come back with the identities that they had.
+    // After discarding the old registry, both return with their identities.
     for cluster in [&mut east, &mut eu] {
         cluster.discard_registry().await;
         cluster.start(None);
@@ -180,7 +180,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     }
     wait_until(SOON, "eu to hear of the export", async || knows_export(&eu, "shop/ledger", "us-east").await).await;
 
-    // The root signs: a fourth joins.
+    // The restored root can sign: a fourth cluster joins.
     let token = west.join_token("ap-south").await;
     let mut south = Cluster::new("ap-south", "");
     south.start(Some(&token));
@@ -204,23 +204,27 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     let (key, recipient) = keygen(&east, "backup.key").await;
     // West does not vote, so it has no root to save.
     let refused = west.cli(["backup", "create", shown(&west.path("b")), "--recipient", &recipient]).await;
-    assert!(told(&refused).contains("us-east/"), "{}", told(&refused));
+    assert!(stderr_of(&refused).contains("us-east/"), "{}", stderr_of(&refused));
     let file = backup(&east, &recipient).await;
     east.crash().await;
     west.crash().await;
     fs::remove_dir_all(east.path("data")).expect("removed");
-    // A gateway that the backup does not know is told which ones it knows.
+    // If the backup does not know the gateway, the error lists the known ones.
     let stranger = Cluster::new("ap-south", "");
     let refused = restore(&stranger, &file, &key).await;
-    assert!(told(&refused).contains("us-east/") && told(&refused).contains("us-west/"), "{}", told(&refused));
+    assert!(
+        stderr_of(&refused).contains("us-east/") && stderr_of(&refused).contains("us-west/"),
+        "{}",
+        stderr_of(&refused)
+    );
 
     let restored = restore(&east, &file, &key).await;
-    assert!(restored.status.success(), "{}", told(&restored));
+    assert!(restored.status.success(), "{}", stderr_of(&restored));
     let answer: Value = serde_json::from_slice(&restored.stdout).expect("JSON");
     assert_eq!(answer["kept_identity"], false);
     east.start(None);
     east.ready().await;
-    // One that had a registry does not begin with none, unless an operator says so.
+    // A gateway that lost its registry does not start with an empty one, unless an operator allows it.
     lose_registry(&west);
     west.start(None);
     assert!(!west.process().wait(SOON).await.success());

@@ -1,4 +1,4 @@
-//! Files that go to a machine with a root's key and come back, and the commands at both ends.
+//! Files exchanged with the offline machine that has a root's key, and the commands at both ends.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,8 @@ use tempfile::TempDir;
 
 use crate::federation::{BINARY, Cluster};
 
-/// A certificate of this life is due for renewal as soon as it is signed: it begins five minutes before.
+/// A certificate with this lifetime is due for renewal as soon as it is signed, because it is backdated by five
+/// minutes.
 const DUE_AT_ONCE: Duration = Duration::from_secs(140);
 /// Runs a program to its end. Nothing is on its standard input.
 pub(crate) async fn run(directory: &Path, program: &str, args: &[&str]) -> Output {
@@ -26,19 +27,19 @@ pub(crate) async fn isthmus(directory: &Path, args: &[&str]) -> Output {
     run(directory, BINARY, args).await
 }
 
-pub(crate) fn told(output: &Output) -> String {
+pub(crate) fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 pub(crate) async fn done(directory: &Path, args: &[&str]) {
     let output = isthmus(directory, args).await;
-    assert!(output.status.success(), "{args:?}: {}", told(&output));
+    assert!(output.status.success(), "{args:?}: {}", stderr_of(&output));
 }
 
 pub(crate) async fn refused(directory: &Path, args: &[&str], reason: &str) {
     let output = isthmus(directory, args).await;
-    assert_eq!(output.status.code(), Some(1), "{args:?}: {}", told(&output));
-    assert!(told(&output).contains(reason), "{args:?}: {}", told(&output));
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {}", stderr_of(&output));
+    assert!(stderr_of(&output).contains(reason), "{args:?}: {}", stderr_of(&output));
 }
 
 /// A machine without a network: only files go in and out.
@@ -55,14 +56,14 @@ impl Vault {
         self.0.path()
     }
 
-    /// Carries the requests in, and what was signed out.
+    /// Copies the requests in, signs them, and copies the certificates out.
     pub(crate) async fn sign(&self, cluster: &Cluster) {
         fs::copy(cluster.path("requests.json"), self.path().join("requests.json")).expect("carried in");
         done(self.path(), &SIGN).await;
         fs::copy(self.path().join("signed.json"), cluster.path("signed.json")).expect("carried out");
     }
 
-    /// The same, but for a life that is over soon.
+    /// Like `sign`, but with a short lifetime.
     pub(crate) fn sign_shortly(&self, cluster: &Cluster) {
         let requests = fs::read(cluster.path("requests.json")).expect("there");
         let requests = RequestsFile::parse(&requests).expect("requests");
@@ -89,7 +90,7 @@ pub(crate) async fn ca(cluster: &Cluster, args: &[&str]) -> Output {
 
 pub(crate) async fn imported(cluster: &Cluster) -> Value {
     let output = ca(cluster, &["import", "signed.json"]).await;
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", stderr_of(&output));
     let answer: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     answer["issued"][0]["changed"].clone()
 }

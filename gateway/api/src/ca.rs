@@ -20,9 +20,9 @@ pub struct Ca {
     pub roots: Vec<Root>,
     /// The rotation that is under way.
     pub rotation: Option<Rotation>,
-    /// Open tokens that pin a root which does not sign any more: they have to be minted anew.
+    /// The number of open tokens that pin a root which has stopped signing. They must be created again.
     pub outdated_tokens: usize,
-    /// Clusters that can open the root's key and do not administer the federation, unless administrators named who keeps it.
+    /// Clusters that can open the root's key but are not administrators, unless administrators named the keepers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_to: Vec<ClusterName>,
     /// The clusters that administer the federation.
@@ -30,7 +30,7 @@ pub struct Ca {
     pub administrators: Vec<ClusterName>,
 }
 
-/// Where a root's private key is.
+/// The place where a root's private key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Custody {
@@ -47,13 +47,13 @@ pub struct Root {
     pub key: Digest,
     /// The subject of its certificate.
     pub subject: String,
-    /// When its certificate ends.
+    /// The expiry of its certificate.
     pub not_after: Option<UnixMillis>,
     /// Whether it signs at present.
     pub signs: bool,
-    /// Where its private key is.
+    /// The place where its private key is kept.
     pub custody: Custody,
-    /// Who can open its sealed key.
+    /// The gateways that can open its sealed key.
     pub keepers: Vec<Member>,
 }
 
@@ -62,44 +62,44 @@ pub struct Root {
 pub struct Rotation {
     /// The new root, by its key.
     pub root: Digest,
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
-    /// When it was begun.
+    /// The start time.
     pub started_at: UnixMillis,
-    /// Every cluster's part of the phase.
+    /// Each cluster's progress in the phase.
     pub clusters: Vec<ClusterProgress>,
 }
 
 impl Rotation {
-    /// The clusters that have not done their part.
+    /// Returns the clusters that have not finished the phase.
     pub fn waits_for(&self) -> impl Iterator<Item = &ClusterProgress> {
         self.clusters.iter().filter(|cluster| !cluster.done)
     }
 }
 
-/// A cluster's part of a phase.
+/// A cluster's progress in a phase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterProgress {
     /// The cluster.
     pub name: ClusterName,
     /// Whether it answers the gateway that was asked.
     pub reach: Reach,
-    /// Whether all of its gateways have done theirs.
+    /// Whether all of its gateways have finished the phase.
     pub done: bool,
-    /// Whether those that have not only wait for a root that is offline.
+    /// Whether the unfinished gateways only wait for an offline root.
     pub unsigned: bool,
     /// Its gateways.
     pub gateways: Vec<GatewayProgress>,
 }
 
-/// A gateway's part of a phase, its sidecars' included.
+/// A gateway's progress in a phase, including its sidecars'.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayProgress {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// Its name.
     pub name: Label,
-    /// Whether it has told that it is done.
+    /// Whether it has reported that it is done.
     pub done: bool,
     /// The root that signed its present certificates, by its key.
     pub certified_by: Option<Digest>,
@@ -109,23 +109,23 @@ pub struct GatewayProgress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotationRequest {
-    /// The root to come. Left out, it is a new one, which is kept as the present one is.
+    /// The next root. If omitted, a new root with the same custody as the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<NextRoot>,
 }
 
-/// The root to come.
+/// The next root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum NextRoot {
-    /// A new one. Its key is made by the gateway that is asked, and sealed to those that vote.
+    /// A new root. The gateway that gets the request generates its key and seals it to the voters.
     Sealed,
-    /// One whose key is with the operator.
+    /// A root whose key the operator keeps.
     Offline {
         /// Its certificate, DER.
         certificate: Blob,
     },
-    /// An operator's own. Its key was sealed by the operator's tool, so that no gateway is told it.
+    /// An operator's own root. The operator's tool sealed its key, so that it is never sent in the clear.
     Own {
         /// Its certificate, DER.
         certificate: Blob,
@@ -134,7 +134,7 @@ pub enum NextRoot {
     },
 }
 
-/// Those that a root's key is to be sealed to.
+/// The gateways that a root's key is to be sealed to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keepers {
     /// The federation.
@@ -146,7 +146,7 @@ pub struct Keepers {
 /// A gateway that a root's key is to be sealed to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keeper {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// The key to seal to.
     pub sealing_key: SealingKey,
@@ -156,14 +156,14 @@ pub struct Keeper {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeepersRequest {
-    /// Which ones.
+    /// The clusters.
     pub clusters: BTreeSet<ClusterName>,
 }
 
 /// The clusters that keep the roots' keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepersSet {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
 }
 
@@ -182,17 +182,17 @@ pub struct RotationStarted {
 pub struct Advance {
     /// The new root, by its key.
     pub root: Digest,
-    /// The phase that shall be over.
+    /// The phase to finish.
     pub from: Phase,
     /// Clusters to fence if they have not done their part.
     #[serde(default)]
     pub fence: Vec<ClusterName>,
 }
 
-/// What came of going on, or of giving up.
+/// The result of advancing or aborting a rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationChanged {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
     /// The clusters that were fenced for it.
     pub fenced: Vec<ClusterName>,

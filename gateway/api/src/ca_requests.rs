@@ -6,7 +6,7 @@ use isthmus_model::registry::token::Digest;
 use isthmus_model::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-/// What waits for the root that signs at present.
+/// The pending requests for the current signing root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequests {
     /// The federation.
@@ -15,33 +15,33 @@ pub struct CaRequests {
     pub root: Digest,
     /// Whether the root's key is with an operator. If not, voters sign by themselves.
     pub offline: bool,
-    /// What waits, the longest first.
+    /// The pending requests, oldest first.
     pub requests: Vec<CaRequest>,
 }
 
 /// One gateway's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequest {
-    /// The gateway's number.
+    /// The gateway's node id.
     pub node: NodeId,
     /// Its cluster.
     pub cluster: ClusterName,
     /// Its name.
     pub gateway: Label,
-    /// Since when it waits.
+    /// The time of the request.
     pub since: UnixMillis,
-    /// How long that is, in milliseconds.
+    /// The time waited, in milliseconds.
     pub waiting_ms: u64,
-    /// When its present certificates end; null for a gateway that is joining.
+    /// The expiry of its current certificates; null for a gateway that is joining.
     pub certificates_end: Option<UnixMillis>,
-    /// What it asks for.
+    /// Its certificate requests.
     pub requests: Requests,
 }
 
-/// An answer that was taken.
+/// Certificates that were accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaIssued {
-    /// The gateway's number.
+    /// The gateway's node id.
     pub node: NodeId,
     /// Its cluster.
     pub cluster: ClusterName,
@@ -49,19 +49,19 @@ pub struct CaIssued {
     pub gateway: Label,
     /// False when it had been answered before.
     pub changed: bool,
-    /// When the certificates end.
+    /// The certificates' expiry.
     pub certificates_end: UnixMillis,
 }
 
-/// How the certificates of the gateway that is asked, and of all others, stand.
+/// The state of certificate issuance, for this gateway and all others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issuance {
     /// Whether the root's key is with an operator; null before this gateway has heard of its federation.
     pub offline: Option<bool>,
     /// Gateways that wait for the root.
     pub waiting: usize,
-    /// How long the first of them waits, in milliseconds.
+    /// The longest wait, in milliseconds.
     pub longest_wait_ms: Option<u64>,
-    /// When this gateway's own certificates end.
+    /// The expiry of this gateway's own certificates.
     pub own_certificates_end: Option<UnixMillis>,
 }

@@ -1,10 +1,10 @@
-//! Why a workload reaches a service, or does not.
+//! Explanations of why a workload can or cannot reach a service.
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::spiffe::WorkloadName;
 use serde::{Deserialize, Serialize};
 
-/// The question.
+/// The call to explain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainRequest {
@@ -14,9 +14,9 @@ pub struct ExplainRequest {
     pub to: ServiceName,
     /// The port. Missing: the first one.
     pub port: Option<u16>,
-    /// The method that routes and policies judge.
+    /// The method that routes and policies are evaluated against.
     pub method: String,
-    /// The path that they judge.
+    /// The path that they are evaluated against.
     pub path: String,
     /// Whether the application gets the request, too.
     pub send: bool,
@@ -24,36 +24,36 @@ pub struct ExplainRequest {
     pub local: bool,
 }
 
-/// The answer.
+/// The result of an [`ExplainRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// Whether the call works.
     pub works: bool,
-    /// What was looked at, in the order of the way.
+    /// The steps that were checked, in the order of the request path.
     pub steps: Vec<Step>,
-    /// What to do, if it does not work.
+    /// The remedy, if the call fails.
     pub remedy: Option<String>,
 }
 
-/// One step of the way.
+/// One step of the request path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// Its name: `name`, `catalog`, `route`, `gateway`, `identity`, `policy` or `instance`.
     pub name: String,
-    /// How it stands.
+    /// Its result.
     pub state: StepState,
-    /// What was found.
+    /// The finding.
     pub text: String,
 }
 
-/// How a step stands.
+/// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StepState {
-    /// It is fine.
+    /// The step passed.
     Good,
     /// The call ends here.
     Bad,
-    /// It was not tried, or a data plane of an earlier version does not report it.
+    /// The step was not tried, or a data plane of an earlier version does not report it.
     Untried,
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ExportRule {
     /// A namespace, or `namespace/name` of a service.
     pub scope: ExportScope,
-    /// Who may export it.
+    /// The clusters that may export it.
     pub clusters: BTreeSet<ClusterName>,
 }
 
@@ -26,6 +26,6 @@ pub struct ExportRules {
 /// The answer to a new rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRuleSet {
-    /// False when it was so before.
+    /// False if nothing changed.
     pub changed: bool,
 }

@@ -89,17 +89,17 @@ pub use registry::{RegistryView, Replica, Role};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
 
-/// Why a request was not answered.
+/// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What is wrong and what to check.
+    /// The error and what to check.
     pub error: String,
 }
 
 /// Whether pods of the cluster can look up names of the federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameLookup {
-    /// Why not.
+    /// The reason the lookup fails.
     pub failure: Option<String>,
 }
 
@@ -108,11 +108,11 @@ pub struct NameLookup {
 pub struct WithSidecar {
     /// The pod.
     pub pod: Value,
-    /// Why it has no sidecar.
+    /// The reason it has no sidecar.
     pub warning: Option<String>,
 }
 
-/// How a gateway and its federation stand.
+/// The status of a gateway and its federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The gateway's release.
@@ -123,7 +123,7 @@ pub struct Status {
     pub cluster: ClusterName,
     /// The gateway's name.
     pub gateway: Label,
-    /// Where the cluster stands.
+    /// The cluster's locality.
     pub locality: Locality,
     /// The registry, as this gateway sees it.
     pub registry: RegistryState,
@@ -141,7 +141,7 @@ pub struct Status {
     /// The virtual addresses of services, as this gateway listens on them.
     #[serde(default)]
     pub vips: Vips,
-    /// How gateways' certificates stand.
+    /// The state of the gateways' certificates.
     #[serde(default)]
     pub issuance: Issuance,
     /// Data planes that run plug-ins on a kernel without Landlock.
@@ -163,9 +163,9 @@ pub struct WithoutLandlock {
 pub struct Vips {
     /// How many this gateway listens on.
     pub bound: usize,
-    /// How many it cannot listen on.
+    /// The number that it cannot listen on.
     pub unbound: usize,
-    /// The first of those, and what the system says.
+    /// The first unbound address, with its error.
     pub first_unbound: Option<UnboundVip>,
 }
 
@@ -174,24 +174,24 @@ pub struct Vips {
 pub struct UnboundVip {
     /// The address and port.
     pub address: SocketAddr,
-    /// Why.
+    /// The bind error.
     pub reason: String,
 }
 
 /// The registry, as one replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryState {
-    /// This replica's number.
+    /// This replica's node id.
     pub node: NodeId,
-    /// What it is in the registry.
+    /// Its Raft role.
     pub role: Role,
     /// The Raft term.
     pub term: u64,
-    /// Who leads, if anyone is known to.
+    /// The leader, if known.
     pub leader: Option<Member>,
-    /// Who votes.
+    /// The voters.
     pub voters: Vec<Member>,
-    /// Who replicates without a vote.
+    /// The learners, which replicate without a vote.
     pub learners: Vec<Member>,
     /// Index of the last entry in this replica's log.
     pub last_log: u64,
@@ -199,9 +199,9 @@ pub struct RegistryState {
     pub applied: u64,
     /// How many entries changed the agreed state.
     pub revision: u64,
-    /// Since when no quorum stands behind the state; null while one does.
+    /// The time since which no quorum has confirmed the state; null while one does.
     pub stale_since: Option<UnixMillis>,
-    /// How long that is, in milliseconds.
+    /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
     /// Whether gateways sign their changes: a day after all of them can.
     #[serde(default)]
@@ -233,7 +233,7 @@ pub struct ClusterCounts {
     pub unknown: usize,
 }
 
-/// The age of what data planes see.
+/// The age of the data planes' view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotAge {
     /// Grows with every published view of one process.
@@ -244,9 +244,9 @@ pub struct SnapshotAge {
     pub clusters: usize,
     /// The cluster whose gateway leads the registry.
     pub leader: Option<ClusterName>,
-    /// Since when no quorum stands behind the agreed part; null while one does.
+    /// The time since which no quorum has confirmed the registry's state; null while one does.
     pub stale_since: Option<UnixMillis>,
-    /// How long that is, in milliseconds.
+    /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
 }
 
@@ -255,7 +255,7 @@ pub struct SnapshotAge {
 pub struct Clusters {
     /// By name.
     pub clusters: Vec<Cluster>,
-    /// Those that left or were fenced, by name.
+    /// The clusters that left or were fenced, by name.
     pub departed: Vec<Departed>,
 }
 
@@ -264,15 +264,15 @@ pub struct Clusters {
 pub struct Cluster {
     /// Its name.
     pub name: ClusterName,
-    /// Where it stands.
+    /// Its locality.
     pub locality: Locality,
-    /// How near it is.
+    /// Its proximity to this gateway.
     pub proximity: Proximity,
     /// Whether one of its gateways answers.
     pub reach: Reach,
     /// Whether its operators may act on other clusters.
     pub administrator: bool,
-    /// Since when its traffic is moved away; null when it is not.
+    /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
     /// Services that it exports.
     pub exports: usize,
@@ -280,7 +280,7 @@ pub struct Cluster {
     pub gateways: Vec<Gateway>,
 }
 
-/// What a replica may do in the registry.
+/// A replica's role in the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Seat {
@@ -297,7 +297,7 @@ pub enum Seat {
 /// A gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gateway {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// Its name.
     pub name: Label,
@@ -305,11 +305,11 @@ pub struct Gateway {
     pub east_west: SocketAddr,
     /// Whether it answers; the gateway that was asked always does.
     pub reach: Reach,
-    /// What it may do in the registry.
+    /// Its role in the registry.
     pub seat: Seat,
-    /// When it was last heard; null for the gateway that was asked, and before the first word.
+    /// The time of its last message; null for this gateway, and before the first message.
     pub heard_at: Option<UnixMillis>,
-    /// How long ago that was, in milliseconds.
+    /// The time since `heard_at`, in milliseconds.
     pub heard_ago_ms: Option<u64>,
 }
 
@@ -337,25 +337,25 @@ pub struct Service {
     pub backends: Vec<Backend>,
 }
 
-/// What a cluster has of a service.
+/// A cluster's instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     /// The cluster.
     pub cluster: ClusterName,
-    /// How near it is.
+    /// Its proximity to this gateway.
     pub proximity: Proximity,
     /// Whether it exports the service.
     pub exported: bool,
     /// Whether the cluster answers.
     pub reach: Reach,
-    /// Instances that take work.
+    /// Ready instances.
     pub ready: u32,
     /// All instances.
     pub total: u32,
 }
 
-/// Where requests for a port of a service go, as the gateway itself would send them. A data plane also
-/// avoids what it has seen failing lately.
+/// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
+/// destinations that failed recently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The service.
@@ -370,10 +370,10 @@ pub struct Endpoints {
     pub levels: Vec<Level>,
 }
 
-/// The destinations of one nearness.
+/// The destinations of one proximity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Level {
-    /// How near.
+    /// The proximity.
     pub proximity: Proximity,
     /// Its share of all requests, per mille.
     pub share_permille: u32,
@@ -397,15 +397,15 @@ pub struct Destination {
     pub share_permille: u32,
     /// Whether the gateway answers; null for an instance in the own cluster.
     pub reach: Option<Reach>,
-    /// Instances behind the address that take work.
+    /// Ready instances behind the address.
     pub ready: u32,
     /// All instances behind the address.
     pub total: u32,
     /// Whether mutual TLS ends at the instance, not at a gateway or nowhere.
     pub sidecar: bool,
-    /// Who may answer there.
+    /// The identities that may answer there.
     pub identities: Vec<SpiffeId>,
-    /// Why the gateway refuses the instance's sidecar.
+    /// The reason the gateway refuses the instance's sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -415,11 +415,11 @@ pub struct Destination {
 pub struct Problems {
     /// By file and line.
     pub problems: Vec<Problem>,
-    /// How many more there are.
+    /// The number of further problems that are not listed.
     pub suppressed: usize,
 }
 
-/// One thing that is wrong.
+/// One problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
     /// The subject, if it is not a manifest: `registry`, `cluster NAME`, or `sidecar of ADDRESS`.
@@ -431,17 +431,17 @@ pub struct Problem {
     pub line: Option<u32>,
     /// `Kind namespace/name` of the object.
     pub object: Option<String>,
-    /// `error`: not taken, the last good state stays. `warning`: taken. `notice`: all is well if it was meant so.
+    /// `error`: rejected, the last good state stays. `warning`: accepted. `notice`: harmless if intended.
     pub severity: String,
-    /// What is wrong and what to check.
+    /// The problem and what to check.
     pub reason: String,
-    /// When the gateway first saw it.
+    /// The time at which the gateway first saw it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<UnixMillis>,
 }
 
 impl Problem {
-    /// One that is not a manifest's.
+    /// Creates a problem that is not about a manifest.
     #[must_use]
     pub fn about(about: String, severity: &str, reason: &str) -> Self {
         let (severity, reason) = (severity.to_owned(), reason.to_owned());
@@ -453,6 +453,6 @@ impl Problem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupRequest {
-    /// Whom it shall be sealed to: `isthmus-recipient1...`.
+    /// The recipient to seal it to: `isthmus-recipient1...`.
     pub recipient: String,
 }

@@ -1,23 +1,23 @@
-//! Who calls whom.
+//! Traffic between callers and services.
 
 use isthmus_model::telemetry::Tally;
 use serde::{Deserialize, Serialize};
 
-/// The recent calls that have an end in the gateway's cluster, and those of other clusters as far as their gateways tell them.
+/// The recent calls from or to the gateway's cluster, and those that other clusters' gateways report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficReport {
     /// The length of a step of the histories, in seconds.
     pub step_seconds: u64,
     /// By caller and destination, the busiest first.
     pub calls: Vec<Calls>,
-    /// Gateways that told nothing, as `cluster/gateway`: they do not answer, or are of an earlier version.
+    /// Gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier version.
     pub silent_gateways: Vec<String>,
 }
 
 /// Calls with one caller and one destination.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Calls {
-    /// The caller as `namespace/app`; null if nobody vouches for it.
+    /// The caller as `namespace/app`; null if it is not authenticated.
     pub source: Option<String>,
     /// Its cluster.
     pub source_cluster: Option<String>,
@@ -31,17 +31,17 @@ pub struct Calls {
     pub tcp: bool,
     /// Calls a second, in the last ten seconds.
     pub per_second: f64,
-    /// Those that failed: 5xx, or no response.
+    /// Failed calls a second: 5xx, or no response.
     pub failed_per_second: f64,
     /// The median duration in milliseconds.
     pub p50_ms: Option<f64>,
-    /// The duration that 99 % did not exceed.
+    /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
     /// The calls of ten seconds in each bucket of `istio_request_duration_milliseconds`.
     pub durations: Vec<u32>,
     /// Calls in each step of the last 15 minutes, oldest first. Only with `?history=true`.
     pub history: Vec<u32>,
-    /// Failed ones.
+    /// Failed calls in each of those steps.
     pub failed_history: Vec<u32>,
 }
 

@@ -53,7 +53,7 @@ struct PodArgs {
     /// The address of the pod's node
     #[arg(long, value_name = "IP", requires = "pod", help_heading = IN_A_POD)]
     node_ip: Option<IpAddr>,
-    /// Where the API server asks for sidecars
+    /// The port of the sidecar injection webhook
     #[arg(long, value_name = "PORT", requires = "pod", help_heading = IN_A_POD)]
     webhook_port: Option<u16>,
     /// The image of sidecars for new pods
@@ -91,8 +91,8 @@ impl PodArgs {
 
 const IN_A_POD: &str = "In a Kubernetes pod, set by the Helm chart";
 
-/// A token as it was given, which `Debug` does not show. It is read after the command line: an error of the command
-/// line's parser would repeat it, and it may be damaged in one character only.
+/// An unparsed token, which `Debug` does not show. It is parsed after the command line, because clap's error would echo
+/// it, and it may be wrong in one character only.
 #[derive(Clone)]
 pub(super) struct TokenArgument(String);
 
@@ -121,9 +121,9 @@ impl TokenArgument {
         let bad = |why: String| CliError::Usage(format!("{flag}: {why}"));
         match self.0.strip_prefix('@') {
             Some(file) => {
-                let told = |why: &dyn fmt::Display| bad(format!("{file}: {why}"));
-                let text = read_token(Path::new(file)).map_err(|error| told(&error))?;
-                text.parse().map_err(|error: TokenParseError| told(&error))
+                let to_error = |why: &dyn fmt::Display| bad(format!("{file}: {why}"));
+                let text = read_token(Path::new(file)).map_err(|error| to_error(&error))?;
+                text.parse().map_err(|error: TokenParseError| to_error(&error))
             }
             None => self.0.parse().map_err(|error: TokenParseError| bad(error.to_string())),
         }

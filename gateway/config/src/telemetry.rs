@@ -14,9 +14,9 @@ use super::read::boolean;
 /// The access logs of the gateway and of its cluster's sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AccessLog {
-    /// Which requests.
+    /// The filter for requests.
     pub requests: LogFilter,
-    /// How lines are written.
+    /// The format of the lines.
     pub format: LogFormat,
     /// Whether they have the query of a path.
     pub query: bool,
@@ -24,12 +24,12 @@ pub struct AccessLog {
     pub tap_headers: Vec<String>,
 }
 
-/// Where the spans of the gateway and of its cluster's sidecars go.
+/// The export of spans from the gateway and its cluster's sidecars.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tracing {
     /// The collector: `host:port`.
     pub endpoint: String,
-    /// How it takes them.
+    /// The collector's protocol.
     pub protocol: Protocol,
     /// The share of traces that are sampled, in millionths.
     #[serde(serialize_with = "percent")]
@@ -70,7 +70,7 @@ fn percent<S: Serializer>(share: &u32, serializer: S) -> Result<S::Ok, S::Error>
 }
 
 impl GatewayConfig {
-    /// What data planes log and trace.
+    /// Returns the log and trace settings for data planes.
     #[must_use]
     pub fn telemetry(&self) -> Settings {
         let AccessLog { requests, format, query, .. } = &self.access_log;
@@ -117,7 +117,7 @@ impl GatewayConfig {
     }
 }
 
-/// As the file has them.
+/// Formats the section as in the file.
 impl fmt::Display for AccessLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { requests, format, query, tap_headers } = self;
@@ -127,7 +127,7 @@ impl fmt::Display for AccessLog {
     }
 }
 
-/// The same.
+/// Formats the section as in the file.
 impl fmt::Display for Tracing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let protocol = if self.protocol == Protocol::Grpc { "grpc" } else { "http" };

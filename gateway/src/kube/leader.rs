@@ -21,22 +21,22 @@ use crate::fetch::problems::FetchProblems;
 
 /// How long a silent holder keeps it, and how long before that it is renewed, in seconds.
 const LEASE_SECONDS: (u64, u64) = (15, 10);
-/// Changes are gathered for so long.
+/// The time for which changes are batched.
 pub(super) const GATHER: Duration = Duration::from_millis(50);
 /// Pause after a first failure, and after many.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What the objects follow from.
+/// The inputs from which the objects are derived.
 #[derive(Clone)]
 pub struct LeaderInputs {
     /// The own cluster.
     pub cluster: ClusterName,
-    /// What is agreed.
+    /// The replicated registry.
     pub registry: watch::Receiver<Arc<Registry>>,
-    /// What the cluster has.
+    /// The cluster's own catalog.
     pub source: watch::Receiver<Arc<SourceState>>,
-    /// What both come to.
+    /// The view built from both.
     pub view: watch::Receiver<Arc<View>>,
     /// Certificates of gateways that cannot be used.
     pub unusable_secrets: watch::Receiver<Arc<UnusableSecrets>>,
@@ -57,7 +57,7 @@ impl InPod {
                 () = self.write_all(leads, &inputs) => {}
                 () = self.miss_lease() => {
                     tracing::info!("the Lease {LEASE} was deleted");
-                    // It would release the next Lease, which has the same holder.
+                    // Left running, the task would release the next Lease, which has the same holder.
                     holding.abort();
                 }
             }

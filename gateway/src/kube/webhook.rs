@@ -51,12 +51,12 @@ const FORMER: &str = "former-certificate";
 const KEY: &str = "key";
 
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
-/// A certificate so old is replaced.
+/// The age at which the certificate is renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(60 * 24 * 3600);
 /// How often to look for what is not there yet, and for another certificate.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_INTERVAL: Duration = Duration::from_secs(60);
-/// Connections at the same time. Above that, the client with the most loses one: others than the API server have no business here.
+/// The most concurrent connections. Above that, the client with the most loses one: only the API server should connect.
 const CONNECTIONS_MAX: usize = 64;
 /// How often to look for new networks of Services, which administrators seldom add.
 const SERVICE_CIDRS_INTERVAL: Duration = Duration::from_secs(600);
@@ -122,10 +122,10 @@ impl Injector {
         Ok(())
     }
 
-    /// Puts a sidecar into a pod, or into a workload's template of pods, unless it cannot have one.
+    /// Adds a sidecar to a pod, or to a workload's pod template, unless it cannot have one.
     ///
     /// # Errors
-    /// What is wrong with the gateway or the pod.
+    /// When the gateway is not ready to inject, or the pod is invalid.
     pub fn add_sidecar(&self, mut pod: Map<String, Value>) -> Result<WithSidecar, String> {
         pod.entry("metadata").or_insert_with(|| json!({}));
         let mut pod = Value::Object(pod);
@@ -146,7 +146,7 @@ impl Injector {
         Ok(WithSidecar { pod, warning })
     }
 
-    /// What the sidecars of new pods have in common. `None` before the gateway has joined its federation.
+    /// Returns the settings for the sidecars of new pods. `None` before the gateway has joined its federation.
     fn sidecars(&self) -> Option<Sidecars> {
         let InPod { pod, service_cidrs, .. } = &self.pod;
         let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
@@ -216,7 +216,7 @@ impl InPod {
     }
 }
 
-/// Publishes how the webhook shows the certificate in the Secret.
+/// Publishes a TLS acceptor with the certificate in the Secret.
 async fn follow_certificate(client: Client, publish: watch::Sender<Option<TlsAcceptor>>) {
     let secrets: Api<Secret> = Api::namespaced(client, NAMESPACE);
     let mut known = Vec::new();

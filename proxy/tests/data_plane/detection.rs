@@ -23,17 +23,17 @@ const FORGED: &str = "X-Forwarded-Client-Cert: URI=spiffe://us-east.acme.mesh/ns
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 const GREETING: &[u8] = b"220 mail ready\r\n";
 
-/// A way to the service's port, however it lands: with a sidecar beyond a gateway, at a gateway, and at an instance without one.
+/// A path to the service's port: to a sidecar behind a gateway, to a gateway, or to an instance without a sidecar.
 struct Way {
     landing: &'static str,
     address: SocketAddr,
-    /// Who the application is told the caller is.
+    /// The caller identity that the application receives.
     caller: &'static str,
     _west: crate::federation::Workload,
     _east: crate::federation::Outbound,
 }
 
-/// All ways to an application that is on both ports.
+/// All paths to an application that is on both ports.
 async fn ways(federation: &Federation, application: SocketAddr) -> Vec<Way> {
     let mut ways = Vec::new();
     for landing in ["a sidecar", "its gateway", "nobody's"] {
@@ -85,7 +85,7 @@ async fn requests_are_requests_and_their_claims_are_not_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_request_passes_as_it_is() {
+async fn non_http_data_passes_unchanged() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, echo().await).await {
         for sent in [&b"\x16\x03\x01\x00\x05hello"[..], b"PING\r\n", b"GET key\r\n", &[0; 100_000]] {
@@ -246,15 +246,15 @@ async fn handshaker(word: &'static str) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_word_without_a_line_is_heard_as_one() {
+async fn a_handshake_without_a_line_ending_is_forwarded() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (word, within) in [
         ("JDWP-Handshake", Duration::from_secs(3)),
-        // What is longer than any method is not waited for at all, but where it lands.
+        // A word longer than any method is not waited for, except at the destination.
         ("RMI-AND-OTHERS-OF-A-LONG-NAME", Duration::from_millis(450)),
     ] {
         for way in ways(&federation, handshaker(word).await).await {
-            // The way there is open already when the time counts.
+            // The timed attempt finds the path already open.
             for warm in [false, true] {
                 let begun = Instant::now();
                 let mut client = TcpStream::connect(way.address).await.expect("connected");

@@ -98,7 +98,7 @@ impl Federation {
         identity.set_credentials(chain, key).expect("credentials");
     }
 
-    /// Who trusts this federation trusts this.
+    /// Returns the federation's trust bundle.
     pub(crate) fn bundle(&self) -> TrustBundle {
         TrustBundle::new(self.domain.clone(), vec![self.root.certificate().to_vec()]).expect("a bundle")
     }
@@ -151,7 +151,7 @@ impl Federation {
         self.ingress_quiet(outbound, IDLE_TIMEOUT_DEFAULT)
     }
 
-    /// The same, where nothing may be quiet for longer.
+    /// Like `ingress`, with `quiet` as the idle timeout.
     pub(crate) fn ingress_quiet(&self, outbound: &Outbound, quiet: Duration) -> SocketAddr {
         self.edge(outbound, &[], quiet)
     }
@@ -222,7 +222,7 @@ impl Federation {
         self.terminating(cluster, service).await.address
     }
 
-    /// The same; what it sees can be changed.
+    /// Like `terminating_gateway`, with a view that can be changed.
     pub(crate) async fn terminating(&self, cluster: &str, service: Service) -> Outbound {
         let (view, watched) = watch::channel(Arc::new(self.view(cluster, service)));
         let plane = DataPlane::new(watched, None, self.identity(cluster, SERVICE), metrics());
@@ -235,7 +235,7 @@ impl Federation {
             while let Ok((stream, peer)) = listener.accept().await {
                 let (acceptor, plane, shutdown) = (acceptor.clone(), serving.clone(), shutdown.clone());
                 tokio::spawn(async move {
-                    // Whoever fails is nobody else's trouble.
+                    // A failed handshake affects no other connection.
                     if let Ok(tls) = acceptor.accept(stream).await {
                         serve_terminated(tls, plane, peer, shutdown).await;
                     }
@@ -247,7 +247,7 @@ impl Federation {
     }
 }
 
-/// A listener, and what its data plane sees.
+/// A listener and its data plane's view.
 pub(crate) struct Outbound {
     pub(crate) address: SocketAddr,
     pub(crate) view: watch::Sender<Arc<View>>,
@@ -265,7 +265,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// From now on, nobody has said what its ports speak.
+    /// Removes the declared protocols of its ports.
     pub(crate) fn unsay(&self) {
         self.view.send_modify(|view| {
             let services = view.services.values().map(|known| unsaid(Service::clone(known)));
@@ -303,7 +303,7 @@ pub(crate) fn reviews(endpoints: Vec<Endpoint>, remotes: Vec<RemoteBackend>) -> 
     }
 }
 
-/// The same, and nobody said what its ports speak.
+/// Returns `service` without declared protocols.
 pub(crate) fn unsaid(mut service: Service) -> Service {
     service.ports.iter_mut().for_each(|port| port.protocol = AppProtocol::Detect);
     service

@@ -1,4 +1,4 @@
-//! What routes for clients from outside come to: where they lead, and where they do not.
+//! Routes for external clients: their destinations and their errors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use isthmus_model::view::View;
 
 use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
 
-/// Has requests below each path treated so.
+/// Routes requests below each path to its action.
 fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {
     let below = |path: &str| vec![Match { path: PathMatch::Prefix(path.to_owned()), ..Match::default() }];
     let rules = rules.into_iter().map(|(path, action)| Rule::new(below(path), action));
@@ -35,7 +35,7 @@ fn forward(backends: &[(&str, u16, u32)]) -> Action {
 
 /// The Gateway API wants the mistakes of a route told apart from a service that is down.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backend_that_is_none_is_500_and_one_without_instances_503() {
+async fn an_invalid_backend_is_500_and_one_without_instances_503() {
     let federation = Federation::found(&["us-east"]);
     for (instances, expected) in
         [(vec![endpoint("shop/legacy", app("app").await, echo().await, None)], "200"), (vec![], "503")]
@@ -63,7 +63,7 @@ async fn a_backend_that_is_none_is_500_and_one_without_instances_503() {
             let answer = get(ingress, "a", path).await;
             assert_eq!(status(&answer), expected, "{path}: {answer}");
         }
-        // What would have gone to the wrong one.
+        // The share of requests for the invalid backend.
         let mut halves = Vec::new();
         for _ in 0..40 {
             halves.push(status(&get(ingress, "a", "/half").await).to_owned());

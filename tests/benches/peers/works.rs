@@ -1,4 +1,4 @@
-//! The works: what is put side by side, and the targets.
+//! The benchmarks and their targets.
 
 mod catalog;
 mod dns;
@@ -19,7 +19,7 @@ use isthmus_tests::bench::Report;
 use super::installed::{Program, Programs};
 use super::table::Tables;
 
-/// One of them.
+/// A benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
     /// Requests through two sidecars.
@@ -34,7 +34,7 @@ pub(crate) enum Work {
     Sni,
     /// Queries for addresses.
     Dns,
-    /// What a sidecar weighs.
+    /// A sidecar's memory use.
     Memory,
     /// Requests by the size of the catalog.
     Catalog,
@@ -77,7 +77,7 @@ impl Work {
         }
     }
 
-    /// The work of that name.
+    /// Returns the benchmark of that name.
     ///
     /// # Errors
     /// When there is none.
@@ -87,7 +87,7 @@ impl Work {
         found.ok_or_else(|| io::Error::other(format!("there is no work {name:?}: {all}")))
     }
 
-    /// What it cannot do without: the backend and the load generator. Whom it compares with is looked at one by one.
+    /// Returns the required programs: the backend and the load generator. The compared proxies are checked separately.
     fn needs(self, programs: &Programs) -> Vec<&Program> {
         match self {
             Self::Pair | Self::Hop | Self::Catalog | Self::Plugin => vec![&programs.nginx, &programs.wrk],
@@ -99,7 +99,7 @@ impl Work {
         }
     }
 
-    /// Why it cannot be done here, if it cannot.
+    /// Returns the reason why it cannot run on this machine, if any.
     pub(crate) fn left_out(self, programs: &Programs) -> Option<String> {
         let missing = self.needs(programs).into_iter().filter(|program| program.found().is_none());
         let missing: Vec<&str> = missing.map(|program| program.name).collect();

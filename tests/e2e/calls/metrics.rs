@@ -1,4 +1,4 @@
-//! What metrics tell about who calls whom. With promtool, if it is installed.
+//! Metrics of calls between workloads. Checked with promtool, if it is installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::edge::run;
 use crate::federation::{Cluster, SOON, federate, host, metric, resident};
 use crate::workload::{Client, TCP, Workload, answers_from, converse};
 
-/// The labels by which Kiali tells calls apart. Both ends have to agree on them, or it draws the call twice.
+/// The labels by which Kiali distinguishes calls. Both ends must agree on them, or Kiali draws the call twice.
 const KIALIS: [&str; 17] = [
     "source_cluster",
     "source_workload_namespace",
@@ -47,7 +47,7 @@ async fn series(address: SocketAddr, name: &str) -> Vec<(Labels, String)> {
     text.lines().filter_map(read).collect()
 }
 
-/// What Kiali reads of one reporter's series.
+/// Returns one reporter's series, reduced to the labels that Kiali reads.
 async fn kialis(address: SocketAddr, reporter: &str, name: &str) -> BTreeSet<(Vec<Option<String>>, String)> {
     let all = series(address, name).await.into_iter();
     let reported = all.filter(|(labels, _)| labels["reporter"] == reporter);
@@ -55,14 +55,14 @@ async fn kialis(address: SocketAddr, reporter: &str, name: &str) -> BTreeSet<(Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_ends_tell_the_same_of_a_call() {
+async fn both_ends_report_a_call_with_the_same_labels() {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     federate(&mut clusters).await;
     let [east, west] = &clusters;
     let client = Client::run_with(east, "productpage", 9, "about: productpage-v1/productpage/v1\n").await;
     let reviews = Workload::exported(west, "reviews", 9).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
-    // What clients write makes no series, and takes no memory.
+    // Client-supplied values create no series and use no memory.
     client.send_many("reviews", 0..500).await;
     let before = resident(client.pid());
     client.send_many("reviews", 500..10_500).await;
@@ -117,7 +117,7 @@ async fn both_ends_tell_the_same_of_a_call() {
     lint(east.at(crate::federation::port::METRICS)).await;
 }
 
-/// Has Prometheus' own tool read the metrics. It wants seconds where Istio has milliseconds.
+/// Lints the metrics with promtool, which wants seconds where Istio has milliseconds.
 async fn lint(address: SocketAddr) {
     let Some(scraped) = run("curl", &["-s", &format!("http://{address}/metrics")]).await else {
         return skip("curl is not installed");
@@ -131,7 +131,7 @@ async fn lint(address: SocketAddr) {
     stdin.write_all(&scraped.stdout).await.expect("written");
     drop(stdin);
     let output = running.wait_with_output().await.expect("it ran");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
-    let complaints = told.lines().filter(|line| !line.contains("istio_request_duration_milliseconds"));
-    assert_eq!(complaints.collect::<Vec<_>>(), [""; 0], "{told}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let complaints = printed.lines().filter(|line| !line.contains("istio_request_duration_milliseconds"));
+    assert_eq!(complaints.collect::<Vec<_>>(), [""; 0], "{printed}");
 }

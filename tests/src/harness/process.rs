@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use super::wait::wait_until;
 
-/// How to start a process.
+/// A builder for a process.
 #[derive(Debug)]
 pub struct Spawn {
     name: String,
@@ -42,7 +42,7 @@ impl Spawn {
         self
     }
 
-    /// Starts it in `directory`, as the leader of a process group. Its output goes to `NAME.stdout` and
+    /// Starts the process in `directory`, as the leader of a process group. Its output goes to `NAME.stdout` and
     /// `NAME.stderr` there, after what an earlier process of that name wrote.
     ///
     /// # Errors
@@ -76,74 +76,74 @@ pub struct Process {
 }
 
 impl Process {
-    /// Its id, unless it ended and was waited for.
+    /// The process id, unless it ended and was waited for.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// What it wrote to standard output so far.
+    /// Returns the standard output so far.
     #[must_use]
     pub fn stdout(&self) -> String {
         read(&self.stdout)
     }
 
-    /// What it wrote to standard error so far.
+    /// Returns the standard error so far.
     #[must_use]
     pub fn stderr(&self) -> String {
         read(&self.stderr)
     }
 
-    /// Kills it with SIGKILL, as a crash would, and waits for its end. Its children are left alone.
+    /// Kills the process with SIGKILL, as a crash would, and waits for its end. Its children are left alone.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub async fn kill9(&mut self) -> io::Result<ExitStatus> {
         self.signal(Signal::KILL)?;
         self.child.wait().await
     }
 
-    /// Asks it to end with SIGTERM. [`wait`](Self::wait) tells how it did.
+    /// Sends SIGTERM. [`wait`](Self::wait) returns the exit status.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Interrupts it with SIGINT, as Ctrl-C does.
+    /// Interrupts the process with SIGINT, as Ctrl-C does.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn interrupt(&self) -> io::Result<()> {
         self.signal(Signal::INT)
     }
 
-    /// Freezes it with SIGSTOP: its sockets stay open and nobody answers.
+    /// Freezes the process with SIGSTOP: its sockets stay open and nobody answers.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Goes on after [`pause`](Self::pause).
+    /// Resumes the process after [`pause`](Self::pause).
     ///
     /// # Errors
-    /// When it has ended already.
+    /// When the process has ended already.
     pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the process has ended.
     ///
     /// # Errors
-    /// When that cannot be told.
+    /// When the status cannot be read.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to end.
     ///
     /// # Panics
     /// When it does not end within `deadline`; with its standard error, which should say why.

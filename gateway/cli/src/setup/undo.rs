@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use isthmus_config::machine::SIDECARS;
 
 use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
-use crate::{CliError, tell};
+use crate::{CliError, notify};
 
 const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// With a directory for each sidecar.
@@ -29,18 +29,18 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<(), CliError> {
     let plan = plan(Path::new(DIRECTORY), Path::new(UNITS), args.data);
     if plan.is_empty() {
-        tell("nothing was set up here");
+        notify("nothing was set up here");
         return Ok(());
     }
     if carry_out(&plan, args.dry_run)? && !args.data {
-        tell(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
+        notify(format_args!("data below {GATEWAY_DATA} and {SIDECAR_DATA} stay: --data removes them, too"));
     }
     Ok(())
 }
 
 fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
     let mut plan = Plan::default();
-    // First, because nobody answers after the next steps.
+    // Restore DNS first, because no gateway answers after the next steps.
     resolver::unwire(&mut plan);
     let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
     let names = marked(&sidecars).filter_map(|file| Some(file.strip_suffix(".yaml")?.to_owned()));
@@ -69,7 +69,8 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
     plan
 }
 
-/// Ends a unit, which may be gone with its package, and removes what was added to it. What the operator has added stays.
+/// Stops a unit, which may be gone with its package, and removes the additions of `setup`. The operator's additions
+/// stay.
 fn stop(plan: &mut Plan, units: &Path, unit: &str) {
     plan.try_to_run(["systemctl", "disable", "--now", unit]);
     let directory = units.join(format!("{unit}.d"));
@@ -77,7 +78,7 @@ fn stop(plan: &mut Plan, units: &Path, unit: &str) {
     plan.remove_empty(directory);
 }
 
-/// Removes those that exist.
+/// Removes the paths that exist.
 fn remove(plan: &mut Plan, paths: impl IntoIterator<Item = PathBuf>) {
     paths.into_iter().filter(|path| path.exists()).for_each(|path| plan.remove(path));
 }

@@ -34,12 +34,12 @@ pub struct ClusterDns {
     client: Client,
 }
 
-/// What came of writing the zone.
+/// The result of writing the zone.
 #[derive(Default)]
 pub struct Configured {
     /// Whether an entry was changed.
     pub is_new: bool,
-    /// Why parts of the configuration do not have it.
+    /// The reasons why parts of the configuration lack the zone.
     pub failures: Vec<String>,
 }
 
@@ -145,11 +145,11 @@ impl ClusterDns {
         }
     }
 
-    /// What an operator has to do so that the cluster's DNS forwards the federation's names. `None` if its configuration says so, which it may
-    /// not have read.
+    /// Returns the steps an operator must take so that the cluster's DNS forwards the federation's names. `None` if the
+    /// configuration already does, though the server may not have read it.
     ///
     /// # Errors
-    /// Why the configuration cannot be read or changed.
+    /// When the configuration cannot be read or changed.
     pub async fn remedy(&self, context: &str, gateways_do: bool) -> Result<Option<String>, String> {
         let address = self.service_address().await?;
         let changes: Vec<Change> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
@@ -187,7 +187,7 @@ impl ClusterDns {
         }
         let map = self.map(KUBE_DNS_MAP).await?;
         if let Some(restored) = entry(map.as_ref(), STUB_DOMAINS).map(|domains| stub_domains::without_zone(domains)) {
-            // It may not have been there before.
+            // The entry may not have existed before.
             self.set(KUBE_DNS_MAP, map, STUB_DOMAINS, (restored != "{}").then_some(restored)).await?;
         }
         self.set(CUSTOM_MAP, self.map(CUSTOM_MAP).await?, CUSTOM_KEY, None).await.map(drop)
@@ -197,7 +197,8 @@ impl ClusterDns {
         self.maps().get_opt(name).await.map_err(cause)
     }
 
-    /// Sets or removes one entry of a ConfigMap that was just read. False if it was so. Fails if somebody else has changed the map since.
+    /// Sets or removes one entry of a ConfigMap that was just read. Returns false if nothing changed. Fails if the map
+    /// was changed since.
     async fn set(&self, name: &str, map: Option<ConfigMap>, key: &str, value: Option<String>) -> Result<bool, String> {
         if entry(map.as_ref(), key) == value.as_ref() {
             return Ok(false);
