@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use isthmus_api::time::{CLOCKS_APART_MAX, apart, span};
+use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
 use isthmus_api::{ExplainRequest, Explanation, Proxy, Step, StepState};
 use isthmus_model::catalog::AppProtocol;
 use isthmus_model::health::Reach;
@@ -302,7 +302,7 @@ impl Facts<'_> {
         };
         for proxy in self.proxies.iter().filter(|proxy| self.callers.first() == Some(proxy) || is_callee(proxy)) {
             let Proxy { workload, address, .. } = proxy;
-            let is_wrong = |ahead: &i64| u128::from(ahead.unsigned_abs()) > CLOCKS_APART_MAX.as_millis();
+            let is_wrong = |ahead: &i64| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis();
             if let Some(ahead) = proxy.clock_ahead_ms.filter(is_wrong) {
                 return Bad(format!("the clock at {address} is {} this gateway's", apart(ahead)), by_ntp());
             }
@@ -330,7 +330,7 @@ impl Facts<'_> {
         let denied = |dry_run_result: &DryRunResult| {
             let text = format!("{}: {}", dry_run_result.cluster, dry_run_result.reason);
             if dry_run_result.status == NO_TOKEN {
-                return Bad(text, "send a token that the service accepts: this probe has none".to_owned());
+                return Bad(text, "send a token that the service accepts: this dry run has none".to_owned());
             }
             let domain = self.now.snapshot.site.trust_domain();
             let workload = self.callers.first().and_then(|caller| caller.workload.parse().ok());

@@ -39,7 +39,7 @@ where
     let connections = TaskTracker::new();
     accept_each(&mut listener, &shutdown, async |stream, _| {
         // The limit ignores source addresses, which a Unix socket does not have.
-        let entry = gate.enter_when_left(Ipv4Addr::UNSPECIFIED.into()).await;
+        let entry = gate.wait_for_permit(Ipv4Addr::UNSPECIFIED.into()).await;
         let (pending, router, shutdown) = (entry.pend(), router.clone(), shutdown.clone());
         connections.spawn(async move {
             let _entry = entry;

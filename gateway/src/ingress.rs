@@ -13,7 +13,7 @@ use isthmus_identity::{PublicCertificates, Reading};
 use isthmus_model::rules::http::Scheme;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, Role, Security};
-use isthmus_proxy::net::accept::patiently;
+use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::preface::LoadBalancers;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -98,7 +98,7 @@ pub(crate) async fn listen(
                 Role::Ingress { security: security.clone(), load_balancers, idle_timeout },
             )
         };
-        let mut listener = patiently(bind).await.context("ingress")?.trusting(proxies.trusted.to_vec());
+        let mut listener = retry_while_in_use(bind).await.context("ingress")?.trusting(proxies.trusted.to_vec());
         if has_usual_ports {
             listener = listener.called_at(scheme.default_port());
         }

@@ -34,7 +34,7 @@ use isthmus_federation::dial::Siblings;
 use isthmus_model::name::TrustDomain;
 use kube::{Client, Config};
 pub use leader::LeaderInputs;
-use leader::{GATHER, Troubles};
+use leader::{Backoff, GATHER};
 pub use outside::SERVICE as EAST_WEST_SERVICE;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

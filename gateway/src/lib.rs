@@ -1,6 +1,6 @@
 //! The east-west gateway and its admin API.
 //!
-//! [`app`] puts the modules together. Each uses only modules of lower layers.
+//! [`app`] puts the modules together. Each uses only modules on lower floors, which ARCHITECTURE.md shows.
 
 pub mod admin;
 pub mod app;

@@ -169,7 +169,7 @@ impl Vips {
     /// Listeners of `plane`, none open yet.
     #[must_use]
     pub fn new(plane: DataPlane, places: Places, trusted_proxies: Vec<IpNet>) -> Self {
-        Self { places, trusted_proxies, ..Self::limited(plane, Limits::REACHED_BY_STRANGERS) }
+        Self { places, trusted_proxies, ..Self::limited(plane, Limits::PUBLIC) }
     }
 
     fn limited(plane: DataPlane, limits: Limits) -> Self {
@@ -360,10 +360,7 @@ mod tests {
     async fn a_bind_failure_is_reported_once() {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let mut vips = Vips::limited(
-            DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics),
-            Limits::REACHED_BY_STRANGERS,
-        );
+        let mut vips = Vips::limited(DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics), Limits::PUBLIC);
         let mut served = vips.served();
         // The range of the fixture is routed nowhere.
         let mut wanted = DesiredListeners::default();
@@ -408,7 +405,7 @@ mod tests {
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::limited(plane, Limits::REACHED_BY_STRANGERS), CancellationToken::new());
+        let (mut vips, shutdown) = (Vips::limited(plane, Limits::PUBLIC), CancellationToken::new());
         let address = Loopback::block().address(1, 20_005);
         let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80))];
         vips.apply(Change { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
@@ -431,7 +428,7 @@ mod tests {
     async fn beyond_the_limit_the_lowest_addresses_are_served() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::limited(plane, Limits::REACHED_BY_STRANGERS), CancellationToken::new());
+        let (mut vips, shutdown) = (Vips::limited(plane, Limits::PUBLIC), CancellationToken::new());
         let target: Target = ("shop/web".parse().expect("a name"), 80);
         // Nothing can be opened there.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)
@@ -455,7 +452,7 @@ mod tests {
     async fn few_unbound_addresses_are_retried_until_one_binds() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let mut vips = Vips::limited(plane, Limits::REACHED_BY_STRANGERS);
+        let mut vips = Vips::limited(plane, Limits::PUBLIC);
         let wanted = |network: [u8; 3]| {
             let [a, b, c] = network;
             let target = ("shop/web".parse().expect("a name"), 80);

@@ -28,7 +28,7 @@ use crate::data_plane::DataPlane;
 use crate::listeners::{BoundListener, ClientSources, Role};
 use crate::log;
 use crate::metrics::Metrics;
-use crate::net::accept::{BindError, patiently};
+use crate::net::accept::{BindError, retry_while_in_use};
 use crate::net::unix;
 use crate::redirect::{self, RedirectArgs};
 use crate::status::StatusListener;
@@ -58,13 +58,13 @@ pub struct Args {
     /// Validate the configuration and exit.
     #[arg(long)]
     pub check: bool,
-    /// What to log, instead of what the configuration says, e.g. warn or info,isthmus_proxy=debug.
+    /// The log level, instead of the configuration's, e.g. warn or info,isthmus_proxy=debug.
     #[arg(long, value_name = "LEVEL")]
     pub log: Option<Targets>,
     /// Worker threads. One, the calling thread itself, takes the least memory.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(THREADS_MAX)))]
     pub threads: u16,
-    /// What to do instead of running.
+    /// A command that runs instead of the sidecar.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -141,7 +141,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     crate::net::copy::keep_freed_memory();
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    let bound = patiently(async || Sidecar::bind(config.clone())).await;
+    let bound = retry_while_in_use(async || Sidecar::bind(config.clone())).await;
     // Its text includes its causes.
     let sidecar = bound.map_err(|error| anyhow!("{error}"))?;
     let shutdown = CancellationToken::new();
@@ -198,7 +198,8 @@ impl Sidecar {
         let mut registry = Registry::default();
         let metrics = Arc::new(Metrics::register(&mut registry));
         let mut workload = config.workload();
-        let probes = AppHealthChecks { application: Some(config.application_address), by_name: config.probes };
+        let health_checks =
+            AppHealthChecks { application: Some(config.application_address), by_name: config.health_checks };
         let agent_shutdown = CancellationToken::new();
         let agent = Agent::start(config.agent, metrics.clone(), agent_shutdown.clone());
         // The agent has not run yet; it is dropped if an address is taken.
@@ -210,7 +211,7 @@ impl Sidecar {
             Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
         let outbound = BoundListener::bind(config.outbound, plane.clone(), role);
         let outbound = outbound.map_err(failed("outbound"))?;
-        let status = match StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), probes) {
+        let status = match StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), health_checks) {
             Ok(status) => Some(status),
             Err(error) if config.metrics_optional => {
                 warn!(address = %config.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
@@ -349,7 +350,7 @@ mod tests {
             application_address: any.ip(),
             metrics: any,
             workload_api: None,
-            probes: BTreeMap::new(),
+            health_checks: BTreeMap::new(),
             drain: Duration::from_secs(1),
             log: Targets::new(),
         }

@@ -53,8 +53,8 @@ pub struct AppHealthChecks {
 impl AppHealthChecks {
     /// Runs the check at `path` of the status port and returns its status. `None` if there is no such check.
     pub(crate) async fn run(&self, path: &str) -> Option<Result<StatusCode, String>> {
-        let probe = self.by_name.get(path.strip_prefix(PATH)?)?;
-        Some(probe.run(SocketAddr::new(self.application?, probe.port)).await)
+        let health_check = self.by_name.get(path.strip_prefix(PATH)?)?;
+        Some(health_check.run(SocketAddr::new(self.application?, health_check.port)).await)
     }
 }
 
@@ -127,19 +127,22 @@ mod tests {
             stream.write_all(b"HTTP/1.1 503 no\r\ncontent-length: 0\r\n\r\n").await.expect("written");
             String::from_utf8_lossy(&head[..count]).into_owned()
         });
-        let probe = AppHealthCheck {
+        let health_check = AppHealthCheck {
             port: address.port(),
             path: Some("/ready?x=1".to_owned()),
             grpc: None,
             headers: vec![("X-A".into(), "b".into())],
         };
-        let by_name = BTreeMap::from([("web/readiness".to_owned(), probe)]);
-        let probes = AppHealthChecks { application: Some(address.ip()), by_name };
-        assert_eq!(probes.run("/app-health/web/readiness").await, Some(Ok(StatusCode::SERVICE_UNAVAILABLE)));
+        let by_name = BTreeMap::from([("web/readiness".to_owned(), health_check)]);
+        let health_checks = AppHealthChecks { application: Some(address.ip()), by_name };
+        assert_eq!(health_checks.run("/app-health/web/readiness").await, Some(Ok(StatusCode::SERVICE_UNAVAILABLE)));
         let asked = application.await.expect("it ends");
         assert!(asked.starts_with("GET /ready?x=1 HTTP/1.1\r\n") && asked.contains("x-a: b\r\n"), "{asked}");
-        assert!(probes.run("/app-health/web/readiness").await.is_some_and(|probed| probed.is_err()), "it is gone");
-        assert_eq!(probes.run("/app-health/web/liveness").await, None);
+        assert!(
+            health_checks.run("/app-health/web/readiness").await.is_some_and(|probed| probed.is_err()),
+            "it is gone"
+        );
+        assert_eq!(health_checks.run("/app-health/web/liveness").await, None);
     }
 
     /// Reports the service `shop` as serving, and no other.
@@ -167,8 +170,8 @@ mod tests {
             }
         });
         let ask = async |port, service: &str| {
-            let probe = AppHealthCheck { port, path: None, grpc: Some(service.to_owned()), headers: Vec::new() };
-            probe.run(([127, 0, 0, 1], port).into()).await
+            let health_check = AppHealthCheck { port, path: None, grpc: Some(service.to_owned()), headers: Vec::new() };
+            health_check.run(([127, 0, 0, 1], port).into()).await
         };
         assert_eq!(ask(port, "shop").await, Ok(StatusCode::OK));
         assert_eq!(ask(port, "").await, Ok(StatusCode::SERVICE_UNAVAILABLE));

@@ -99,7 +99,7 @@ pub struct SidecarConfig {
     /// Gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
     /// The application health checks, by container and kind.
-    pub probes: BTreeMap<String, AppHealthCheck>,
+    pub health_checks: BTreeMap<String, AppHealthCheck>,
     /// The time that requests have to finish after a signal.
     pub drain: Duration,
     /// The log filter.
@@ -163,7 +163,8 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let state_dir = top.value("state_dir", text);
     let state_dir = state_dir.map_or_else(|| path.with_extension("state"), |given| beside.join(given));
     let workload_api = top.optional_section("workload_api", workload_api::read);
-    let probes = top.section("probes", |probes| probes.named_sections(probe)).into_iter().collect();
+    let health_checks =
+        top.section("probes", |health_checks| health_checks.named_sections(health_check)).into_iter().collect();
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let (Introduced { trust_domain, introduction, token_source }, inbound) = (introduced?, inbound?);
@@ -190,7 +191,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
         metrics: metrics?,
         metrics_optional,
         workload_api,
-        probes,
+        health_checks,
         drain,
         log,
     })
@@ -220,7 +221,7 @@ fn application_address(text: &str, own: Option<IpAddr>) -> Result<IpAddr, &'stat
     address.filter(is_here).ok_or("write a loopback address, or the workload_address itself")
 }
 
-fn probe(section: &mut Section<'_>) -> Option<AppHealthCheck> {
+fn health_check(section: &mut Section<'_>) -> Option<AppHealthCheck> {
     let port = section.required("port", number);
     let (path, grpc) = (section.value("path", text), section.value("grpc", text));
     let headers = section.pairs("headers");
@@ -363,10 +364,13 @@ mod tests {
         );
         let config = parse(&text).expect("valid");
         assert_eq!(config.place, Place { zone: None, node: Some("n1".into()) });
-        let probe = &config.probes["web/readiness"];
-        assert_eq!((probe.port, probe.path.as_deref(), probe.grpc.as_deref()), (80, Some("/x"), None));
+        let health_check = &config.health_checks["web/readiness"];
         assert_eq!(
-            probe.headers,
+            (health_check.port, health_check.path.as_deref(), health_check.grpc.as_deref()),
+            (80, Some("/x"), None)
+        );
+        assert_eq!(
+            health_check.headers,
             [("Host", "a"), ("x-b", "")].map(|(name, value)| (name.to_owned(), value.to_owned()))
         );
         assert_eq!(config.agent.trust_domain.to_string(), "us-east.acme.mesh");

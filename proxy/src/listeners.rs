@@ -93,7 +93,7 @@ impl BoundListener {
         let Self { mut accepting, plane, role, trusted_proxies, port, ready } = self;
         let metrics = plane.metrics().clone();
         let limits = match role {
-            Role::ForwardProxy { .. } => Some(Limits::REACHED_BY_STRANGERS),
+            Role::ForwardProxy { .. } => Some(Limits::PUBLIC),
             Role::Ingress { .. } => Some(Limits::ingress(plane.client_limits())),
             _ => None,
         };

@@ -3,6 +3,7 @@
 pub mod accept;
 pub mod client_hello;
 pub mod copy;
+pub(crate) mod flow_control;
 pub(crate) mod grpc;
 pub mod handshake;
 pub mod limits;
@@ -11,4 +12,3 @@ pub mod proxy_protocol;
 pub mod socket;
 pub mod splice;
 pub mod unix;
-pub(crate) mod windows;

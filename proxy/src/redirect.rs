@@ -16,7 +16,7 @@ const TABLE: &str = "inet isthmus";
 /// Link-local destinations are the machine's own: the metadata service of clouds, and node-local DNS.
 const LINK_LOCAL: [&str; 2] = ["169.254.0.0/16", "fe80::/10"];
 
-/// What to redirect.
+/// The connections to redirect.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXAMPLES, after_long_help = format!("{FORMER_SPELLINGS}\n\n{EXAMPLES}"))]
 pub struct RedirectArgs {

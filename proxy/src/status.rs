@@ -43,7 +43,7 @@ pub(super) struct StatusListener {
     registry: Registry,
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
-    probes: AppHealthChecks,
+    health_checks: AppHealthChecks,
 }
 
 impl StatusListener {
@@ -53,14 +53,14 @@ impl StatusListener {
         metrics: Arc<Metrics>,
         mut registry: Registry,
         state: watch::Receiver<AgentState>,
-        probes: AppHealthChecks,
+        health_checks: AppHealthChecks,
     ) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let local = listener.local_addr()?;
         registry.register_collector(Box::new(AgentMetrics(state.clone())));
-        Ok(Self { listener, local, registry, metrics, state, probes })
+        Ok(Self { listener, local, registry, metrics, state, health_checks })
     }
 
     pub(super) fn local_addr(&self) -> SocketAddr {
@@ -70,10 +70,11 @@ impl StatusListener {
     /// Serves until `shutdown`; not ready from `draining` on.
     pub(super) async fn serve(mut self, draining: CancellationToken, shutdown: CancellationToken) {
         let (registry, metrics) = (self.registry, self.metrics);
-        let status = Arc::new(Status { registry, metrics, state: self.state, draining, probes: self.probes });
+        let status =
+            Arc::new(Status { registry, metrics, state: self.state, draining, health_checks: self.health_checks });
         let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut self.listener, &shutdown, async |stream, peer| {
-            let entry = gate.enter_when_left(peer.ip()).await;
+            let entry = gate.wait_for_permit(peer.ip()).await;
             let (connection, pending) = (connection(status.clone(), stream), entry.pend());
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
                 tokio::select! {
@@ -106,7 +107,7 @@ struct Status {
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
     draining: CancellationToken,
-    probes: AppHealthChecks,
+    health_checks: AppHealthChecks,
 }
 
 impl Status {
@@ -124,7 +125,7 @@ impl Status {
                 Some(reason) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             },
             (_, "/metrics" | "/readyz") => response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET\n".to_owned()),
-            _ => match self.probes.run(path).await {
+            _ => match self.health_checks.run(path).await {
                 Some(Ok(status)) => response(status, TEXT, String::new()),
                 Some(Err(reason)) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
                 None => response(StatusCode::NOT_FOUND, TEXT, "try /metrics or /readyz\n".to_owned()),

@@ -241,7 +241,7 @@ impl Kubernetes {
         self.kubectl(["-n", namespace, "wait", "--for=condition=ready", "pod/client", "--timeout=60s"], "").await;
     }
 
-    /// What a client's pod gets for a call, as soon as it is answered.
+    /// Calls from a client's pod until the call succeeds, and returns the response.
     async fn call(&self, namespace: &str, options: &str) -> String {
         let curl = format!("curl -sS --fail --retry 30 --retry-all-errors --retry-delay 1 {options}");
         self.exec(namespace, "client", &curl).await

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::host::{GatedListener, Host};
-use crate::models::{Key, Op, Told, What};
-use crate::setting::{Setting, Story};
+use crate::models::{Action, Key, Op, OpResult};
+use crate::setting::{EventLog, Setting};
 use crate::world::World;
 
 /// The number of contended services in each cluster.
@@ -34,7 +34,7 @@ const NEWCOMER_PATIENCE: Patience = Patience { attempt: Duration::from_secs(5), 
 const NEWCOMERS_FROM: usize = 1_000;
 
 /// The history of all clients. Clones share it.
-pub(crate) type Seen = Arc<Mutex<History<Op, Told>>>;
+pub(crate) type Seen = Arc<Mutex<History<Op, OpResult>>>;
 
 /// The clients of a world.
 pub(crate) struct Clients {
@@ -55,17 +55,17 @@ fn cluster(number: usize) -> ClusterName {
 
 fn command(op: Op, last: usize) -> Command {
     match (op.key, op.what) {
-        (Key::Export { service: number, .. }, What::Set(Some(value))) => {
+        (Key::Export { service: number, .. }, Action::Set(Some(value))) => {
             let port = ServicePort { name: None, port: value, protocol: AppProtocol::Http };
             let export = Export { ports: vec![port], ..Export::default() };
             Command::SetExport { service: service(number), export }
         }
         (Key::Export { service: number, .. }, _) => Command::WithdrawExport { service: service(number) },
         (Key::Draining { cluster: number }, what) => {
-            Command::Drain { cluster: cluster(number), draining: what != What::Set(None) }
+            Command::Drain { cluster: cluster(number), draining: what != Action::Set(None) }
         }
         (Key::Administrator | Key::Token { .. }, what) => {
-            Command::SetAdministrator { cluster: cluster(last), administrator: what != What::Set(None) }
+            Command::SetAdministrator { cluster: cluster(last), administrator: what != Action::Set(None) }
         }
     }
 }
@@ -95,13 +95,13 @@ struct Client {
     door: GatedListener,
     chance: StdRng,
     seen: Seen,
-    story: Story,
+    events: EventLog,
 }
 
 impl Client {
     fn next_op(&mut self) -> Op {
         let value = self.chance.gen_range(0..=VALUES);
-        let flag = What::Set((value > 1).then_some(1));
+        let flag = Action::Set((value > 1).then_some(1));
         // The first two clusters administer the federation, so their writes conflict with those of all others.
         let rules = self.host < 2;
         match self.chance.gen_range(0..10) {
@@ -112,7 +112,7 @@ impl Client {
             }
             _ => {
                 let key = Key::Export { cluster: self.host, service: self.chance.gen_range(0..SERVICES) };
-                Op { key, what: What::Set((value > 0).then_some(value)) }
+                Op { key, what: Action::Set((value > 0).then_some(value)) }
             }
         }
     }
@@ -126,15 +126,15 @@ impl Client {
             let command = command(op, self.last);
             let settled = life.run_until_cancelled(handle.try_to_propose(&command)).await.flatten();
             let result = match settled {
-                Some(Ok(Outcome::Changed)) => Told::Changed,
-                Some(Ok(Outcome::Unchanged)) => Told::Unchanged,
+                Some(Ok(Outcome::Changed)) => OpResult::Changed,
+                Some(Ok(Outcome::Unchanged)) => OpResult::Unchanged,
                 Some(other) => panic!("{op:?} came to {other:?}"),
                 None => {
-                    self.story.tell(format!("client {} does not know what became of {op:?}", self.number));
+                    self.events.record(format!("client {} does not know what became of {op:?}", self.number));
                     continue;
                 }
             };
-            self.story.tell(format!("client {}: {op:?}: {result:?}", self.number));
+            self.events.record(format!("client {}: {op:?}: {result:?}", self.number));
             self.seen.lock().expect("no panic").returned(invocation, result);
         }
     }
@@ -144,18 +144,18 @@ impl Client {
 async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Setting, seen: Seen) {
     let machine = NEWCOMERS_FROM + 10 * number + usize::from(newcomer);
     let host = Host::new(machine, &format!("n{number}"), &format!("gw-{newcomer}"), "r9/z9", &setting);
-    let op = Op { key: Key::Token { number }, what: What::Redeem(newcomer) };
+    let op = Op { key: Key::Token { number }, what: Action::Redeem(newcomer) };
     for _attempt in 0..3 {
         let invocation = seen.lock().expect("no panic").invoke(machine, op);
         let result = match host.join(&token, NEWCOMER_PATIENCE).await {
-            Ok(_) => Told::Admitted,
-            Err(EnrollError::Refused(Refusal::TokenUsed)) => Told::TokenUsed,
+            Ok(_) => OpResult::Admitted,
+            Err(EnrollError::Refused(Refusal::TokenUsed)) => OpResult::TokenUsed,
             Err(other) => {
-                setting.story.tell(format!("newcomer {newcomer} to n{number}: {other}"));
+                setting.events.record(format!("newcomer {newcomer} to n{number}: {other}"));
                 continue;
             }
         };
-        setting.story.tell(format!("newcomer {newcomer} to n{number}: {result:?}"));
+        setting.events.record(format!("newcomer {newcomer} to n{number}: {result:?}"));
         seen.lock().expect("no panic").returned(invocation, result);
         return;
     }
@@ -180,9 +180,9 @@ impl Clients {
         }
         for number in 0..world.hosts.len() * CLIENTS_PER_HOST {
             let host = number % world.hosts.len();
-            let (door, story) = (world.hosts[host].door.clone(), world.setting.story.clone());
+            let (door, events) = (world.hosts[host].door.clone(), world.setting.events.clone());
             let chance = StdRng::seed_from_u64(world.chance.r#gen());
-            let client = Client { number, host, last, door, chance, seen: clients.seen.clone(), story };
+            let client = Client { number, host, last, door, chance, seen: clients.seen.clone(), events };
             clients.tasks.spawn(clients.stop.clone().run_until_cancelled_owned(client.live()));
         }
         clients
@@ -198,7 +198,7 @@ impl Clients {
     }
 
     /// Stops all clients, waits for pending joins, and reads all keys at `host` once it has every committed entry.
-    pub(crate) async fn stop(self, world: &World, host: usize) -> History<Op, Told> {
+    pub(crate) async fn stop(self, world: &World, host: usize) -> History<Op, OpResult> {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
@@ -210,9 +210,9 @@ impl Clients {
         let others = (0..=last).map(|cluster| Key::Draining { cluster }).chain([Key::Administrator]);
         let tokens = (0..self.tokens.len()).map(|number| Key::Token { number });
         for key in exports.chain(others).chain(tokens) {
-            let invocation = seen.invoke(usize::MAX, Op { key, what: What::Look });
+            let invocation = seen.invoke(usize::MAX, Op { key, what: Action::Look });
             let found = look(&registry, key, last, &self.tokens);
-            seen.returned(invocation, Told::Holds(found));
+            seen.returned(invocation, OpResult::Holds(found));
         }
         std::mem::take(&mut seen)
     }

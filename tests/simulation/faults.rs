@@ -102,7 +102,7 @@ impl World {
     /// Injects a fault, waits for a random time, and heals it.
     pub(crate) async fn suffer(&mut self, fault: &Fault) {
         let lasts = Duration::from_millis(self.chance.gen_range(500..12_000));
-        self.setting.story.tell(format!("for {} ms: {fault}", lasts.as_millis()));
+        self.setting.events.record(format!("for {} ms: {fault}", lasts.as_millis()));
         match fault {
             Fault::Crash { host, kept } => {
                 self.hosts[*host].crash(*kept).await;
@@ -112,7 +112,7 @@ impl World {
             Fault::Restart { host } => {
                 // The transfer fails harmlessly if this gateway is not the leader.
                 let handed_over = self.handle(*host).hand_over().await;
-                self.setting.story.tell(format!("handed over: {handed_over:?}"));
+                self.setting.events.record(format!("handed over: {handed_over:?}"));
                 self.hosts[*host].crash(usize::MAX).await;
                 tokio::time::sleep(lasts).await;
                 self.hosts[*host].start().await;
@@ -153,7 +153,7 @@ impl World {
                 self.hosts[*host].skew.store(0, Ordering::Relaxed);
             }
         }
-        self.setting.story.tell("it is over");
+        self.setting.events.record("it is over");
     }
 
     async fn blocked(&self, from: &[MachineId], lane: Lane, both_ways: bool, lasts: Duration) {

@@ -28,7 +28,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::setting::{Setting, Story};
+use crate::setting::{EventLog, Setting};
 
 /// The default join timeouts of a gateway.
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
@@ -208,7 +208,7 @@ impl Host {
         tasks.spawn(stop.clone().run_until_cancelled_owned(log_status(
             self.machine,
             handle.clone(),
-            self.setting.story.clone(),
+            self.setting.events.clone(),
         )));
         tasks.spawn(stop.clone().run_until_cancelled_owned(note_revisions(handle.clone(), self.seen.clone())));
         self.door.set(Some((handle.clone(), stop.clone())));
@@ -275,13 +275,13 @@ impl Host {
 }
 
 /// Logs every change of a replica's role, term or leader.
-async fn log_status(machine: MachineId, handle: Handle, story: Story) {
+async fn log_status(machine: MachineId, handle: Handle, events: EventLog) {
     let mut status = handle.status();
     let mut logged = None;
     loop {
         let RegistryStatus { role, term, leader, .. } = status.borrow_and_update().clone();
         if logged != Some((role, term, leader)) {
-            story.tell(format!("c{machine} is {role:?} in term {term}, led by {leader:?}"));
+            events.record(format!("c{machine} is {role:?} in term {term}, led by {leader:?}"));
             logged = Some((role, term, leader));
         }
         if status.changed().await.is_err() {

@@ -128,7 +128,11 @@ pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
         host.start().await;
     }
     let agreed_in = world.all_seen().await;
-    world.setting.story.tell(format!("{} exports are agreed after {} ms", clusters * exports, agreed_in.as_millis()));
+    world.setting.events.record(format!(
+        "{} exports are agreed after {} ms",
+        clusters * exports,
+        agreed_in.as_millis()
+    ));
     let (mut changes, mut faults, mut slowest) = (0, 0, Duration::ZERO);
     while founded.elapsed() < lasts {
         tokio::time::sleep(CHANGE_EVERY).await;
@@ -144,7 +148,7 @@ pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
             world.suffer(&fault).await;
             faults += 1;
             let seen = world.all_seen().await;
-            world.setting.story.tell(format!("all is seen everywhere after {} ms", seen.as_millis()));
+            world.setting.events.record(format!("all is seen everywhere after {} ms", seen.as_millis()));
             slowest = slowest.max(seen);
         }
     }

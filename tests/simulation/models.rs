@@ -22,7 +22,7 @@ pub(crate) enum Key {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Op {
     pub(crate) key: Key,
-    pub(crate) what: What,
+    pub(crate) what: Action,
 }
 
 impl fmt::Debug for Op {
@@ -33,7 +33,7 @@ impl fmt::Debug for Op {
 
 /// The action on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum Action {
     /// Sets or clears the value.
     Set(Option<u16>),
     /// Redeems the token for this newcomer.
@@ -44,7 +44,7 @@ pub(crate) enum What {
 
 /// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum OpResult {
     Changed,
     Unchanged,
     Admitted,
@@ -59,22 +59,22 @@ pub(crate) struct Sequential;
 impl Model for Sequential {
     type State = Option<u16>;
     type Op = Op;
-    type Ret = Told;
+    type Ret = OpResult;
 
     fn start(&self) -> Option<u16> {
         None
     }
 
-    fn step(&self, state: &Option<u16>, operation: &Op) -> (Option<u16>, Told) {
+    fn step(&self, state: &Option<u16>, operation: &Op) -> (Option<u16>, OpResult) {
         match operation.what {
-            What::Set(value) if *state == value => (*state, Told::Unchanged),
-            What::Set(value) => (value, Told::Changed),
-            What::Redeem(newcomer) => match state {
-                None => (Some(newcomer), Told::Admitted),
-                Some(first) if *first == newcomer => (*state, Told::Admitted),
-                Some(_) => (*state, Told::TokenUsed),
+            Action::Set(value) if *state == value => (*state, OpResult::Unchanged),
+            Action::Set(value) => (value, OpResult::Changed),
+            Action::Redeem(newcomer) => match state {
+                None => (Some(newcomer), OpResult::Admitted),
+                Some(first) if *first == newcomer => (*state, OpResult::Admitted),
+                Some(_) => (*state, OpResult::TokenUsed),
             },
-            What::Look => (*state, Told::Holds(*state)),
+            Action::Look => (*state, OpResult::Holds(*state)),
         }
     }
 }

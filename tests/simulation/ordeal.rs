@@ -8,7 +8,7 @@ use rand::Rng;
 
 use crate::clients::Clients;
 use crate::faults::Fault;
-use crate::models::{Op, Sequential, Told};
+use crate::models::{Op, OpResult, Sequential};
 use crate::world::World;
 
 /// Clusters: five vote, and one does not.
@@ -27,7 +27,7 @@ pub(crate) enum Trial {
 
 /// The result of a run.
 pub(crate) struct Judgement {
-    pub(crate) verdict: Verdict<Op, Told>,
+    pub(crate) verdict: Verdict<Op, OpResult>,
     /// How long the gateways took to write again after each fault.
     pub(crate) recoveries: Vec<(Fault, Duration)>,
     /// A gateway at which the registry's revision decreased, if there is one.
@@ -55,7 +55,7 @@ pub(crate) async fn ordeal(world: &mut World, trial: Trial) -> Judgement {
         };
         world.suffer(&fault).await;
         let recovery = world.write_everywhere(&format!("after-{number}")).await;
-        world.setting.story.tell(format!("all write again after {} ms", recovery.as_millis()));
+        world.setting.events.record(format!("all write again after {} ms", recovery.as_millis()));
         recoveries.push((fault, recovery));
     }
     let history = clients.stop(world, 0).await;

@@ -26,8 +26,8 @@ fn no_seed_finds_a_lost_or_contradictory_write() {
 }
 
 /// Sorts the log's lines. Their order within a millisecond may differ, because encrypted messages vary in length.
-fn in_order(story: &str) -> Vec<&str> {
-    let mut lines: Vec<&str> = story.lines().collect();
+fn in_order(events: &str) -> Vec<&str> {
+    let mut lines: Vec<&str> = events.lines().collect();
     lines.sort_unstable();
     lines
 }

@@ -26,9 +26,9 @@ pub(crate) fn asked_for() -> Range<u64> {
 /// Runs one seed, and returns its result and event log.
 pub(crate) fn run(seed: u64, trial: Trial) -> (Result<Judgement, String>, String) {
     simulate(seed, async |world| {
-        let story = world.setting.story.clone();
+        let events = world.setting.events.clone();
         let judged = catch(ordeal(world, trial)).await;
-        (judged, story.told())
+        (judged, events.text())
     })
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> 
                 while let seed = next.fetch_add(1, Ordering::Relaxed)
                     && seed < seeds.end
                 {
-                    let (judged, story) = run(seed, Trial::Right);
+                    let (judged, events) = run(seed, Trial::Right);
                     let complaint = match &judged {
                         Ok(judgement) => {
                             print_summary(seed, judgement);
@@ -78,7 +78,7 @@ pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> 
                         Err(panic) => Some(panic.clone()),
                     };
                     if let Some(complaint) = complaint {
-                        let failure = save_log(seed, &story, &complaint);
+                        let failure = save_log(seed, &events, &complaint);
                         failures.lock().expect("no panic").push(failure);
                     }
                 }
@@ -95,9 +95,9 @@ fn print_summary(seed: u64, judgement: &Judgement) {
 }
 
 /// Saves the event log of a failed run, and returns the failure message.
-fn save_log(seed: u64, story: &str, complaint: &str) -> String {
+fn save_log(seed: u64, events: &str, complaint: &str) -> String {
     let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("simulation-{seed}.txt"));
-    let kept = std::fs::write(&path, format!("{story}\n{complaint}\n"));
+    let kept = std::fs::write(&path, format!("{events}\n{complaint}\n"));
     let place = kept.map_or_else(|error| error.to_string(), |()| path.display().to_string());
     format!("seed {seed}: {complaint}\nwhat happened: {place}; again: just sim {seed}")
 }

@@ -33,19 +33,19 @@ impl Noon {
 
 /// The event log. The same seed gives the same lines. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Story {
+pub(crate) struct EventLog {
     noon: Noon,
     lines: Arc<Mutex<Vec<String>>>,
     aloud: bool,
 }
 
-impl Story {
+impl EventLog {
     fn begin(noon: Noon) -> Self {
         Self { noon, lines: Arc::default(), aloud: std::env::var_os("SIM_ALOUD").is_some() }
     }
 
     /// Adds a line.
-    pub(crate) fn tell(&self, what: impl std::fmt::Display) {
+    pub(crate) fn record(&self, what: impl std::fmt::Display) {
         let line = format!("{:>9} ms  {what}", self.noon.elapsed_ms());
         if self.aloud {
             eprintln!("{line}");
@@ -54,7 +54,7 @@ impl Story {
     }
 
     /// Returns the whole log.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         self.lines.lock().expect("no panic").join("\n")
     }
 }
@@ -64,7 +64,7 @@ impl Story {
 pub(crate) struct Setting {
     pub(crate) wan: VirtualWan,
     pub(crate) noon: Noon,
-    pub(crate) story: Story,
+    pub(crate) events: EventLog,
     /// Entries after which registries' logs are compacted.
     pub(crate) entries_per_snapshot: NonZeroU64,
 }
@@ -76,6 +76,6 @@ impl Setting {
     /// Creates an environment whose clock starts at the current time.
     pub(crate) fn new(wan: VirtualWan) -> Self {
         let noon = Noon::now();
-        Self { wan, noon, story: Story::begin(noon), entries_per_snapshot: ENTRIES_PER_SNAPSHOT }
+        Self { wan, noon, events: EventLog::begin(noon), entries_per_snapshot: ENTRIES_PER_SNAPSHOT }
     }
 }

@@ -66,7 +66,7 @@ impl World {
         for machine in 0..count {
             self.see(machine, "all members", everyone).await;
         }
-        self.setting.story.tell(format!("{count} clusters are joined"));
+        self.setting.events.record(format!("{count} clusters are joined"));
     }
 
     /// Sets link delays: 1 ms within a region, and 10 to 70 ms between regions.

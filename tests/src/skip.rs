@@ -11,7 +11,10 @@ const NO_SKIPS: &str = "ISTHMUS_TEST_NO_SKIPS";
 /// # Panics
 /// When `ISTHMUS_TEST_NO_SKIPS` is set.
 pub fn skip(reason: impl Display) {
-    assert!(std::env::var_os(NO_SKIPS).is_none_or(|value| value.is_empty()), "the test cannot run, and {NO_SKIPS} is set: {reason}");
+    assert!(
+        std::env::var_os(NO_SKIPS).is_none_or(|value| value.is_empty()),
+        "the test cannot run, and {NO_SKIPS} is set: {reason}"
+    );
     let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     // The test harness hides what a passing test prints with `eprintln!`, but does not capture this.
     let _ = io::stderr().write_all(line.as_bytes());

@@ -104,7 +104,7 @@ const FLOORS: [(&str, &[&str]); 3] = [
         "gateway",
         &[
             "fetch http_server process quotas sidecars warnings",
-"east_west ingress own_identity probe vips",
+            "east_west ingress own_identity probe vips",
             "live plugins rotation token_keys",
             "control peers",
             "kube",

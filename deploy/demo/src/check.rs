@@ -48,7 +48,7 @@ impl Check<'_> {
             done = Box::pin(step) => done,
             death = self.fleet.death() => {
                 let death = death?;
-                Err(anyhow::anyhow!("{death}\n{}", death.last_words()))
+                Err(anyhow::anyhow!("{death}\n{}", death.log_tail()))
             }
         };
         let took = begun.elapsed().as_millis();

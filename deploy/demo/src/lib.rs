@@ -51,7 +51,7 @@ const ADDRESS_BLOCK_MIN: i64 = 11;
 /// The highest third octet: three clusters have to fit below 255.
 const ADDRESS_BLOCK_MAX: i64 = 250;
 
-/// What this crate adds to the command line.
+/// The commands that this crate adds.
 #[derive(Debug, clap::Subcommand)]
 pub enum Commands {
     /// Run a service of the sample bookshop
@@ -148,7 +148,7 @@ async fn bring_up(layout: &Layout, fleet: &Fleet, programs: &Programs) -> anyhow
         started = start::start(layout, fleet, programs) => started?,
         death = fleet.death() => {
             let death = death?;
-            bail!("{death}\n{}", death.last_words());
+            bail!("{death}\n{}", death.log_tail());
         }
     }
     let ready = begun.elapsed();

@@ -87,22 +87,22 @@ pub(super) fn quote(word: &str) -> String {
 
 /// A process that exited without the demo stopping it.
 #[derive(Debug)]
-pub(super) struct Death {
+pub(super) struct Exit {
     /// The process's name.
     pub(super) name: Name,
     status: ExitStatus,
     log: PathBuf,
 }
 
-impl fmt::Display for Death {
+impl fmt::Display for Exit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ended: {}; its log is {}", self.name, self.status, self.log.display())
     }
 }
 
-impl Death {
+impl Exit {
     /// The last lines of its log, which should say why.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn log_tail(&self) -> String {
         let log = std::fs::read(&self.log).map(|log| String::from_utf8_lossy(&log).into_owned()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
@@ -171,7 +171,7 @@ impl Fleet {
     ///
     /// # Errors
     /// When the system cannot report process exits.
-    pub(super) async fn death(&self) -> anyhow::Result<Death> {
+    pub(super) async fn death(&self) -> anyhow::Result<Exit> {
         // Subscribe before checking, so that no exit is missed.
         let mut ends = signal(SignalKind::child()).context("cannot listen for the end of processes")?;
         loop {
@@ -182,14 +182,14 @@ impl Fleet {
         }
     }
 
-    fn reap(&self) -> Option<Death> {
+    fn reap(&self) -> Option<Exit> {
         let mut running = self.lock();
         let (name, status) = running.iter_mut().find_map(|(name, process)| {
             let status = process.child.try_wait().ok().flatten()?;
             Some((*name, status))
         })?;
         let log = running.remove(&name)?.log;
-        Some(Death { name, status, log })
+        Some(Exit { name, status, log })
     }
 
     /// Stops every process: first the workloads, then the gateways that they still ask while they drain.
@@ -258,7 +258,7 @@ mod tests {
         let death = fleet.death().await.expect("told");
         assert_eq!(death.name, STUBBORN);
         assert!(death.to_string().contains("exit status: 7"), "{death}");
-        assert_eq!(death.last_words(), "  | no disk\n");
+        assert_eq!(death.log_tail(), "  | no disk\n");
         assert_eq!(fleet.pid(STUBBORN), None);
     }
 

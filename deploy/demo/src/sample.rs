@@ -32,7 +32,7 @@ Examples:
   # and what it answers
   curl http://127.0.11.21:9080/";
 
-/// What a service of the bookshop is and where.
+/// The name and addresses of a service of the bookshop.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// The service's name in its answers: productpage, reviews, ratings, details

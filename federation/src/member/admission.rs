@@ -59,7 +59,7 @@ impl JoinService {
     /// Validates the request and redeems its token.
     async fn admit(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
-        let spoken = Spoken::told(request.spoken.clone());
+        let spoken = Spoken::from_wire(request.spoken.clone());
         let Newcomer { id, secret_hash, introduction } = Newcomer::read(request)?;
         let (cluster, gateway) = (introduction.cluster.clone(), introduction.gateway.clone());
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take

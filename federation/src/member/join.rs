@@ -56,7 +56,7 @@ pub async fn join(
         gateway_request: introduction.requests.gateway.0.clone(),
         authority_request: introduction.requests.authority.0.clone(),
         sealing_key: introduction.sealing_key.0.0.to_vec(),
-        spoken: Some(Spoken::own().tell()),
+        spoken: Some(Spoken::own().to_wire()),
     };
     let (contact, admission) = ask_contacts(token, &request, patience, connect).await?;
     let bad = |reason: String| EnrollError::BadAdmission { contact, reason };

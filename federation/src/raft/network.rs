@@ -151,7 +151,7 @@ impl Replica {
             self.network.problems.resolve(Direction::Outgoing, &peer_name(self.id, Some(&self.peer)));
         }
         self.network.clocks.note(self.id, reply.clock_ms, Some(asked.elapsed()));
-        self.network.protocols.note(self.id, Spoken::told(reply.spoken));
+        self.network.protocols.note(self.id, Spoken::from_wire(reply.spoken));
         let answer: Result<A, RaftError<NodeId>> = serde_json::from_slice(&reply.body).map_err(unreadable)?;
         let answer = answer.map_err(|error| Failure::Answer(error.to_string()))?;
         // The library adopts a higher term from a response as it does from a request.
@@ -169,7 +169,7 @@ impl Replica {
             quorum_age_ms: quorum.age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             lineage: lineage.own(),
             clock_ms: Some(clocks.own().0),
-            spoken: Some(Spoken::own().tell()),
+            spoken: Some(Spoken::own().to_wire()),
             acknowledged,
             last_log: log.last_index(),
         }

@@ -65,13 +65,13 @@ impl Spoken {
     }
 
     /// Converts from the wire form. A message without a range has no protocol in common with any gateway.
-    pub(crate) fn told(spoken: Option<peer::Spoken>) -> Self {
+    pub(crate) fn from_wire(spoken: Option<peer::Spoken>) -> Self {
         let peer::Spoken { earliest, latest, software, .. } = spoken.unwrap_or_default();
         let software = software.chars().filter(char::is_ascii_graphic).take(SOFTWARE_LEN_MAX).collect();
         Self { earliest, latest, software }
     }
 
-    pub(crate) fn tell(&self) -> peer::Spoken {
+    pub(crate) fn to_wire(&self) -> peer::Spoken {
         let Self { earliest, latest, software } = self.clone();
         // Isthmus 0.1.0 sends snapshots only to peers that advertise this capability.
         let capabilities = u64::from(Capability::SnapshotStream as u32);
@@ -187,14 +187,14 @@ pub(crate) fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: 
 /// The protocol ranges that other replicas last advertised. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Protocols {
-    told: Arc<Mutex<BTreeMap<NodeId, Spoken>>>,
+    reported: Arc<Mutex<BTreeMap<NodeId, Spoken>>>,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
 impl Protocols {
     /// Starts with no known ranges. `registry` shows which protocols are in use.
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { told: Arc::default(), registry }
+        Self { reported: Arc::default(), registry }
     }
 
     /// Records a member's protocol range.
@@ -266,7 +266,7 @@ impl Protocols {
     }
 
     fn known(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Spoken>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -301,9 +301,9 @@ mod tests {
 
     #[test]
     fn whoever_says_nothing_of_itself_has_nothing_in_common_and_names_are_cut() {
-        assert_eq!(Spoken::own().common(&Spoken::told(None)), None);
-        let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::own().tell() };
-        assert_eq!(Spoken::told(Some(long)).software.len(), SOFTWARE_LEN_MAX);
+        assert_eq!(Spoken::own().common(&Spoken::from_wire(None)), None);
+        let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::own().to_wire() };
+        assert_eq!(Spoken::from_wire(Some(long)).software.len(), SOFTWARE_LEN_MAX);
     }
 
     #[test]

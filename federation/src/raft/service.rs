@@ -54,7 +54,7 @@ struct Received<T> {
 impl RaftService {
     fn encode<T: Serialize>(&self, answer: &T, protocol: u32) -> Result<Response<RaftMessage>, Status> {
         let body = serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))?;
-        let (clock_ms, spoken) = (Some(self.clocks.own().0), Some(Spoken::own().tell()));
+        let (clock_ms, spoken) = (Some(self.clocks.own().0), Some(Spoken::own().to_wire()));
         Ok(Response::new(RaftMessage { format: protocol, body, clock_ms, spoken, ..RaftMessage::default() }))
     }
 
@@ -70,7 +70,7 @@ impl RaftService {
         T: Serialize + DeserializeOwned + Voted,
     {
         let RaftMessage { format, body, quorum_age_ms, lineage, clock_ms, spoken, acknowledged, last_log } = message;
-        let spoken = Spoken::told(spoken);
+        let spoken = Spoken::from_wire(spoken);
         let protocol = self.agree(&spoken, format, caller)?;
         self.lineage.check(&lineage, caller)?;
         let message: T = codec::read(&body).map_err(|error| {

@@ -146,7 +146,7 @@ fn messages_of_this_version_are_what_they_were() {
     let answers = [Answer::Next(262_144), Answer::Settled(every::vote())];
     assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
-    assert_eq!(Spoken::own().common(&Spoken::told(message.spoken.clone())), Some(3));
+    assert_eq!(Spoken::own().common(&Spoken::from_wire(message.spoken.clone())), Some(3));
     assert_fixture("message.bin", &message.encode_to_vec());
     let piece = SnapshotPiece { message: Some(message), offset: 262_144, data: b"bytes".to_vec() };
     assert_fixture("piece.bin", &piece.encode_to_vec());

@@ -24,7 +24,7 @@ pub const ENTRIES_MAX: usize = NODES_MAX;
 /// One gateway's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Asking {
+pub struct GatewayRequests {
     /// Its cluster.
     pub cluster: ClusterName,
     /// Its name.
@@ -53,7 +53,7 @@ pub trait Entry: Serialize + DeserializeOwned {
     const KIND: &'static str;
 }
 
-impl Entry for Asking {
+impl Entry for GatewayRequests {
     const KIND: &'static str = "isthmus certificate requests";
 }
 
@@ -61,7 +61,7 @@ impl Entry for Signed {
     const KIND: &'static str = "isthmus signed certificates";
 }
 
-impl Asking {
+impl GatewayRequests {
     /// Returns the defect of the requests, if any, as the end of a sentence.
     fn flaw(&self) -> Option<String> {
         let Requests { gateway_key, authority_key, gateway, authority } = &self.requests;
@@ -93,7 +93,7 @@ pub struct CaFile<T> {
 }
 
 /// The file of requests to the root.
-pub type RequestsFile = CaFile<Asking>;
+pub type RequestsFile = CaFile<GatewayRequests>;
 /// The file of certificates from the root.
 pub type SignedFile = CaFile<Signed>;
 
@@ -224,12 +224,12 @@ mod tests {
 
     use super::*;
 
-    fn asking(cluster: &str) -> Asking {
+    fn asking(cluster: &str) -> GatewayRequests {
         let requests = GatewayKeys::generate().and_then(|keys| keys.requests()).expect("made");
-        Asking { cluster: cluster.parse().expect("valid"), gateway: "gw-1".parse().expect("valid"), requests }
+        GatewayRequests { cluster: cluster.parse().expect("valid"), gateway: "gw-1".parse().expect("valid"), requests }
     }
 
-    fn file(entries: Vec<Asking>) -> RequestsFile {
+    fn file(entries: Vec<GatewayRequests>) -> RequestsFile {
         RequestsFile::new("acme.mesh".parse().expect("valid"), Digest([7; 32]), entries)
     }
 
@@ -251,7 +251,7 @@ mod tests {
         }
         assert!(shape(&text.replacen("\"entries\"", "\"more\": 1, \"entries\"", 1)), "unknown fields are no comments");
         let found = SignedFile::parse(text.as_bytes());
-        assert_eq!(found, Err(FileError::Kind { kind: Signed::KIND, found: Asking::KIND.to_owned() }));
+        assert_eq!(found, Err(FileError::Kind { kind: Signed::KIND, found: GatewayRequests::KIND.to_owned() }));
         let later = text.replacen("\"format\": 1", "\"format\": 2", 1).replacen("entries", "gateways", 1);
         assert_eq!(RequestsFile::parse(later.as_bytes()), Err(FileError::Format { found: 2 }));
         let limit = FILE_BYTES_MAX;
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(refused(&file(vec![forged])).0, 1);
 
         let east = asking("us-east");
-        let again = Asking { cluster: "us-west".parse().expect("valid"), ..east.clone() };
+        let again = GatewayRequests { cluster: "us-west".parse().expect("valid"), ..east.clone() };
         assert!(refused(&file(vec![east, again])).2.contains("already"));
     }
 }

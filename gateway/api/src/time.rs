@@ -5,7 +5,7 @@ use std::time::Duration;
 use isthmus_model::time::UnixMillis;
 
 /// The largest clock skew between machines. Beyond it, tokens and certificates are briefly refused.
-pub const CLOCKS_APART_MAX: Duration = Duration::from_secs(30);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30);
 
 /// Units of spans, longest first: length in milliseconds, name, and the shortest span that is printed in the unit.
 const UNITS: [(u64, &str, u64); 4] = [

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use isthmus_api::ca_files::{Asking, RequestsFile, Signed, SignedFile};
+use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
@@ -96,9 +96,9 @@ fn offline(
         return prepared(args, &member, Some(root.key()), output);
     }
     let requests = member::ask_root(name, data, root).map_err(to_error)?;
-    let asking = Asking { cluster: name.cluster.clone(), gateway: name.gateway.clone(), requests };
+    let asking = GatewayRequests { cluster: name.cluster.clone(), gateway: name.gateway.clone(), requests };
     write(&args.requests, &RequestsFile::new(name.federation.clone(), root.key(), vec![asking.clone()]))?;
-    let Asking { requests, .. } = asking;
+    let GatewayRequests { requests, .. } = asking;
     match output {
         Output::Json => {
             let answer = json!({

@@ -136,7 +136,7 @@ pub struct GatewayConfig {
 impl GatewayConfig {
     /// For other processes, whose working directory may be another one: the directory of manifests is absolute.
     #[must_use]
-    pub fn for_others(&self) -> Self {
+    pub fn with_absolute_paths(&self) -> Self {
         let mut config = self.clone();
         if let CatalogSource::Manifests(directory) = &mut config.source
             && let Ok(absolute) = std::path::absolute(&directory)

@@ -318,7 +318,7 @@ fn proxy(text: &str) -> Result<IpNet, String> {
 
 /// Reads the per-client limits, which may be as high as a listener's total.
 fn client_limits(section: &mut Section<'_>) -> ClientLimits {
-    let most = Limits::REACHED_BY_STRANGERS.total;
+    let most = Limits::PUBLIC.total;
     let mut number = |name, default| {
         let found = section.scalar(name, |text| match text.parse() {
             Ok(number) if (1..=most).contains(&number) => Ok(number),

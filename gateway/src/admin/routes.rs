@@ -50,7 +50,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         .route("/v1/plaintext", get(async |State(now): State<Reading>| Json(now.plaintext())))
         .route("/v1/names", get(names))
         .route("/v1/exporters", get(async |State(now): State<Reading>| Json(now.export_rules())))
-        .route("/v1/config", get(async |State(now): State<Reading>| Json(now.config.for_others())))
+        .route("/v1/config", get(async |State(now): State<Reading>| Json(now.config.with_absolute_paths())))
         .route("/v1/registry", get(async |State(now): State<Reading>| Json(now.replicas())))
         .route("/v1/audit", get(async |State(now): State<Reading>| Json(now.audit())))
         .route("/v1/tokens", get(async |State(now): State<Reading>| Json(now.tokens())))

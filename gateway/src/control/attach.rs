@@ -317,7 +317,7 @@ async fn serve(
     let identity = SpiffeId::workload(site.trust_domain(), workload.clone());
     let ticket = random_digest().map_err(|error| Status::internal(error.to_string()))?;
     let seat =
-        inputs.attached.sit_down(identity.clone(), own_address, certificate_ends, ticket, proof).ok_or_else(|| {
+        inputs.attached.register(identity.clone(), own_address, certificate_ends, ticket, proof).ok_or_else(|| {
             let reason = format!(
                 "{PER_WORKLOAD_MAX} sidecars of {workload} are attached to this gateway, the most for one workload: \
              add a gateway to the cluster, or give some of them another workload's token"

@@ -8,7 +8,7 @@ use isthmus_proxy::DataPlane;
 use isthmus_proxy::metrics::Direction;
 use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
-use isthmus_proxy::net::socket::give_up_unread;
+use isthmus_proxy::net::socket::set_user_timeout;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -47,7 +47,7 @@ impl ControlListener {
             let (server, metrics) = (server.clone(), metrics.clone());
             async move {
                 let Accepted { stream, permit: entry, peer, .. } = accepted;
-                give_up_unread(&stream, UNREAD_MAX);
+                set_user_timeout(&stream, UNREAD_MAX);
                 if let Some(tls) = handshake::accept_new(&acceptor, stream, entry.pend(), &metrics).await {
                     // The server ends only when the gateway stops.
                     let _ = server.send(PeerStream::new(tls, &identity, Some(peer.ip())).holding(entry)).await;

@@ -20,7 +20,7 @@ use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::limits::{ConnectionPermit, PendingConnection};
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, usable};
-use isthmus_proxy::net::socket::{Prefixed, give_up_unread};
+use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::net::TcpStream;
@@ -205,7 +205,7 @@ impl Shared {
         pending: PendingConnection,
     ) {
         let Admitted { stream, entry, peer } = admitted;
-        give_up_unread(&stream, UNREAD_MAX);
+        set_user_timeout(&stream, UNREAD_MAX);
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
             // The server ends only when the gateway stops.

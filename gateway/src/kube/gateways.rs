@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::ingress::{HTTP, HTTPS, UnusableSecrets};
 use super::outside::SERVICE as EAST_WEST_SERVICE;
 use super::status::{Condition, Known, StatusWatch, StatusWriter, now, written};
-use super::{InPod, LeaderInputs, Troubles};
+use super::{Backoff, InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
 /// The Service for clients from outside. It exists while there is a Gateway.
@@ -42,12 +42,12 @@ impl InPod {
 
     /// Keeps the Service while there is a Gateway. That can be one of Istio, in a cluster without the Gateway API.
     async fn keep_service(&self, mut inputs: LeaderInputs, addresses: watch::Sender<Vec<Value>>) {
-        let mut troubles = Troubles::default();
+        let mut troubles = Backoff::default();
         loop {
             let is_wanted = !inputs.source.borrow_and_update().catalog.gateways.is_empty();
             let pause = match self.write_service(is_wanted).await {
                 Ok(known) => {
-                    troubles = Troubles::default();
+                    troubles = Backoff::default();
                     let has_all = !is_wanted || !known.is_empty();
                     addresses.send_replace(known);
                     if has_all { LOOK_INTERVAL } else { ADDRESS_INTERVAL }

@@ -109,12 +109,12 @@ impl InPod {
 
 /// Consecutive failures. Logs an error only if it differs from the last one, and makes the pauses longer.
 #[derive(Default)]
-pub(super) struct Troubles {
+pub(super) struct Backoff {
     last: LastFailure,
     count: u32,
 }
 
-impl Troubles {
+impl Backoff {
     /// The pause after a failure.
     pub(super) fn pause(&mut self, what: &str, error: Error) -> Duration {
         let reason = cause(error);

@@ -26,7 +26,7 @@ use plan::{Assigned, Headless, Kind, Known, Place, Wanted};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::status::served;
-use super::{GATHER, InPod, LeaderInputs, Troubles};
+use super::{Backoff, GATHER, InPod, LeaderInputs};
 
 /// How often everything is written again.
 const AGAIN_EVERY: Duration = Duration::from_secs(600);
@@ -98,7 +98,7 @@ impl InPod {
     pub(super) async fn write_imports(&self, mut inputs: LeaderInputs) {
         let (mut siblings, mut written, mut again) = (self.ready_siblings.clone(), Written::default(), Instant::now());
         // `done` holds the inputs of the last complete write. Most changes of the catalog concern endpoints.
-        let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Troubles::default());
+        let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Backoff::default());
         loop {
             let registry = inputs.registry.borrow_and_update().clone();
             let source = inputs.source.borrow_and_update().clone();
@@ -132,7 +132,7 @@ impl InPod {
                 };
                 next = match result.await {
                     Ok(()) => {
-                        troubles = Troubles::default();
+                        troubles = Backoff::default();
                         done = Some(seen);
                         let discover = written.imports.is_none().then(|| Instant::now() + DISCOVER_EVERY);
                         written.resting.values().copied().chain(discover).fold(again, Instant::min)

@@ -18,7 +18,7 @@ use kube::{Api, Client, Error};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{LeaderInputs, Troubles};
+use super::{Backoff, LeaderInputs};
 
 /// How often to look for the kind's definition.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
@@ -63,7 +63,7 @@ pub(super) struct StatusWatch<K> {
     due: Option<Instant>,
     /// The end of the pause after a failure.
     paused_until: Instant,
-    troubles: Troubles,
+    troubles: Backoff,
 }
 
 impl<K: Ord + TryFrom<String>> StatusWatch<K> {
@@ -77,7 +77,7 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
         };
         let api: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
         let events = watch(api, watcher::Config::default()).default_backoff().boxed();
-        let (objects, listed, troubles) = (BTreeMap::new(), BTreeMap::new(), Troubles::default());
+        let (objects, listed, troubles) = (BTreeMap::new(), BTreeMap::new(), Backoff::default());
         let (writer, paused_until) = (StatusWriter { client: client.clone(), resource }, Instant::now());
         Self { writer, objects, events, listed, is_listed: false, due: None, paused_until, troubles }
     }
@@ -119,7 +119,7 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
     pub(super) fn done(&mut self, result: Result<(), Error>, again: Option<Instant>) {
         self.due = match result {
             Ok(()) => {
-                self.troubles = Troubles::default();
+                self.troubles = Backoff::default();
                 again
             }
             Err(error) => {

@@ -100,7 +100,7 @@ impl Injector {
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow_certificate(self.pod.client, publish)));
         tokio::spawn(async move {
             accept_each(&mut listener, &shutdown, async |stream, peer: SocketAddr| {
-                let entry = gate.enter_when_left(peer.ip()).await;
+                let entry = gate.wait_for_permit(peer.ip()).await;
                 let Some(tls) = shown.borrow().clone() else { return };
                 let (routes, shutdown) = (routes.clone(), shutdown.clone());
                 tokio::spawn(async move {

@@ -173,7 +173,7 @@ impl Requirement {
 
 impl Attached {
     /// Registers a sidecar that just attached; `None` when its workload has [`PER_WORKLOAD_MAX`].
-    pub(crate) fn sit_down(
+    pub(crate) fn register(
         &self,
         identity: SpiffeId,
         address: IpAddr,
@@ -413,17 +413,17 @@ mod tests {
     }
 
     fn attach(attached: &Attached) -> Seat {
-        attached.sit_down(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default()).expect("a seat")
+        attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default()).expect("a seat")
     }
 
     #[test]
     fn one_workload_takes_no_more_seats_than_its_own() {
         let attached = Attached::default();
         let mut seats: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
-        assert!(attached.sit_down(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), Proof::default()).is_none());
+        assert!(attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), Proof::default()).is_none());
         let other = "spiffe://us-east.acme.mesh/ns/shop/sa/details".parse().expect("valid");
         assert!(
-            attached.sit_down(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), Proof::default()).is_some(),
+            attached.register(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), Proof::default()).is_some(),
             "another workload has its own"
         );
         seats.pop();

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 pub(crate) use clusters::reach;
 pub(crate) use issuance::is_offline;
 use isthmus_api as api;
-use isthmus_api::time::{CLOCKS_APART_MAX, apart};
+use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
 use isthmus_config::{CatalogSource, GatewayConfig};
 use isthmus_federation::RegistryStatus;
 use isthmus_federation::status::Role;
@@ -236,7 +236,7 @@ impl Reading {
     pub(crate) fn clocks_apart(&self) -> BTreeMap<&ClusterName, i64> {
         let apart = self.peers.iter().filter_map(|(id, peer)| {
             let ahead =
-                peer.clock_ahead.filter(|ahead| u128::from(ahead.unsigned_abs()) > CLOCKS_APART_MAX.as_millis())?;
+                peer.clock_ahead.filter(|ahead| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis())?;
             Some((&self.registry.nodes().get(id)?.cluster, ahead))
         });
         apart.collect()

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::fields::strip;
 use super::idle::{IdleTimer, Side};
 use super::interim::Interims;
-use super::replay::{Lent, REPLAYED_WITHIN};
+use super::replay::{AttemptBody, REPLAYED_WITHIN};
 use super::{h1, h2};
 use crate::observe::flow::{BROKEN, Length, RequestFlow, TIMED_OUT};
 
@@ -114,7 +114,7 @@ enum Content {
     Empty,
     Whole(Bytes, Option<Box<HeaderMap>>),
     Streamed(Incoming),
-    Lent(Lent),
+    AttemptBody(AttemptBody),
 }
 
 impl Body {
@@ -138,8 +138,8 @@ impl Body {
 
     /// A client's body, as it arrives.
     #[must_use]
-    pub(super) fn lent(lent: Lent) -> Self {
-        Content::Lent(lent).into()
+    pub(super) fn lent(lent: AttemptBody) -> Self {
+        Content::AttemptBody(lent).into()
     }
 
     /// A body that is forwarded as it arrives.
@@ -172,15 +172,15 @@ impl Body {
     }
 
     /// Whether the client waits for `100 Continue`.
-    pub(super) fn is_awaiting_invitation(&self) -> bool {
-        matches!(&self.content, Content::Lent(lent) if lent.is_awaiting_invitation())
+    pub(super) fn expects_continue(&self) -> bool {
+        matches!(&self.content, Content::AttemptBody(lent) if lent.expects_continue())
     }
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
         match &mut self.content {
             Content::Streamed(incoming) => incoming.gather(cx),
-            Content::Lent(lent) => lent.gather(cx),
+            Content::AttemptBody(lent) => lent.gather(cx),
             Content::Empty | Content::Whole(..) => {}
         }
     }
@@ -202,7 +202,7 @@ impl Content {
             Self::Empty => true,
             Self::Whole(..) => false,
             Self::Streamed(incoming) => incoming.is_end_stream(),
-            Self::Lent(lent) => lent.is_end_stream(),
+            Self::AttemptBody(lent) => lent.is_end_stream(),
         }
     }
 
@@ -211,7 +211,7 @@ impl Content {
             Self::Empty => SizeHint::with_exact(0),
             Self::Whole(bytes, _) => SizeHint::with_exact(bytes.len() as u64),
             Self::Streamed(incoming) => incoming.size_hint(),
-            Self::Lent(lent) => lent.size_hint(),
+            Self::AttemptBody(lent) => lent.size_hint(),
         }
     }
 
@@ -231,7 +231,7 @@ impl Content {
                 Some(Ok(frame))
             }
             Self::Streamed(incoming) => ready!(incoming.poll_frame(cx)),
-            Self::Lent(lent) => ready!(lent.poll_frame(cx)),
+            Self::AttemptBody(lent) => ready!(lent.poll_frame(cx)),
         };
         Poll::Ready(frame.map(|frame| frame.map(cleaned)))
     }
@@ -353,7 +353,7 @@ impl Received {
     }
 
     /// Whether the client waits for `100 Continue`. Reading the body sends it.
-    pub(crate) fn is_awaiting_invitation(&self) -> bool {
+    pub(crate) fn expects_continue(&self) -> bool {
         self.awaits_invitation
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::body::BodyError;
 use super::server::SHARED_FRAME_MAX;
 use super::{Body, Received};
-use crate::net::windows::STREAM_WINDOW;
+use crate::net::flow_control::STREAM_WINDOW;
 
 /// Request bodies up to this size are read before the request is sent, so that it can be sent again.
 pub const REPLAYED_MAX: u64 = 64 * 1024;
@@ -142,7 +142,7 @@ impl Drop for Kept {
 }
 
 /// The body of one attempt.
-pub struct Lent {
+pub struct AttemptBody {
     source: Arc<Source>,
     attempt: u32,
 }
@@ -153,7 +153,7 @@ impl Source {
     }
 }
 
-impl Drop for Lent {
+impl Drop for AttemptBody {
     fn drop(&mut self) {
         let mut guard = self.source.lock();
         let state = &mut *guard;
@@ -169,7 +169,7 @@ impl Drop for Lent {
     }
 }
 
-impl Lent {
+impl AttemptBody {
     /// The state that this attempt reads from, unless another one has begun.
     fn state(&self) -> Option<MutexGuard<'_, State>> {
         Some(self.source.lock()).filter(|state| state.attempt == self.attempt)
@@ -204,8 +204,8 @@ impl Lent {
         }
     }
 
-    pub(super) fn is_awaiting_invitation(&self) -> bool {
-        self.source.lock().received.as_ref().is_some_and(Received::is_awaiting_invitation)
+    pub(super) fn expects_continue(&self) -> bool {
+        self.source.lock().received.as_ref().is_some_and(Received::expects_continue)
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
@@ -294,7 +294,7 @@ impl Replay {
                 let attempt = state.attempt;
                 drop(state);
                 drop(held);
-                Body::lent(Lent { source: source.clone(), attempt })
+                Body::lent(AttemptBody { source: source.clone(), attempt })
             }
         }
     }

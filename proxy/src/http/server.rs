@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::idle::watched;
 use super::{Body, Received, h1, h2};
+use crate::net::flow_control::STREAM_WINDOW;
 use crate::net::socket::{Prefixed, Stream};
-use crate::net::windows::STREAM_WINDOW;
 
 /// Time limit of a request's head, after which a client's connection without requests is closed. As long as common clients'
 /// pools keep idle connections, so that they close first.
@@ -78,7 +78,7 @@ pub enum Protocol {
 
 /// Clients on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carries {
+pub enum PeerKind {
     /// One client from outside, with the idle timeout of its streams.
     ExternalHosts(Duration),
     /// One client.
@@ -144,7 +144,7 @@ pub async fn serve_client(
     // Each in its own box, so that a connection only takes the memory that its version needs.
     match (protocol, quiet) {
         (Protocol::Http2, _) => {
-            let carries = quiet.map_or(Carries::One, Carries::ExternalHosts);
+            let carries = quiet.map_or(PeerKind::One, PeerKind::ExternalHosts);
             Box::pin(h2::server::serve(Box::new(stream), carries, drain.cancelled(), handle)).await;
         }
         (_, quiet) => {
@@ -170,7 +170,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_of_http2_without_requests_is_sent_away_although_it_answers_pings() {
         const LONG: Duration = Duration::from_secs(200);
-        for carries in [Carries::One, Carries::ExternalHosts(2 * LONG)] {
+        for carries in [PeerKind::One, PeerKind::ExternalHosts(2 * LONG)] {
             let (near, far) = duplex(1 << 16);
             let handle = |_| -> Answering {
                 Box::pin(async {

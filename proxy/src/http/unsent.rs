@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::Body;
 use super::body::BodyError;
-use crate::net::windows::Stalled;
+use crate::net::flow_control::Stalled;
 
 /// How long a peer may read nothing of a request whose response has ended. It reads whole frames, 128 KiB between data
 /// planes, for which slow peers need a while.
@@ -77,10 +77,10 @@ pub(super) trait Rest: Send + 'static {
 }
 
 /// Dropped when a response is over.
-pub(super) type Answering = oneshot::Sender<()>;
+pub(super) type ResponseGuard = oneshot::Sender<()>;
 
 /// Sends the `rest` of a request.
-pub(super) fn send_on(mut rest: impl Rest) -> Answering {
+pub(super) fn send_on(mut rest: impl Rest) -> ResponseGuard {
     let (answering, answered) = oneshot::channel();
     tokio::spawn(async move {
         tokio::select! {

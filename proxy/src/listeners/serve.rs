@@ -16,14 +16,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
-use crate::http::server::{Answering, Carries, Protocol, SHARED_RECORDS_MAX};
+use crate::http::server::{Answering, PeerKind, Protocol, SHARED_RECORDS_MAX};
 use crate::http::{Received, h2, reply};
 use crate::metrics::{LastCount, Reason, ReasonLabels};
 use crate::net::accept::{Accepted, Lifetime, Tasks};
 use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
 use crate::net::preface::Preface;
-use crate::net::socket::{Prefixed, cut_when_revoked, give_up_unread, original_destination};
+use crate::net::socket::{Prefixed, cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::{Called, LastPair};
 use crate::pipeline::authorize::{Inbound, LandingSite, PlaintextApplication, Workload};
 use crate::pipeline::classify::{Detected, Detector};
@@ -70,7 +70,7 @@ impl Listener {
     /// Serves a connection. Each branch is boxed separately, so that a connection allocates only for its own: idle
     /// connections are most of a data plane's memory.
     pub(super) fn handle(self: Arc<Self>, plane: DataPlane, is_ready: bool, accepted: Accepted) -> Serving {
-        give_up_unread(&accepted.stream, self.role.unread_max());
+        set_user_timeout(&accepted.stream, self.role.unread_max());
         let client = Peer::Address(accepted.peer.ip().to_canonical());
         if let Role::Outbound { sources, .. } | Role::ForwardProxy { sources, .. } = &self.role
             && !sources.admit(accepted.peer, &accepted.stream)
@@ -331,7 +331,7 @@ impl Listener {
             }
             Box::pin(run(connection.clone(), request))
         };
-        h2::server::serve(Box::new(tls), Carries::Many, ends, Arc::new(handle)).await;
+        h2::server::serve(Box::new(tls), PeerKind::Many, ends, Arc::new(handle)).await;
     }
 
     /// A connection from outside.
@@ -395,6 +395,6 @@ where
 /// Serves a plaintext connection that was on its way to `original`, where the application of `workload` listens, and was admitted.
 pub async fn serve_plaintext(plane: DataPlane, workload: Workload, original: SocketAddr, accepted: Accepted) {
     let listener = Arc::new(Listener::new(&plane, Role::Inbound(workload), Vec::new(), original.port()));
-    give_up_unread(&accepted.stream, UNREAD_PEER_MAX);
+    set_user_timeout(&accepted.stream, UNREAD_PEER_MAX);
     listener.plaintext(plane, workload, original, accepted).await;
 }

@@ -38,7 +38,7 @@ const REBIND_PAUSE: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// The last error of `bind`.
-pub async fn patiently<T, E>(mut bind: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E>
+pub async fn retry_while_in_use<T, E>(mut bind: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E>
 where
     E: std::error::Error + 'static,
 {

@@ -39,16 +39,14 @@ pub struct Limits {
 impl Limits {
     /// One source can take half of the pending connections. That suffices for a whole cluster's sidecars that reconnect through one
     /// translated address: a handshake takes two round trips.
-    pub const REACHED_BY_STRANGERS: Self =
-        Self { total: 16_384, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
+    pub const PUBLIC: Self = Self { total: 16_384, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
     /// A sidecar's only source is the workload beside it.
-    const REACHED_BY_CLIENTS: Self =
-        Self { pending_per_source: Self::REACHED_BY_STRANGERS.pending, ..Self::REACHED_BY_STRANGERS };
+    const REACHED_BY_CLIENTS: Self = Self { pending_per_source: Self::PUBLIC.pending, ..Self::PUBLIC };
 
     /// Connections of clients from outside.
     #[must_use]
     pub const fn ingress(clients: ClientLimits) -> Self {
-        Self { per_source: clients.connections, pending_per_source: 128, ..Self::REACHED_BY_STRANGERS }
+        Self { per_source: clients.connections, pending_per_source: 128, ..Self::PUBLIC }
     }
 
     /// Concurrent requests of clients from outside.
@@ -64,7 +62,7 @@ impl Limits {
     }
 
     /// For a port whose connections are pending as long as they last: above `connections`, the newest displaces the oldest, which
-    /// takes a moment to close. [`ConnectionLimit::enter_when_left`] waits for that.
+    /// takes a moment to close. [`ConnectionLimit::wait_for_permit`] waits for that.
     #[must_use]
     pub const fn by_age(connections: usize) -> Self {
         let total = 2 * connections;
@@ -75,7 +73,7 @@ impl Limits {
     #[must_use]
     pub const fn of(direction: Direction) -> Self {
         match direction {
-            Direction::EastWest | Direction::Control | Direction::Inbound => Self::REACHED_BY_STRANGERS,
+            Direction::EastWest | Direction::Control | Direction::Inbound => Self::PUBLIC,
             Direction::Ingress => Self::ingress(ClientLimits::DEFAULT),
             Direction::Outbound => Self::REACHED_BY_CLIENTS,
         }
@@ -169,7 +167,7 @@ impl ConnectionLimit {
     }
 
     /// As [`enter`](Self::enter), but waits at a limit until a connection closes, as displaced ones do.
-    pub async fn enter_when_left(&self, source: IpAddr) -> ConnectionPermit {
+    pub async fn wait_for_permit(&self, source: IpAddr) -> ConnectionPermit {
         loop {
             // Registered before the check, so that no close in between is missed.
             let left = self.0.left.notified();
@@ -545,7 +543,7 @@ mod tests {
         let gate = ConnectionLimit::new(Limits::by_age(1), Gauge::default());
         let mut served = Vec::new();
         for _ in 0..100 {
-            let entry = gate.enter_when_left(ip(1)).await;
+            let entry = gate.wait_for_permit(ip(1)).await;
             let pending = entry.pend();
             served.push(tokio::spawn(async move {
                 pending.displaced().await;

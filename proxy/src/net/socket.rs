@@ -41,7 +41,7 @@ pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
 
 /// Sets `TCP_USER_TIMEOUT` (tcp(7)): the system breaks `stream` when the peer does not take written data within `after`,
 /// so that a peer that is gone or does not read cannot hold it for ever. Idle connections are not affected.
-pub fn give_up_unread(stream: &TcpStream, after: Duration) {
+pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
     if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(Some(after)) {
         tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
@@ -54,47 +54,47 @@ pub type Stream = Box<dyn ByteStream>;
 /// The trait of a [`Stream`].
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     /// Breaks when the peer does not take written data within `after`.
-    fn give_up_unread(&self, after: Duration);
+    fn set_user_timeout(&self, after: Duration);
 }
 
 impl ByteStream for Stream {
-    fn give_up_unread(&self, after: Duration) {
-        (**self).give_up_unread(after);
+    fn set_user_timeout(&self, after: Duration) {
+        (**self).set_user_timeout(after);
     }
 }
 
 impl ByteStream for TcpStream {
-    fn give_up_unread(&self, after: Duration) {
-        give_up_unread(self, after);
+    fn set_user_timeout(&self, after: Duration) {
+        set_user_timeout(self, after);
     }
 }
 
 impl<S: ByteStream> ByteStream for Prefixed<S> {
-    fn give_up_unread(&self, after: Duration) {
-        self.get_ref().give_up_unread(after);
+    fn set_user_timeout(&self, after: Duration) {
+        self.get_ref().set_user_timeout(after);
     }
 }
 
 impl<S: ByteStream> ByteStream for TlsStream<S> {
-    fn give_up_unread(&self, after: Duration) {
-        self.get_ref().0.give_up_unread(after);
+    fn set_user_timeout(&self, after: Duration) {
+        self.get_ref().0.set_user_timeout(after);
     }
 }
 
 impl<S: ByteStream> ByteStream for tokio_rustls::client::TlsStream<S> {
-    fn give_up_unread(&self, after: Duration) {
-        self.get_ref().0.give_up_unread(after);
+    fn set_user_timeout(&self, after: Duration) {
+        self.get_ref().0.set_user_timeout(after);
     }
 }
 
 #[cfg(test)]
 impl ByteStream for tokio::io::DuplexStream {
-    fn give_up_unread(&self, _: Duration) {}
+    fn set_user_timeout(&self, _: Duration) {}
 }
 
 /// A session of data planes, which has its own timeouts.
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for Guarded<S> {
-    fn give_up_unread(&self, _: Duration) {}
+    fn set_user_timeout(&self, _: Duration) {}
 }
 
 /// Reads `prefix` first, then the stream.
@@ -189,7 +189,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let peer = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let (mut stream, _) = listener.accept().await.expect("accepted");
-        give_up_unread(&stream, Duration::from_millis(500));
+        set_user_timeout(&stream, Duration::from_millis(500));
         let writing = async { while stream.write_all(&[0; 65_536]).await.is_ok() {} };
         timeout(Duration::from_secs(30), writing).await.expect("it breaks");
         drop(peer);

@@ -91,7 +91,7 @@ struct Last {
 
 impl SessionPair {
     /// Returns the `x-isthmus-peer` header for the next message, if it needs one.
-    pub(crate) fn tell(&self, observer: &Observer) -> Option<HeaderValue> {
+    pub(crate) fn describe_own(&self, observer: &Observer) -> Option<HeaderValue> {
         if self.named.load(Ordering::Relaxed) >= NAMED_MESSAGES {
             return None;
         }

@@ -153,7 +153,7 @@ impl Connection {
     pub(crate) fn serve(self, protocol: Protocol, stream: Prefixed<Stream>) -> Serving {
         Box::pin(async move {
             if protocol == Protocol::Http2 {
-                stream.get_ref().give_up_unread(UNREAD_HTTP2_MAX);
+                stream.get_ref().set_user_timeout(UNREAD_HTTP2_MAX);
             }
             let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
             let connection = Arc::new(self);

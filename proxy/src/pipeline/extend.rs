@@ -147,7 +147,7 @@ async fn show(
         // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
         let body = if is_bare { Received::ended() } else { take_body(exchange) };
-        let (interims, may_be_read) = (body.interims(), !body.is_awaiting_invitation());
+        let (interims, may_be_read) = (body.interims(), !body.expects_continue());
         let mut changed = Changed::new(visit, of_request, false, body);
         let head = head::of_request(&exchange.request, connection.listener.scheme());
         match changed.head(head, may_be_read).await {

@@ -482,7 +482,7 @@ pub(super) async fn to_application(
             }
             Err(error) if error.never_sent() => {
                 let reason = error.to_string();
-                let is_busy = matches!(error, AppError::Crowded(_));
+                let is_busy = matches!(error, AppError::TooManyConnections(_));
                 last = if is_busy { Error::busy(reason) } else { Error::unavailable(reason) };
                 if !body.is_intact() {
                     break;

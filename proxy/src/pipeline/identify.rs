@@ -181,7 +181,7 @@ impl PeerSession {
 
     /// Returns the description of the own workload to send with the next response.
     pub(super) fn describe_own(&self, plane: &DataPlane) -> Option<HeaderValue> {
-        self.last_pair.tell(plane.observer())
+        self.last_pair.describe_own(plane.observer())
     }
 
     /// The pair that a request is counted in. `description` is the peer's description of its workload.

@@ -32,7 +32,7 @@ pub const CONNECT_WITHIN: Duration = Duration::from_millis(2_500);
 /// How often a request is sent again that an HTTP/2 application did not process: it refused the stream, or ended the connection with
 /// a GOAWAY, as many do after a number of requests. That meets all requests on the connection at once, and the next
 /// connection may be full before the last of them gets a stream.
-pub const TURNED_AWAY_MAX: usize = 8;
+pub const REFUSED_RETRIES_MAX: usize = 8;
 
 /// Why the application gave no response.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum AppError {
     Connect(SocketAddr, io::Error),
     /// The address already has [`CONNECTIONS_PER_ADDRESS`] connections.
     #[error("the application at {0} has {CONNECTIONS_PER_ADDRESS} connections already")]
-    Crowded(SocketAddr),
+    TooManyConnections(SocketAddr),
     /// The connection failed.
     #[error("the application at {0} did not answer: {1}")]
     Exchange(SocketAddr, SendError),
@@ -78,7 +78,7 @@ impl Pool {
     /// # Errors
     /// Nobody accepts the connection, or there are too many.
     pub(crate) async fn try_connect(&self, address: SocketAddr) -> Result<(), AppError> {
-        let _slot = self.0.open(address).ok_or(AppError::Crowded(address))?;
+        let _slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         self.connect(address, false).await.map(drop)
     }
 
@@ -107,7 +107,7 @@ impl Pool {
         if !http2 {
             return self.send_http1(address, private, body, attempt).await;
         }
-        for _ in 0..TURNED_AWAY_MAX {
+        for _ in 0..REFUSED_RETRIES_MAX {
             match Box::pin(self.send_http2(address, body, attempt())).await {
                 Err(AppError::Exchange(_, SendError::NotSent(error))) if body.is_intact() => {
                     tracing::debug!(%address, %error, "the application turned a request away; sent again");
@@ -177,7 +177,7 @@ impl Pool {
     }
 
     async fn open_http1(&self, address: SocketAddr) -> Result<Http1, AppError> {
-        let slot = self.0.open(address).ok_or(AppError::Crowded(address))?;
+        let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         let connection = Connection::new(self.connect(address, false).await?);
         Ok(Http1 { connection, pool: self.identity(), _slot: slot })
     }
@@ -206,7 +206,7 @@ impl Pool {
     }
 
     async fn open_http2(&self, address: SocketAddr) -> Result<(Sender, streams::Stream), AppError> {
-        let slot = self.0.open(address).ok_or(AppError::Crowded(address))?;
+        let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         let stream = self.connect(address, true).await?;
         let streams_max = self.0.streams_max(address);
         let opened = Sender::open(stream, None, |builder| {

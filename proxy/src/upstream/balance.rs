@@ -41,7 +41,7 @@ pub struct Balancer {
     services: RwLock<BTreeMap<ServiceName, Arc<PortBalancer>>>,
     /// The same for subsets and ports with a policy of their own.
     parts: RwLock<BTreeMap<Part, Arc<PortBalancer>>>,
-    chance: Chance,
+    chance: Rng,
     /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
     /// The location of these clients.
@@ -56,7 +56,7 @@ impl Balancer {
     /// A balancer that knows of no failure yet.
     #[must_use]
     pub fn new(metrics: Arc<Metrics>, place: Place) -> Self {
-        let chance = Chance::seeded();
+        let chance = Rng::seeded();
         let (services, parts) = (RwLock::default(), RwLock::default());
         Self { services, parts, own_client: chance.next(), chance, place, metrics }
     }
@@ -109,7 +109,7 @@ impl Balancer {
         self.own_client
     }
 
-    /// A random number; see [`Chance`].
+    /// A random number; see [`Rng`].
     pub fn random(&self) -> u64 {
         self.chance.next()
     }
@@ -117,9 +117,9 @@ impl Balancer {
 
 /// Random numbers for spreading load (splitmix64 over a shared counter): cheap, lock-free, not secret.
 #[derive(Debug)]
-struct Chance(AtomicU64);
+struct Rng(AtomicU64);
 
-impl Chance {
+impl Rng {
     fn seeded() -> Self {
         Self(AtomicU64::new(RandomState::new().hash_one(0)))
     }

@@ -238,13 +238,13 @@ pub const WRITE_STALL_TICKS: u32 = 8;
 
 /// Whether a peer gives signs of life.
 #[derive(Debug, Default)]
-pub(super) struct Pulse {
+pub(super) struct Liveness {
     /// Ticks since the last one.
     silent_ticks: AtomicU32,
     fell_silent: Notify,
 }
 
-impl Pulse {
+impl Liveness {
     /// Whether nothing has come for [`SILENCE_TICKS`].
     pub(super) fn is_silent(&self) -> bool {
         self.silent_ticks.load(Ordering::Relaxed) >= SILENCE_TICKS
@@ -284,7 +284,7 @@ pub(super) struct Watched<S> {
     /// The first bytes were read.
     spoke: bool,
     word: watch::Sender<Word>,
-    pulse: Arc<Pulse>,
+    pulse: Arc<Liveness>,
 }
 
 /// The peer's first message inside TLS.

@@ -24,7 +24,7 @@ use slots::Slots;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::dial::{self, Dial, DialError, Pulse, Word};
+use super::dial::{self, Dial, DialError, Liveness, Word};
 use super::streams::Streams;
 use crate::http::h2::client::{Connection, Sender};
 use crate::http::server::STREAMS_MAX;
@@ -340,7 +340,7 @@ pub(super) struct Opened {
     pub(super) renewals: u64,
     /// The peer's first message.
     pub(super) heard: watch::Receiver<Word>,
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) pulse: Arc<Liveness>,
 }
 
 /// An open session.
@@ -351,7 +351,7 @@ pub(super) struct Session {
     renewals: u64,
     /// The peer's first message: whether it accepted the session.
     heard: watch::Receiver<Word>,
-    pulse: Arc<Pulse>,
+    pulse: Arc<Liveness>,
     streams: Arc<Streams>,
     /// The peer's stream limit, once its settings have arrived.
     streams_max: OnceLock<usize>,

@@ -302,7 +302,8 @@ async fn body_checker() -> SocketAddr {
             let mut body = vec![0; field("content-length: ").parse().expect("a number")];
             stream.read_exact(&mut body).await.expect("a body");
             let echoed = format!("{}-{}", String::from_utf8_lossy(&body), field("x-envoy-auth-partial-body: "));
-            let answer = format!("HTTP/1.1 200 OK\r\nX-Body: {echoed}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            let answer =
+                format!("HTTP/1.1 200 OK\r\nX-Body: {echoed}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             let _ = stream.write_all(answer.as_bytes()).await;
         }
     });

@@ -48,7 +48,7 @@ impl Peer {
 
     /// Adds the peer's name and its processes' last output to `error`.
     pub(crate) fn blamed(&self, error: &io::Error) -> io::Error {
-        let words: Vec<String> = self.processes.iter().map(last_words).filter(|words| !words.is_empty()).collect();
+        let words: Vec<String> = self.processes.iter().map(log_tail).filter(|words| !words.is_empty()).collect();
         io::Error::other(format!("{}: {error}\n{}", self.name, words.join("\n")))
     }
 }
@@ -61,14 +61,14 @@ pub(crate) async fn listening(process: &Process, address: SocketAddr) -> io::Res
     let end = Instant::now() + LISTENS_WITHIN;
     while TcpStream::connect(address).await.is_err() {
         if Instant::now() > end {
-            return Err(io::Error::other(format!("nothing listens at {address}:\n{}", last_words(process))));
+            return Err(io::Error::other(format!("nothing listens at {address}:\n{}", log_tail(process))));
         }
         sleep(LOOK_EVERY).await;
     }
     Ok(())
 }
 
-fn last_words(process: &Process) -> String {
+fn log_tail(process: &Process) -> String {
     let words = process.stderr();
     let from = words.char_indices().rev().nth(LAST_WORDS).map_or(0, |(at, _)| at);
     words[from..].to_owned()

@@ -92,7 +92,7 @@ impl Kubernetes {
         output.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// What the cluster's DNS answers, sorted.
+    /// The answers of the cluster's DNS, sorted.
     async fn resolve(&self, kind: &str, name: &str) -> Vec<String> {
         let mut answers = self.in_client(&format!("dig +short {kind} {name}")).await;
         answers.sort();

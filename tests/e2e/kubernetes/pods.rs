@@ -16,7 +16,7 @@ const LEFT_WITHIN: f64 = 3.0;
 /// Where pods have a sidecar, and where not.
 const NAMESPACES: [&str; 2] = ["pods", "outside"];
 
-/// What `calls.py` prints.
+/// The output of `calls.py`.
 #[derive(Debug, Deserialize)]
 struct Calls {
     pods: BTreeMap<String, Answers>,

@@ -126,13 +126,13 @@ fn a_damaged_token_is_not_repeated() {
         format!("isthmus1.{secret}"),
     ] {
         let output = isthmus(&arguments);
-        let told = stderr(&output);
-        assert_eq!(output.status.code(), Some(2), "{told}");
-        assert!(!told.contains("QAa") && !told.contains("xyz"), "{told}");
-        assert!(!told.is_empty());
+        let message = stderr(&output);
+        assert_eq!(output.status.code(), Some(2), "{message}");
+        assert!(!message.contains("QAa") && !message.contains("xyz"), "{message}");
+        assert!(!message.is_empty());
     }
-    let told = stderr(&isthmus("gateway --config g.yaml --join isthmus1.AbC"));
-    assert!(told.contains("--join: the token is damaged: copy it again"), "{told}");
+    let message = stderr(&isthmus("gateway --config g.yaml --join isthmus1.AbC"));
+    assert!(message.contains("--join: the token is damaged: copy it again"), "{message}");
 }
 
 #[test]
@@ -140,9 +140,9 @@ fn a_gateway_that_cannot_be_reached_exits_with_3_and_says_what_to_check() {
     for arguments in ["status", "-o json cluster list", "token create --cluster us-west", "service show shop/reviews"] {
         let output = isthmus(&format!("--admin unix:/nowhere/admin.sock {arguments}"));
         assert_eq!(output.status.code(), Some(3), "{arguments}");
-        let told = stderr(&output);
-        assert!(told.contains("cannot reach the gateway at unix:/nowhere/admin.sock"), "{told}");
-        assert!(told.contains("Check that it runs"), "{told}");
+        let message = stderr(&output);
+        assert!(message.contains("cannot reach the gateway at unix:/nowhere/admin.sock"), "{message}");
+        assert!(message.contains("Check that it runs"), "{message}");
     }
 }
 
@@ -167,11 +167,11 @@ fn a_bad_configuration_is_told_line_by_line() {
     for arguments in [format!("config check {file}"), format!("config show {file}"), format!("gateway -c {file}")] {
         let output = isthmus(&arguments);
         assert_eq!(output.status.code(), Some(1), "{arguments}");
-        let told = stderr(&output);
-        let lines: Vec<&str> = told.lines().collect();
-        assert!(lines[0].starts_with(&format!("{file}:3: `locality`: ")), "{told}");
-        assert!(lines[1].starts_with(&format!("{file}:4: `surprise` is not a field")), "{told}");
-        assert_eq!(lines.len(), 2, "{told}");
+        let message = stderr(&output);
+        let lines: Vec<&str> = message.lines().collect();
+        assert!(lines[0].starts_with(&format!("{file}:3: `locality`: ")), "{message}");
+        assert!(lines[1].starts_with(&format!("{file}:4: `surprise` is not a field")), "{message}");
+        assert_eq!(lines.len(), 2, "{message}");
     }
     std::fs::write(directory.path().join("slip.yaml"), "adress: 10.0.0.5\n").expect("written");
     let slip = stderr(&isthmus(&format!("config check {}", directory.path().join("slip.yaml").display())));

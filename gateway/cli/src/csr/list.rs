@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use isthmus_api::ca_files::{Asking, RequestsFile};
+use isthmus_api::ca_files::{GatewayRequests, RequestsFile};
 use isthmus_api::{CaRequest, CaRequests, time};
 
 use super::{gateways, write};
@@ -48,7 +48,8 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
 }
 
 fn file(waiting: CaRequests) -> RequestsFile {
-    let asking = |CaRequest { cluster, gateway, requests, .. }: CaRequest| Asking { cluster, gateway, requests };
+    let asking =
+        |CaRequest { cluster, gateway, requests, .. }: CaRequest| GatewayRequests { cluster, gateway, requests };
     let CaRequests { federation, root, requests, .. } = waiting;
     RequestsFile::new(federation, root, requests.into_iter().map(asking).collect())
 }

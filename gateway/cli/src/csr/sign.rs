@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Read as _};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use isthmus_api::ca_files::{Asking, RequestsFile, Signed, SignedFile};
+use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_api::time;
 use isthmus_config::duration;
 use isthmus_identity::{INTERMEDIATE_LIFETIME, RootAuthority};
@@ -64,15 +64,15 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     if !args.yes && !confirmed()? {
         return Err(CliError::Failed("nothing was signed".to_owned()));
     }
-    let sign = |asking: &Asking| sign(&root, asking).map_err(|error| refused(error.to_string()));
+    let sign = |asking: &GatewayRequests| sign(&root, asking).map_err(|error| refused(error.to_string()));
     let signed = requests.entries.iter().map(sign).collect::<Result<Vec<_>, _>>()?;
     let signed = SignedFile::new(requests.federation, root.digest(), signed);
     write(&args.out, &signed)?;
     report(args, &signed, output)
 }
 
-fn sign(root: &RootAuthority, asking: &Asking) -> Result<Signed, isthmus_identity::IdentityError> {
-    let Asking { cluster, gateway, requests } = asking.clone();
+fn sign(root: &RootAuthority, asking: &GatewayRequests) -> Result<Signed, isthmus_identity::IdentityError> {
+    let GatewayRequests { cluster, gateway, requests } = asking.clone();
     let identity = SpiffeId::gateway(root.federation().trust_domain(&cluster), gateway.clone());
     let certificates = root.certify(&requests, &identity, INTERMEDIATE_LIFETIME, SystemTime::now())?;
     Ok(Signed { cluster, gateway, authority_key: requests.authority_key, certificates })
@@ -88,7 +88,7 @@ fn summary(root: &RootAuthority, requests: &RequestsFile) -> String {
         gateways(requests.entries.len()),
         duration::format(INTERMEDIATE_LIFETIME)
     );
-    for Asking { cluster, gateway, requests } in &requests.entries {
+    for GatewayRequests { cluster, gateway, requests } in &requests.entries {
         let (own, authority) = (requests.gateway_key, requests.authority_key);
         // Writing to a string cannot fail.
         let _ = write!(text, "\n{cluster}/{gateway}\n  gateway key  {own}\n  cluster key  {authority}\n");

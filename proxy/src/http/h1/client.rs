@@ -80,7 +80,7 @@ impl Connection {
             Coding::choose(headers, &body, true)
         };
         let asks_to_switch = headers.contains_key(UPGRADE);
-        let (mut hold, interims) = (Hold::new(headers, body.is_awaiting_invitation()), body.interims());
+        let (mut hold, interims) = (Hold::new(headers, body.expects_continue()), body.interims());
         {
             let mut channel = self.channel.lock();
             write_request_line(&method, &parts.uri, channel.output());

@@ -24,8 +24,8 @@ use crate::http::server::{
 use crate::http::unsent::{Progress, Rest, send_on};
 use crate::http::upgrade::Switch;
 use crate::http::{Body, Interims};
+use crate::net::flow_control;
 use crate::net::socket::Stream;
-use crate::net::windows;
 use crate::on_wake::OnWake;
 
 /// Why no response came.
@@ -62,7 +62,7 @@ impl Connection {
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
         let Self { mut connection, ping_every, mut window } = self;
         let pings = ping_every.and_then(|_| connection.ping_pong());
-        let mut pinging = OnWake::new(ping::keep_talking(pings, ping_every.unwrap_or_default()));
+        let mut pinging = OnWake::new(ping::keep_alive(pings, ping_every.unwrap_or_default()));
         let mut resizing = OnWake::new(windows::other_than(window, false));
         loop {
             let next = tokio::select! {
@@ -123,7 +123,7 @@ impl Sender {
         if let Some(length) = body.size_hint().exact().filter(|_| has_length) {
             parts.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
         }
-        let hold = Hold::new(&mut parts.headers, body.is_awaiting_invitation());
+        let hold = Hold::new(&mut parts.headers, body.expects_continue());
         let (is_connect, interims) = (parts.method == Method::CONNECT, body.interims());
         let sent = self.0.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
         let (response, stream) = sent.map_err(NoResponse::NotSent)?;

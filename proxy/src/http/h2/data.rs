@@ -8,7 +8,7 @@ use h2::RecvStream;
 use http::HeaderMap;
 
 use super::ping::Heard;
-use crate::net::windows::{self, WINDOW_MIN};
+use crate::net::flow_control::{self, WINDOW_MIN};
 use crate::on_wake::OnWake;
 
 /// Frames up to this size cost `h2` more than their bytes while they are queued.

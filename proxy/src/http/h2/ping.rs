@@ -46,7 +46,7 @@ pub(super) async fn until_silent(pings: Option<PingPong>, heard: Heard) {
 }
 
 /// Pings the peer at the interval `every`, so that it keeps sending. Never resolves.
-pub(super) async fn keep_talking(pings: Option<PingPong>, every: Duration) {
+pub(super) async fn keep_alive(pings: Option<PingPong>, every: Duration) {
     if let Some(mut pings) = pings {
         while pings.ping(Ping::opaque()).await.is_ok() {
             sleep(every).await;

@@ -20,15 +20,15 @@ use crate::http::body::Incoming;
 use crate::http::idle::watched;
 use crate::http::interim::expects;
 use crate::http::server::{
-    Answering, CONNECTION_WINDOW, Carries, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, RESETS_PENDING_MAX,
+    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, PeerKind, RESETS_PENDING_MAX,
     RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER, SHARED_FRAME_MAX,
     SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX, SHARED_SEND_BUFFER, SHARED_WINDOW, SMALL_FRAMES_BUDGET,
     STREAMS_MAX, Waiting,
 };
 use crate::http::upgrade::Switch;
 use crate::http::{Interims, Received, date};
+use crate::net::flow_control;
 use crate::net::socket::Stream;
-use crate::net::windows;
 use crate::on_wake::OnWake;
 
 /// The open streams of one client's connection.
@@ -64,8 +64,8 @@ impl Streams {
     }
 
     /// Resolves after [`HEAD_WITHIN`] without streams.
-    async fn idle(self: Arc<Self>, carries: Carries) {
-        if carries == Carries::Many {
+    async fn idle(self: Arc<Self>, carries: PeerKind) {
+        if carries == PeerKind::Many {
             // Data planes end their sessions themselves.
             return pending().await;
         }
@@ -79,8 +79,8 @@ impl Streams {
     }
 }
 
-fn builder(carries: Carries, window: u32) -> Builder {
-    let is_shared = carries == Carries::Many;
+fn builder(carries: PeerKind, window: u32) -> Builder {
+    let is_shared = carries == PeerKind::Many;
     let choose = |shared, own| if is_shared { shared } else { own };
     let choose_size = |shared: usize, own: usize| if is_shared { shared } else { own };
     let mut builder = Builder::new();
@@ -104,7 +104,7 @@ fn builder(carries: Carries, window: u32) -> Builder {
 }
 
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests are answered.
-pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Output = ()>, handle: Handler) {
+pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
     let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), heard: Heard::default() });
     let mut idle = OnWake::new(streams.clone().idle(carries));
     let mut window = windows::current();
@@ -154,8 +154,8 @@ pub(crate) async fn serve(io: Stream, carries: Carries, drain: impl Future<Outpu
                 let answering = handle(request);
                 let answered = exchange.answer(answering, streams.enter());
                 match carries {
-                    Carries::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
-                    Carries::One | Carries::Many => drop(tokio::spawn(answered)),
+                    PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
+                    PeerKind::One | PeerKind::Many => drop(tokio::spawn(answered)),
                 }
             }
             Some(Err(error)) => return tracing::debug!(%error, "an HTTP/2 connection ended"),

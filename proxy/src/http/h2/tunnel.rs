@@ -49,7 +49,7 @@ fn to_io(error: h2::Error) -> io::Error {
 
 /// Only the connection that carries it has timeouts.
 impl ByteStream for Tunnel {
-    fn give_up_unread(&self, _: Duration) {}
+    fn set_user_timeout(&self, _: Duration) {}
 }
 
 impl AsyncRead for Tunnel {

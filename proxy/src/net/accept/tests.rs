@@ -25,7 +25,7 @@ async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
     let (address, predecessor) = taken();
     let mut predecessor = Some(predecessor);
     let mut tries = 0;
-    let bound = patiently(async || {
+    let bound = retry_while_in_use(async || {
         tries += 1;
         if tries == 3 {
             predecessor.take();
@@ -40,11 +40,11 @@ async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
 async fn an_address_that_stays_taken_is_an_error_in_the_end() {
     let (address, _other) = taken();
     let begun = Instant::now();
-    let error = patiently(async || Accepting::bind(address, Direction::Inbound)).await.expect_err("taken");
+    let error = retry_while_in_use(async || Accepting::bind(address, Direction::Inbound)).await.expect_err("taken");
     assert!(error.to_string().contains("the port is free"), "{error}");
     assert!(begun.elapsed() >= PREDECESSOR_PATIENCE);
     let begun = Instant::now();
-    patiently(async || Accepting::bind("192.0.2.1:0".parse().expect("valid"), Direction::Inbound))
+    retry_while_in_use(async || Accepting::bind("192.0.2.1:0".parse().expect("valid"), Direction::Inbound))
         .await
         .expect_err("not the machine's");
     assert_eq!(begun.elapsed(), Duration::ZERO, "waiting does not help");

@@ -116,8 +116,8 @@ impl AsyncWrite for Guarded {
 }
 
 impl ByteStream for Guarded {
-    fn give_up_unread(&self, after: Duration) {
-        self.client.give_up_unread(after);
+    fn set_user_timeout(&self, after: Duration) {
+        self.client.set_user_timeout(after);
     }
 }
 

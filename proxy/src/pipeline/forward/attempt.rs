@@ -247,7 +247,7 @@ impl AppError {
         let reason = self.to_string();
         match self {
             Self::Connect(..) => AttemptError::not_delivered(Cause::Instance, reason),
-            Self::Crowded(_) => AttemptError::no_capacity(reason),
+            Self::TooManyConnections(_) => AttemptError::no_capacity(reason),
             Self::Exchange(_, SendError::Broken(_)) => AttemptError::no_response(reason),
             // With HTTP/2, the request was already retried a few times.
             Self::Exchange(..) => {

@@ -55,7 +55,7 @@ impl Lease {
 
     /// Returns the description of the own workload to send with the next request.
     pub(crate) fn describe_own(&self, observer: &Observer) -> Option<HeaderValue> {
-        self.0.last_pair.tell(observer)
+        self.0.last_pair.describe_own(observer)
     }
 
     /// Keeps new requests off the session, because its peer announced that it will close it.

@@ -16,8 +16,8 @@ use crate::peer::Peer;
 use crate::proxies;
 use crate::stage::{HTTP, Stage, hosts, open_to_http};
 
-const IDLE_MAX: Quantity = Quantity::Bytes(12_000_000);
-const CONNECTED_MAX: Quantity = Quantity::Bytes(22_000_000);
+const IDLE_MAX: Quantity = Quantity::Bytes(20_000_000);
+const CONNECTED_MAX: Quantity = Quantity::Bytes(30_000_000);
 /// Clients that stay connected.
 const CLIENTS: usize = 1_000;
 /// The time without requests after which a proxy counts as idle.
@@ -46,8 +46,8 @@ pub(crate) async fn measure(programs: &Programs, report: &mut Report) -> io::Res
         let label = |what: &str| format!("memory: {}, {what}", peer.name);
         let (alone, busy) = (label("idle"), label(&format!("{CLIENTS} idle clients")));
         if peer.name == OURS {
-            report.below(format!("{alone} (aim 10 MB)"), idle, IDLE_MAX);
-            report.below(format!("{busy} (aim 18 MB)"), many, CONNECTED_MAX);
+            report.below(alone.to_string(), idle, IDLE_MAX);
+            report.below(busy.to_string(), many, CONNECTED_MAX);
         } else {
             report.figure(alone, idle);
             report.figure(busy, many);

@@ -1,7 +1,7 @@
 //! Preflight checks, which run before anything is installed.
 
 use http::{Request, header};
-use isthmus_api::time::CLOCKS_APART_MAX;
+use isthmus_api::time::CLOCK_SKEW_MAX;
 use isthmus_config::kube::ClusterDns;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -113,7 +113,7 @@ async fn clock(client: &Client) -> Result<Option<Finding>, kube::Error> {
     let Some(server) = date.and_then(|date| DateTimeParser::new().parse_timestamp(date).ok()) else { return Ok(None) };
     let apart = Timestamp::now().duration_since(server).unsigned_abs();
     let what = format!("the clocks of this machine and of the API server are {} s apart", apart.as_secs());
-    Ok((apart > CLOCKS_APART_MAX).then(|| warning(what, "synchronize both by NTP")))
+    Ok((apart > CLOCK_SKEW_MAX).then(|| warning(what, "synchronize both by NTP")))
 }
 
 async fn storage(client: &Client) -> Result<Option<Finding>, kube::Error> {

@@ -1,0 +1,192 @@
+//! The inputs of a gateway's parts, from its configuration: membership, options of the replica, and services.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context;
+use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, Pod, is_loopback};
+use isthmus_dns::{DnsConfig, DnsServer};
+use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::dial::Connect;
+use isthmus_federation::member::{self, Member, Patience};
+use isthmus_federation::{
+    Handle, NotHandedOver, Options, Replica, Timing, Voting, addresses, exports, publish, serve, signing,
+};
+use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::health::{FailedEndpoints, PeerTable};
+use isthmus_model::view::View;
+use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
+use isthmus_proxy::net::accept::{BindError, retry_while_in_use};
+use isthmus_proxy::net::preface::LoadBalancers;
+use isthmus_proxy::net::unix::UnixServer;
+use isthmus_proxy::{DataPlane, Metrics};
+use isthmus_sources::{INGRESS, ReadOptions, Source, SourceState};
+use isthmus_wire::control::control_server::ControlServer;
+use isthmus_wire::observe::traffic_server::TrafficServer;
+use isthmus_wire::peer::health_server::HealthServer;
+use prometheus_client::registry::Registry as MetricsRegistry;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::admin::{AdminServer, invite_sibling};
+use crate::control::{self, ControlListener, ControlService};
+use crate::east_west::{EastWestListener, Named};
+use crate::fetch::Servers;
+use crate::fetch::problems::FetchProblems;
+use crate::kube::{self, InPod, LeaderInputs};
+use crate::live::Live;
+use crate::own_identity::OwnIdentity;
+use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers};
+use crate::plugins::Programs;
+use crate::quotas::Quotas;
+use crate::rotation::OwnRotation;
+use crate::sidecars::{PlaintextCalls, RefusedSidecars};
+use crate::state::{AdminState, Fetched};
+use crate::telemetry::{Exposition, Telemetry};
+use crate::vips::{Places, Vips};
+use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys};
+
+/// The file in the data directory that caches the services last read from the Kubernetes API.
+const CATALOG_FILE: &str = "catalog.json";
+
+pub(super) fn bind_east_west(config: &GatewayConfig) -> Result<EastWestListener, BindError> {
+    let load_balancers = LoadBalancers::new(&config.proxy_protocol.east_west, "proxy_protocol.east_west");
+    EastWestListener::bind(config.listen.east_west, load_balancers)
+}
+
+/// Resumes the membership in the data directory, or founds or joins a federation.
+pub(super) async fn enroll(
+    config: &GatewayConfig,
+    east_west: SocketAddr,
+    join: Option<BearerToken>,
+    pod: Option<&InPod>,
+) -> anyhow::Result<Member> {
+    let data = DataDir::open(&config.data_dir)?;
+    let name = config.gateway_name(east_west);
+    if let Some(member) = member::resume(&name, &data)? {
+        if join.is_some() {
+            tracing::info!("this gateway is a member already; the token is not needed");
+        }
+        return Ok(member);
+    }
+    let directory = config.data_dir.display();
+    let patience = Patience { attempt: config.join.attempt, deadline: config.join.deadline };
+    match (join, pod) {
+        (Some(token), _) => {
+            let joined = member::join(&name, &data, &token, patience, &Connect::tcp()).await;
+            joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
+        }
+        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config.found, patience).await?),
+        (None, None) if config.found => member::found(&name, &data).context("cannot found the federation"),
+        (None, None) if data.founding_request().exists() => anyhow::bail!(
+            "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
+        ),
+        (None, None) => anyhow::bail!(
+            "{directory} is empty: join with --join @TOKEN_FILE (from `isthmus token create --cluster {}` at a member), \
+             or start a new federation with `isthmus init` or `found: true`",
+            config.cluster
+        ),
+    }
+}
+
+pub(super) fn options(config: &GatewayConfig, pod: Option<&InPod>) -> Options {
+    let raft = &config.raft;
+    Options {
+        timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
+        voting: Voting { seats: raft.voters, replace_after: raft.voter_replace_after },
+        snapshot_rate: raft.snapshot_rate,
+        siblings: pod.map(|pod| pod.siblings.clone()),
+        outside: pod.map(|pod| pod.outside.clone()),
+        ..Options::default()
+    }
+}
+
+pub(super) type Watched<T> = watch::Receiver<Arc<T>>;
+
+/// Collects the inputs of the view.
+pub(super) fn view_inputs(
+    config: &GatewayConfig,
+    is_in_pod: bool,
+    handle: &Handle,
+    catalog: &Watched<LocalCatalog>,
+    peers: &Watched<PeerTable>,
+    failed: Watched<FailedEndpoints>,
+) -> publish::Inputs {
+    publish::Inputs {
+        site: Arc::new(config.site()),
+        vip_range: config.vip_range,
+        ingress: ingress_name(config, is_in_pod),
+        pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
+        registry: handle.registry(),
+        catalog: catalog.clone(),
+        peers: peers.clone(),
+        failed,
+        status: handle.status(),
+    }
+}
+
+/// Returns the name by which routes refer to the ingress.
+pub(super) fn ingress_name(config: &GatewayConfig, is_in_pod: bool) -> Option<Arc<str>> {
+    let configured = config.ingress.as_ref().map(|ingress| ingress.gateway.as_str());
+    configured.or(is_in_pod.then_some(INGRESS)).map(Arc::from)
+}
+
+/// The addresses of services for clients without a sidecar: from `vip_range`, or from the Kubernetes API.
+pub(super) fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<LocalCatalog>>) -> Places {
+    match &config.source {
+        CatalogSource::Manifests(_) => Places::Virtual,
+        CatalogSource::Api(_) => Places::Assigned(config.listen.east_west.ip(), catalog.clone()),
+    }
+}
+
+/// Starts the source of the cluster's services. Also returns their catalog, the endpoints that fail probes, and the
+/// fetched resources.
+pub(super) async fn services(
+    config: &GatewayConfig,
+    is_in_pod: bool,
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<FailedEndpoints>, Fetched)> {
+    let options = ReadOptions { has_gateways: is_in_pod && config.ingress.is_none(), ..config.manifest_rules() };
+    let source = match &config.source {
+        CatalogSource::Manifests(directory) => Source::directory(directory, options).await?,
+        CatalogSource::Api(ApiServer::Kubernetes) => {
+            Source::kubernetes(options, config.data_dir.join(CATALOG_FILE)).await?
+        }
+    };
+    let catalog = catalog(source.state(), tasks, shutdown.clone());
+    let allow_loopback = is_loopback(config.listen.east_west.ip());
+    let (servers, problems) =
+        (Servers { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
+    let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
+    let places = plugins::Places { directory: config.objects.plugins.clone(), servers };
+    let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
+    let failed = match &config.source {
+        CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),
+        CatalogSource::Api(_) => probe::none(shutdown.clone()),
+    };
+    Ok((source, catalog, failed, Fetched { programs, problems }))
+}
+
+/// Returns a channel with only the catalog of the source's state.
+pub(super) fn catalog(
+    mut source: watch::Receiver<Arc<SourceState>>,
+    tasks: &TaskTracker,
+    shutdown: CancellationToken,
+) -> watch::Receiver<Arc<LocalCatalog>> {
+    let (publish, catalog) = watch::channel(source.borrow_and_update().catalog.clone());
+    let follow = async move {
+        while source.changed().await.is_ok() {
+            let next = source.borrow_and_update().catalog.clone();
+            publish.send_if_modified(|known| {
+                let news = !Arc::ptr_eq(known, &next);
+                *known = next;
+                news
+            });
+        }
+    };
+    tasks.spawn(async move { shutdown.run_until_cancelled(follow).await });
+    catalog
+}
