@@ -5,29 +5,23 @@
 
 mod inputs;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
 use inputs::{bind_east_west, enroll, options, places, services, view_inputs};
-use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, Pod, is_loopback};
+use isthmus_config::{GatewayConfig, Pod, is_loopback};
 use isthmus_dns::{DnsConfig, DnsServer};
-use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::Connect;
-use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{
-    Handle, NotHandedOver, Options, Replica, Timing, Voting, addresses, exports, publish, serve, signing,
+    NotHandedOver, Replica, addresses, exports, publish, serve, signing,
 };
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::{FailedEndpoints, PeerTable};
 use isthmus_model::view::View;
 use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
-use isthmus_proxy::net::accept::{BindError, retry_while_in_use};
-use isthmus_proxy::net::preface::LoadBalancers;
+use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::unix::UnixServer;
 use isthmus_proxy::{DataPlane, Metrics};
-use isthmus_sources::{INGRESS, ReadOptions, Source, SourceState};
+use isthmus_sources::{Source, SourceState};
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
@@ -39,8 +33,6 @@ use tokio_util::task::TaskTracker;
 use crate::admin::{AdminServer, invite_sibling};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, Named};
-use crate::fetch::Servers;
-use crate::fetch::problems::FetchProblems;
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::own_identity::OwnIdentity;
@@ -49,10 +41,10 @@ use crate::plugins::Programs;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
 use crate::sidecars::{PlaintextCalls, RefusedSidecars};
-use crate::state::{AdminState, Fetched};
+use crate::state::AdminState;
 use crate::telemetry::{Exposition, Telemetry};
-use crate::vips::{Places, Vips};
-use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys};
+use crate::vips::Vips;
+use crate::{backups, ingress, own_telemetry, plugins, process};
 
 /// A control message from a sidecar: questions or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;

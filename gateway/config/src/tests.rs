@@ -68,7 +68,7 @@ fn the_advertised_address_defaults_to_the_bound_one() {
 
 #[test]
 fn the_documented_example_is_valid_and_prints_as_itself() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/gateway.yaml");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/gateway.yaml");
     let example = GatewayConfig::load(&file).expect("the example is valid");
     assert_eq!(example.raft, Raft::default(), "the example shows the defaults");
     assert_eq!(example.join, Join::default(), "the example shows the defaults");

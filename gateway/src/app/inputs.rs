@@ -4,49 +4,30 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
-use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, Pod, is_loopback};
-use isthmus_dns::{DnsConfig, DnsServer};
+use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{
-    Handle, NotHandedOver, Options, Replica, Timing, Voting, addresses, exports, publish, serve, signing,
+    Handle, Options, Timing, Voting, publish,
 };
-use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_identity::BearerToken;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{FailedEndpoints, PeerTable};
-use isthmus_model::view::View;
-use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
-use isthmus_proxy::net::accept::{BindError, retry_while_in_use};
+use isthmus_proxy::net::accept::BindError;
 use isthmus_proxy::net::preface::LoadBalancers;
-use isthmus_proxy::net::unix::UnixServer;
-use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_sources::{INGRESS, ReadOptions, Source, SourceState};
-use isthmus_wire::control::control_server::ControlServer;
-use isthmus_wire::observe::traffic_server::TrafficServer;
-use isthmus_wire::peer::health_server::HealthServer;
-use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admin::{AdminServer, invite_sibling};
-use crate::control::{self, ControlListener, ControlService};
-use crate::east_west::{EastWestListener, Named};
+use crate::east_west::EastWestListener;
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
-use crate::kube::{self, InPod, LeaderInputs};
-use crate::live::Live;
-use crate::own_identity::OwnIdentity;
-use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers};
-use crate::plugins::Programs;
-use crate::quotas::Quotas;
-use crate::rotation::OwnRotation;
-use crate::sidecars::{PlaintextCalls, RefusedSidecars};
-use crate::state::{AdminState, Fetched};
-use crate::telemetry::{Exposition, Telemetry};
-use crate::vips::{Places, Vips};
-use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys};
+use crate::kube::InPod;
+use crate::state::Fetched;
+use crate::vips::Places;
+use crate::{plugins, probe, token_keys};
 
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";

@@ -72,7 +72,7 @@ pub(crate) fn current() -> u32 {
 
 /// Resolves with the window that a connection's streams should have, once it differs from `window`. `is_pending`: the
 /// last change was refused, because the peer has not acknowledged the one before.
-pub(crate) async fn other_than(window: u32, is_pending: bool) -> u32 {
+pub(crate) async fn next_window(window: u32, is_pending: bool) -> u32 {
     let mut windows = WINDOW.subscribe();
     if is_pending {
         sleep(AGAIN_AFTER).await;

@@ -58,7 +58,7 @@ const BOMB: &[u8] = b"\x01\0\0\0\x14\x1f\x8b\x08\0\0\0\0\0\x02\x03\xec\xc1\x01\x
 pub const GATEWAYS: [&str; 8] = [
     "/isthmus.peer.v1.Raft/Append",
     "/isthmus.peer.v1.Raft/Vote",
-    "/isthmus.peer.v1.Raft/View",
+    "/isthmus.peer.v1.Raft/Snapshot",
     "/isthmus.peer.v1.Election/Canvass",
     "/isthmus.peer.v1.Election/Stand",
     "/isthmus.peer.v1.Registry/Propose",

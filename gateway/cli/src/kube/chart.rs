@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn the_binary_has_every_template() {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart/templates");
         assert_eq!(std::fs::read_dir(directory).expect("there").count(), TEMPLATES.len() + 1, "and one for Helm");
         let hook = include_str!("../../../../deploy/chart/templates/uninstall.yaml");
         assert!(hook.contains("helm.sh/hook: pre-delete"), "`isthmus uninstall` does it without");

@@ -63,7 +63,7 @@ impl Connection {
         let Self { mut connection, ping_every, mut window } = self;
         let pings = ping_every.and_then(|_| connection.ping_pong());
         let mut pinging = OnWake::new(ping::keep_alive(pings, ping_every.unwrap_or_default()));
-        let mut resizing = OnWake::new(windows::other_than(window, false));
+        let mut resizing = OnWake::new(flow_control::next_window(window, false));
         loop {
             let next = tokio::select! {
                 biased;
@@ -73,7 +73,7 @@ impl Connection {
             };
             let is_changed = connection.set_initial_window_size(next).is_ok();
             window = if is_changed { next } else { window };
-            resizing = OnWake::new(windows::other_than(window, !is_changed));
+            resizing = OnWake::new(flow_control::next_window(window, !is_changed));
         }
     }
 }
@@ -89,7 +89,7 @@ impl Sender {
         ping_every: Option<Duration>,
         set: impl FnOnce(&mut Builder),
     ) -> Result<(Self, Connection), h2::Error> {
-        let (mut builder, window) = (Builder::new(), windows::current());
+        let (mut builder, window) = (Builder::new(), flow_control::current());
         builder
             .enable_push(false)
             .initial_window_size(window)

@@ -78,7 +78,7 @@ impl Data {
     fn keep_window_open(&mut self, cx: &mut Context<'_>) {
         while self
             .small_windows
-            .get_or_insert_with(|| Box::pin(OnWake::new(windows::are_small())))
+            .get_or_insert_with(|| Box::pin(OnWake::new(flow_control::are_small())))
             .as_mut()
             .poll(cx)
             .is_ready()

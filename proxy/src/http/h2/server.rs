@@ -107,7 +107,7 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
 pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
     let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), heard: Heard::default() });
     let mut idle = OnWake::new(streams.clone().idle(carries));
-    let mut window = windows::current();
+    let mut window = flow_control::current();
     let opened = tokio::select! {
         opened = builder(carries, window).handshake::<_, Bytes>(io) => opened,
         () = &mut idle => return,
@@ -118,7 +118,7 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
     };
     let mut silent = OnWake::new(ping::until_silent(connection.ping_pong(), streams.heard.clone()));
     let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
-    let mut resizing = OnWake::new(windows::other_than(window, false));
+    let mut resizing = OnWake::new(flow_control::next_window(window, false));
     loop {
         let accepted = tokio::select! {
             biased;
@@ -144,7 +144,7 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
             next = &mut resizing => {
                 let is_changed = connection.set_initial_window_size(next).is_ok();
                 window = if is_changed { next } else { window };
-                resizing = OnWake::new(windows::other_than(window, !is_changed));
+                resizing = OnWake::new(flow_control::next_window(window, !is_changed));
                 continue;
             }
         };
