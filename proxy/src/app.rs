@@ -1,8 +1,8 @@
 //! The sidecar's composition: agent, data plane, its two listeners, a status port and the Workload API.
 //!
 //! Order matters twice. On start, everything is bound before anything serves, so that an address in use is an error and
-//! not half a sidecar. On shutdown, the inbound port drains first, then the outbound port, and the agent stops last:
-//! current requests may still need a lookup or a renewed certificate.
+//! leaves no half-started sidecar. On shutdown, the inbound port drains first, then the outbound port, and the agent
+//! stops last: requests in flight may still need a lookup or a renewed certificate.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -142,7 +142,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let bound = retry_while_in_use(async || Sidecar::bind(config.clone())).await;
-    // Its text includes its causes.
+    // The error's message already includes its causes, so the chain of sources is dropped.
     let sidecar = bound.map_err(|error| anyhow!("{error}"))?;
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
@@ -163,7 +163,7 @@ pub enum ListenError {
     /// One of the listeners.
     #[error("{field}: {source}")]
     Address {
-        /// The field.
+        /// The configuration field that has the address.
         field: &'static str,
         /// The cause.
         source: BindError,
@@ -175,7 +175,7 @@ pub enum ListenError {
 
 /// A sidecar whose addresses are bound.
 pub struct Sidecar {
-    /// Identity and view.
+    /// The agent, which provides the identity and the view.
     pub agent: AgentHandle,
     agent_shutdown: CancellationToken,
     plane: DataPlane,
@@ -202,7 +202,7 @@ impl Sidecar {
             AppHealthChecks { application: Some(config.application_address), by_name: config.health_checks };
         let agent_shutdown = CancellationToken::new();
         let agent = Agent::start(config.agent, metrics.clone(), agent_shutdown.clone());
-        // The agent has not run yet; it is dropped if an address is taken.
+        // The agent has not run yet. This guard stops it if an address cannot be bound.
         let undo = agent_shutdown.clone().drop_guard();
         let plane = DataPlane::of_sidecar(&agent, metrics.clone(), config.place, config.about);
         let sources = Arc::new(ClientSources::new(config.outbound_sources));
@@ -260,13 +260,13 @@ impl Sidecar {
     pub async fn serve(self, shutdown: CancellationToken) {
         let plane = self.plane.clone();
         info!(outbound = %self.outbound_addr(), inbound = %self.inbound_addr(), status = ?self.status_addr(), "serving");
-        // These serve the application until its last requests are answered.
+        // The status port and the Workload API keep serving until the listeners have drained.
         let drained = CancellationToken::new();
         let status = self.status.map(|status| status.serve(shutdown.clone(), drained.clone()));
         let workload_api = self.workload_api.map(|workload_api| workload_api.serve(drained.clone()));
         let draining = shutdown.clone();
         let listeners = async {
-            // The application may send requests until those to it are answered.
+            // The application may need to send requests until it has answered its inbound ones.
             let outbound_shutdown = CancellationToken::new();
             let inbound = async {
                 self.inbound.serve(shutdown).await;
@@ -326,7 +326,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    /// Ports of the system's choice on one loopback address.
+    /// Returns a configuration with ephemeral ports on one loopback address.
     fn config(federation: &Federation, gateway: SocketAddr) -> SidecarConfig {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         SidecarConfig {

@@ -1,8 +1,8 @@
-//! Application health checks: the sidecar runs the kubelet's probes of the application.
+//! Application health checks: the sidecar checks the application on behalf of the kubelet.
 //!
-//! A redirected TCP check would always succeed, because the sidecar accepts it, and a strict sidecar refuses everything
-//! but mutual TLS. The kubelet therefore calls the sidecar's status port, which runs the original check and returns
-//! only its status.
+//! A redirected TCP check would always succeed, because the sidecar accepts the connection, and a strict sidecar
+//! refuses everything but mutual TLS. The kubelet therefore calls the sidecar's status port, which runs the original
+//! check and returns only its status.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,7 @@ pub struct AppHealthCheck {
     /// The path of an HTTP check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The service that gRPC's health check is about; empty for the whole server. Without it and `path`, a connection is enough.
+    /// The service name of a gRPC check; empty for the whole server. Without this and `path`, the check only connects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grpc: Option<String>,
     /// Header fields of the request.
@@ -82,13 +82,13 @@ impl AppHealthCheck {
         let head = request.body(()).map_err(|error| describe(&error))?;
         let request = || head.clone().map(|()| Body::empty());
         let body = Replay::Whole(Bytes::new(), None);
-        // A pool of its own: the kubelet makes a new connection, too.
+        // A fresh pool forces a new connection, as the kubelet makes one for each check.
         let answer = Pool::default().send(application, false, None, &body, &request).await;
         answer.map(|answer| answer.status()).map_err(|error| describe(&error))
     }
 }
 
-/// Asks a gRPC server whether it serves, as the kubelet does.
+/// Calls a gRPC server's health service, as the kubelet does.
 async fn check_grpc(application: SocketAddr, service: &str) -> Result<StatusCode, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{application}")).map_err(|error| from_transport(&error))?;
     let stream = TcpStream::connect(application).await?;

@@ -64,7 +64,7 @@ const PERMISSIVE: &str = "permissive";
 pub const ALLOW_ANY: &str = "allow_any";
 /// `outbound_policy`: redirected connections reach only hosts that a ServiceEntry lists.
 pub const REGISTRY_ONLY: &str = "registry_only";
-/// Networks whose clients a sidecar serves. Each is compared with a new connection's source.
+/// The most networks in `outbound_sources`. Each is compared with the source of every new connection.
 const OUTBOUND_SOURCES_MAX: usize = 64;
 /// A valid configuration. `Display` writes it as YAML, without the token's secret.
 #[derive(Clone, Debug)]
@@ -75,10 +75,10 @@ pub struct SidecarConfig {
     pub token_source: Option<TokenSource>,
     /// The address for applications' connections.
     pub outbound: SocketAddr,
-    /// Clients on other machines served there.
+    /// The networks of clients on other machines that may use the outbound listener.
     pub outbound_sources: Vec<IpNet>,
-    /// The address ranges of services. If no gateway answers, connections to them are closed, and others pass in
-    /// plaintext.
+    /// The address ranges of services. If no gateway answers, connections to these ranges are closed, and connections
+    /// to other addresses pass through in plaintext.
     pub service_cidrs: Vec<IpNet>,
     /// Which external hosts the workload may call.
     pub outbound_policy: OutboundPolicy,
@@ -88,15 +88,15 @@ pub struct SidecarConfig {
     pub about: Option<WorkloadNames>,
     /// The address for tunnels.
     pub inbound: SocketAddr,
-    /// Admitted callers.
+    /// Whether callers must use mutual TLS (strict) or may use plaintext (permissive).
     pub inbound_mode: Inbound,
     /// The application's address.
     pub application_address: IpAddr,
     /// The address of `/metrics` and `/readyz`.
     pub metrics: SocketAddr,
-    /// Whether `metrics` is the default, which may fail to bind.
+    /// Whether `metrics` has its default, in which case a failure to bind it is not fatal.
     pub metrics_optional: bool,
-    /// Gives the application the workload's certificate and key.
+    /// The SPIFFE Workload API, which gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
     /// The application health checks, by container and kind.
     pub health_checks: BTreeMap<String, AppHealthCheck>,
@@ -124,7 +124,8 @@ impl SidecarConfig {
         Workload { address, application, inbound: self.inbound_mode, own_ports }
     }
 
-    /// Validates `text`, which errors call `path`. A relative `token_file` is relative to its directory.
+    /// Parses and validates `text`. `path` names the file in errors, and a relative `token_file` is resolved against
+    /// its directory.
     ///
     /// # Errors
     /// Every problem of the text.
@@ -168,7 +169,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let (Introduced { trust_domain, introduction, token_source }, inbound) = (introduced?, inbound?);
-    // Named by the inbound address, which is unique on a machine, because sidecars may share the directory.
+    // Sidecars may share the directory, so the file is named after the inbound address, which is unique on a machine.
     let identity_file = state_dir.join(format!("{}_{}.pem", inbound.ip(), inbound.port()));
     Some(SidecarConfig {
         agent: AgentConfig {
@@ -214,7 +215,8 @@ fn outbound_policy(text: &str, own: Option<IpAddr>) -> Result<OutboundPolicy, St
     }
 }
 
-/// The application must be on this machine: elsewhere, the sidecar would bypass its protection.
+/// Parses `application_address`. It must be on this machine: elsewhere, the sidecar would bypass the application's
+/// protection.
 fn application_address(text: &str, own: Option<IpAddr>) -> Result<IpAddr, &'static str> {
     let address = text.parse::<IpAddr>().ok();
     let is_here = |address: &IpAddr| own.is_none_or(|own| own == *address) || address.to_canonical().is_loopback();
@@ -237,7 +239,7 @@ fn log(text: &str) -> Result<Targets, &'static str> {
     text.parse().map_err(|_| "use error, warn, info, debug, trace or off, or target=level pairs joined by commas")
 }
 
-/// A network, or one address.
+/// Parses a network, or a single address.
 pub(crate) fn network(text: &str) -> Result<IpNet, &'static str> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")
@@ -274,7 +276,7 @@ impl fmt::Display for SidecarConfig {
     }
 }
 
-/// An IPv6 address is a YAML flow sequence unless it is quoted.
+/// A value that is displayed in quotes. Unquoted, an IPv6 address in brackets would be a YAML flow sequence.
 struct Quoted<T>(T);
 
 impl<T: fmt::Display> fmt::Display for Quoted<T> {

@@ -20,10 +20,10 @@ use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
 use crate::observe::telemetry::Telemetry;
 use crate::plugins::Plugins;
 
-/// Upper bounds of the latency histogram, seconds: loopback to a slow WAN and a slow application.
+/// Upper bounds of the latency histogram, in seconds. They range from loopback to a slow WAN and a slow application.
 const LATENCY_BOUNDS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0];
 
-/// The listener's side.
+/// The kind of listener that traffic arrives at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// From the application.
@@ -54,11 +54,11 @@ impl EncodeLabelValue for Direction {
 /// Labels of a finished request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
-    /// The listener's side.
+    /// The kind of listener.
     pub direction: Direction,
     /// The called service.
     pub service: CalledService,
-    /// The cluster that answered (outbound) or asked (inbound).
+    /// The cluster that answered (outbound) or called (inbound).
     pub cluster: KnownCluster,
     /// `1xx` to `5xx`.
     pub code: &'static str,
@@ -72,7 +72,7 @@ pub enum CalledService {
     Unknown,
     /// A service.
     Service(ServiceName),
-    /// An external host. Not by name: a permitted wildcard allows any number of names.
+    /// An external host. Its name is not a label, because a permitted wildcard allows any number of names.
     External,
 }
 
@@ -99,15 +99,14 @@ impl EncodeLabelValue for KnownCluster {
 /// Labels of a service's events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ServiceLabels {
-    /// `namespace/name`, or empty: that series is always 0, so that the metric exists before the first
-    /// event.
+    /// `namespace/name`. The series with an empty name is always 0, and makes the metric exist before the first event.
     pub service: String,
 }
 
 /// Labels of a latency.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DirectionLabels {
-    /// The listener's side.
+    /// The kind of listener.
     pub direction: Direction,
 }
 
@@ -131,17 +130,17 @@ pub enum Reason {
     ProxyHeader,
     /// TLS succeeded, but the peer has no identity of this federation, or the wrong one.
     Identity,
-    /// Displaced by newer connections.
+    /// The connection was closed to make room for newer ones.
     Displaced,
-    /// The listener's limit of connections.
+    /// The limit of all connections was reached.
     Total,
-    /// The limit of connections of one source address.
+    /// The limit of connections from one source address was reached.
     Source,
     /// The client is on another machine that is not listed.
     Unlisted,
     /// Connecting to the peer failed.
     Connect,
-    /// Plaintext that is not HTTP, and a policy forbids it.
+    /// A policy forbids the connection, which is plaintext and not HTTP.
     Policy,
 }
 
@@ -199,13 +198,13 @@ pub struct Metrics {
     pub refused: Family<ReasonLabels, Counter>,
     /// Open connections of the listeners.
     pub connections: Family<DirectionLabels, Gauge>,
-    /// Bytes passed through unopened.
+    /// Bytes passed through without terminating TLS.
     pub passthrough: Counter,
     /// Access log and spans.
     pub telemetry: Telemetry,
     /// The plug-ins, with their own metrics.
     pub plugins: Plugins,
-    /// Requests and connections by workload.
+    /// Requests and connections for each pair of workloads.
     pub(crate) pairs: Arc<Pairs>,
 }
 
@@ -268,7 +267,7 @@ impl Metrics {
         metrics
     }
 
-    /// Creates series with 0: an alarm would miss the rise of a counter that appears with its first event.
+    /// Creates the series at 0, because an alert would miss the rise of a counter that first appears with an event.
     fn begin(&self) {
         for reason in Reason::OF_HANDSHAKES {
             drop(self.handshakes_failed.get_or_create(&ReasonLabels { reason }));
@@ -279,7 +278,7 @@ impl Metrics {
         self.begin_service(String::new());
     }
 
-    /// Creates a service's series with 0, at its first use.
+    /// Creates a service's series at 0, when the service is first used.
     pub fn begin_service(&self, service: String) {
         let labels = ServiceLabels { service };
         drop(self.retries.get_or_create(&labels));
@@ -292,7 +291,7 @@ impl Metrics {
     }
 }
 
-/// The series in which a connection's last request was counted. Most connections call one service, so that it is looked up once.
+/// A cache of the counter of a connection's last request. Most connections call one service, so one lookup suffices.
 #[derive(Default)]
 pub(crate) struct LastCount(Mutex<Option<(RequestLabels, Counter)>>);
 
@@ -312,7 +311,7 @@ impl LastCount {
     }
 }
 
-/// The class of a status: `2xx`.
+/// Returns the class of a status, such as `2xx`.
 pub(crate) fn class(code: http::StatusCode) -> &'static str {
     match code.as_u16() / 100 {
         1 => "1xx",

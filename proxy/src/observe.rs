@@ -1,7 +1,8 @@
 //! Metrics of requests and connections, for each pair of workloads, under the names of Istio's standard metrics.
 //!
-//! The data plane that a client speaks to reports each request once, with `reporter="source"`. The one before the application reports each
-//! attempt that reaches it, with `reporter="destination"`. A gateway that passes a session on unopened reports nothing.
+//! The caller's data plane reports each request once, with `reporter="source"`. The data plane in front of the
+//! application reports each attempt that reaches it, with `reporter="destination"`. A gateway that passes a TLS session
+//! through reports nothing.
 
 mod access_log;
 pub(crate) mod flow;
@@ -57,7 +58,7 @@ impl Observer {
         self.own().map(|own| own.end.resource())
     }
 
-    /// `None` until the process has an identity, which then never changes.
+    /// Returns this data plane's end of calls. `None` until the process has an identity, which then never changes.
     fn own(&self) -> Option<&Own> {
         if self.own.get().is_none() {
             let id = self.identity.id()?;
@@ -83,7 +84,8 @@ impl Observer {
         self.pairs.get(PairKey { reporter: Reporter::Source, protocol, source, destination, service })
     }
 
-    /// The pair of a call that this data plane gets from `source`, for its workload or, at a gateway, for an instance without a sidecar.
+    /// The pair of a call from `source` to this data plane. `stands_in` is true at a gateway that receives the call for
+    /// an instance without a sidecar.
     pub(crate) fn incoming(&self, protocol: Protocol, service: Called, source: End, stands_in: bool) -> Arc<Pair> {
         let mut destination = self.own_end();
         if stands_in {

@@ -31,20 +31,21 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::fair_queue::FairQueue;
 
-/// The longest that a request waits for a plug-in that is starting. After a failure, that takes a fraction.
+/// The longest that a request waits for a plug-in that is starting. A restart after a failure takes a fraction of this.
 const READY_WITHIN: Duration = Duration::from_secs(2);
-/// Compiling takes a core, and many times the memory that a running plug-in needs.
+/// The limit of plug-ins that start at once: compiling takes a core, and many times the memory of a running plug-in.
 const STARTING: SharedLimit = SharedLimit { limit: 2, unit: "plug-ins that start" };
-/// Versions that were replaced and still have requests. Beyond it, they end at once.
+/// The limit of replaced versions that still have requests. Versions beyond it are stopped at once.
 const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins" };
 
 /// The source of plug-ins' programs.
 pub trait Modules: Send + Sync + 'static {
-    /// The program with this SHA-256.
+    /// Fetches the program with this SHA-256.
     fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>>;
 }
 
-/// Makes a plug-in's own request, and sends the answer over the link. The number is that of the stream which asked.
+/// Makes an outgoing call for a plug-in, and sends the response over the link. The number identifies the calling
+/// stream.
 pub(crate) type MakeCall = Arc<dyn Fn(Arc<Link>, u32, Call) + Send + Sync>;
 
 /// Starts the processes of plug-ins.
@@ -63,7 +64,7 @@ pub struct Plugins(Arc<Shared>);
 
 struct Shared {
     is_any: AtomicBool,
-    /// In the order in which requests pass them.
+    /// The plug-ins, in the order in which requests pass them.
     running: Mutex<Arc<[Arc<Running>]>>,
     /// The status of each plug-in in the view, for the operator.
     states: watch::Sender<BTreeMap<NamespacedName, PluginState>>,
@@ -119,7 +120,7 @@ enum State {
 }
 
 impl Running {
-    /// The link to its process. Waits while that is starting.
+    /// Returns the link to the process, waiting up to [`READY_WITHIN`] while it starts. `None` if it is not ready.
     pub(crate) async fn link(&self) -> Option<Arc<Link>> {
         let mut state = self.state.clone();
         let settled = timeout(READY_WITHIN, state.wait_for(|state| !matches!(state, State::Starting))).await;
@@ -150,9 +151,9 @@ impl Supervised {
     }
 }
 
-/// A plug-in in the version that serves, and the one that is to follow.
+/// A plug-in's serving version, and the version that will replace it.
 struct Versions {
-    /// `None`: it is new, and requests go on without it until it is ready or has failed.
+    /// `None` for a new plug-in: requests bypass it until it is ready or has failed.
     present: Option<Supervised>,
     next: Option<Supervised>,
 }
@@ -238,7 +239,7 @@ impl Versions {
         }
     }
 
-    /// Returns when one of them starts, ends or fails, from when this is called.
+    /// Returns a future that resolves at the next state change of either version after this call.
     fn changed(&self) -> impl Future<Output = ()> + Unpin + use<> {
         let changed = |kept: &Supervised| {
             let mut state = kept.running.state.clone();
@@ -261,14 +262,15 @@ impl Versions {
 }
 
 impl Launcher {
-    /// Runs the plug-ins that `wanted` finds in the view, as long as the view goes on.
+    /// Runs the plug-ins that `wanted` selects from each view, until the view's sender is dropped.
     pub(crate) async fn run(
         &self,
         mut view: watch::Receiver<Arc<View>>,
         wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
     ) {
         let mut kept: BTreeMap<NamespacedName, Versions> = BTreeMap::new();
-        // Requests may have passed without plug-ins that are not in the first view from a gateway.
+        // Requests wait for the plug-ins of the first view from a gateway. They bypass a plug-in that is added later
+        // while it starts, as earlier requests may have passed without it.
         let mut is_known = false;
         loop {
             let current = view.borrow_and_update().clone();

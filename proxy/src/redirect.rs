@@ -1,7 +1,8 @@
-//! `isthmus-proxy redirect`: nftables rules that lead TCP connections through the sidecar.
+//! `isthmus-proxy redirect`: nftables rules that redirect TCP connections through the sidecar.
 //!
-//! One table for IPv4 and IPv6, replaced in one transaction. In a pod it takes all connections. On a machine it takes only the destinations
-//! and ports that are named, because everything else there, such as SSH, is none of the sidecar's business.
+//! One table serves IPv4 and IPv6, and is replaced in one transaction. In a pod it redirects all connections. On a
+//! machine it redirects only the given destinations and ports, because other traffic there, such as SSH, does not
+//! concern the sidecar.
 
 use std::io::{self, Write as _};
 use std::process::{Command, Stdio};
@@ -13,7 +14,7 @@ use crate::config::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, network};
 
 /// The table's name.
 const TABLE: &str = "inet isthmus";
-/// Link-local destinations are the machine's own: the metadata service of clouds, and node-local DNS.
+/// Link-local destinations, which are not redirected by `--all`: the metadata service of clouds, and node-local DNS.
 const LINK_LOCAL: [&str; 2] = ["169.254.0.0/16", "fe80::/10"];
 
 /// The connections to redirect.
@@ -71,7 +72,7 @@ fn user(text: &str) -> Result<String, &'static str> {
     if is_user { Ok(text.to_owned()) } else { Err("write a number or the name of a user") }
 }
 
-/// Writes the rules.
+/// Installs, removes or prints the rules.
 ///
 /// # Errors
 /// A missing argument or program, or the error of `nft`.
@@ -101,7 +102,7 @@ pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The table, which replaces an earlier one at once.
+/// Returns the nftables script, which replaces an earlier table atomically.
 fn rules(args: &RedirectArgs) -> String {
     let mut text = format!("table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n");
     let mut chain = |hook: &str, lines: &[String]| {

@@ -1,7 +1,8 @@
-//! The status port: `/metrics`, `/readyz` for probes. Plain HTTP/1.1, a request per connection.
+//! The status port: `/metrics`, `/readyz` and the application health checks. Plain HTTP/1.1, one request per
+//! connection.
 //!
 //! Ready means: there is a view and a valid certificate, and the sidecar is not draining. An attached gateway is not
-//! required, because traffic continues without one; `isthmus_agent_*` shows it.
+//! required, because traffic continues without one; `isthmus_agent_*` shows whether there is one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,10 +30,10 @@ use crate::net::accept::accept_each;
 use crate::net::limits::{ConnectionLimit, Limits};
 use crate::net::socket::{Prefixed, Stream};
 
-/// Concurrent connections: a scraper, a prober, a person, and many times as many. Above it, the oldest is closed, so that
-/// silent clients cannot lock others out.
+/// The most concurrent connections: many times what a scraper, a health checker and a person need. Above it, the oldest
+/// is closed, so that silent clients cannot lock others out.
 const CONNECTIONS_MAX: usize = 64;
-/// From accept to the last byte of the response.
+/// The time limit from accept to the last byte of the response.
 const CONNECTION_WITHIN: Duration = Duration::from_secs(10);
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -67,7 +68,7 @@ impl StatusListener {
         self.local
     }
 
-    /// Serves until `shutdown`; not ready from `draining` on.
+    /// Serves until `shutdown`. Reports not ready once `draining` is cancelled.
     pub(super) async fn serve(mut self, draining: CancellationToken, shutdown: CancellationToken) {
         let (registry, metrics) = (self.registry, self.metrics);
         let status =
@@ -101,7 +102,7 @@ async fn connection(status: Arc<Status>, stream: TcpStream) {
     }
 }
 
-/// Served data.
+/// The state from which requests are answered.
 struct Status {
     registry: Registry,
     metrics: Arc<Metrics>,

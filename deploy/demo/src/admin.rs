@@ -10,9 +10,9 @@ use serde::de::DeserializeOwned;
 
 use super::layout::{Cluster, NAMESPACE, Workload, service_name};
 
-/// A join token is used at once.
+/// The lifetime of a join token, which is used at once.
 const JOIN_TTL: Duration = Duration::from_secs(600);
-/// A workload's token must outlast any session with the demo.
+/// The lifetime of a workload's token, which must outlast any session with the demo.
 const WORKLOAD_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// One gateway's admin API.
@@ -49,13 +49,13 @@ impl Admin {
         self.read("/v1/tokens").await
     }
 
-    /// A token with which `cluster` may join.
+    /// Creates a token with which `cluster` may join.
     pub(super) async fn mint_join(&self, cluster: &Cluster) -> anyhow::Result<String> {
         let cluster = Some(cluster.config.cluster.clone());
         self.mint(Grant::Join(Invitation { cluster, region: None, from: None, uses: 1 }), JOIN_TTL).await
     }
 
-    /// A token with which sidecars of `workload` get its identity.
+    /// Creates a token with which sidecars of `workload` get its identity.
     pub(super) async fn mint_workload(&self, workload: &Workload) -> anyhow::Result<String> {
         self.mint(Grant::Workload { workload: workload_name(workload) }, WORKLOAD_TTL).await
     }

@@ -73,7 +73,8 @@ impl Check<'_> {
         self.layout.cluster("eu-central")
     }
 
-    /// Every gateway lists the three clusters and three voters; a state that is kept may have guests besides.
+    /// Checks that every gateway lists the three clusters and three voters. A kept state directory may have more
+    /// members.
     async fn join(&self) -> anyhow::Result<String> {
         start::is_complete(self.layout).await?;
         let status = Admin::of(self.east()).status().await?;
@@ -102,7 +103,7 @@ impl Check<'_> {
         Ok(format!("egress of us-west, sidecar in us-east as {caller}, {vip} in eu-central"))
     }
 
-    /// Plain TCP by CONNECT and by virtual address.
+    /// Connects over plain TCP, by CONNECT and by virtual address.
     async fn tcp(&self) -> anyhow::Result<String> {
         let greeter = service("greeter");
         let outbound = self.east().workload("productpage").outbound();

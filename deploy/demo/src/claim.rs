@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::layout::{Cluster, Layout};
 
-/// The host and port of each cluster's block that a demo holds as long as it runs. Nothing connects to it.
+/// The last octet and the UDP port that a demo binds in each cluster's block, as a lock. Nothing connects to it.
 const MARK: (u8, u16) = (254, 15_000);
 
 /// Exclusive use of the addresses and the state directory until this is dropped. The kernel releases both locks however
@@ -85,7 +85,7 @@ mod tests {
         let overlap = refused(&other, block + 2);
         assert!(overlap.contains("127.0.246.254") && overlap.contains("--address-block"), "{overlap}");
         drop(first);
-        // A process that another test starts at this moment has the closed sockets too, until it runs its own program.
+        // A process that another test has just forked holds copies of the closed sockets until it calls `exec`.
         let soon = |holds: &dyn Fn() -> bool| {
             (0..200).any(|_| {
                 holds() || {

@@ -13,9 +13,9 @@ use super::layout::{Cluster, Layout, Workload};
 
 /// Only the owner may enter the directory, because it holds secrets beside other files.
 pub(super) const DIRECTORY_MODE: u32 = 0o700;
-/// For files with a secret in them.
+/// The mode of files that hold a secret.
 const SECRET_MODE: u32 = 0o600;
-/// For all others.
+/// The mode of all other files.
 const FILE_MODE: u32 = 0o644;
 
 /// Writes the files of every cluster. Existing manifests are kept: they belong to the user.
@@ -58,7 +58,7 @@ pub(super) fn manifest_file(cluster: &Cluster, service: &str) -> PathBuf {
     cluster.manifests().join(format!("{service}.yaml"))
 }
 
-/// The manifests of a workload: its service's template with its own values.
+/// Returns a workload's manifests: its service's template, filled in with its values.
 pub(super) fn manifests(workload: &Workload) -> String {
     let template = workload.service.manifests;
     let filled = template.replace("${ADDRESS}", &workload.ip.to_string()).replace("${VERSION}", workload.version);
@@ -95,7 +95,7 @@ fn check_addresses(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a directory, and those above it, for its owner alone.
+/// Creates a directory and its parents, accessible only to their owner.
 pub(super) fn create_directory(path: &Path) -> anyhow::Result<()> {
     let created = fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path);
     created.with_context(|| format!("cannot create {}", path.display()))
@@ -108,11 +108,11 @@ pub(super) fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
 
 /// Writes a file atomically: a reader sees either the old text or the new one.
 pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    // Hidden, so that no source takes the draft for a manifest.
+    // The draft is a hidden file, so that a gateway does not read it as a manifest.
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let draft = path.with_file_name(format!(".{name}.draft"));
     let write = || -> io::Result<()> {
-        // A draft that a crash left behind would keep its mode.
+        // Remove a draft that a crash left behind, because it would keep its old mode.
         fs::remove_file(&draft).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),

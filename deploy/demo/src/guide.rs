@@ -8,7 +8,7 @@ use super::layout::{GREETER_PORT, HTTP_PORT, Layout, service_name};
 use super::processes::{Fleet, Name, Role, quote};
 use super::programs::Programs;
 
-/// The guide to a demo that is ready.
+/// Returns the guide that is printed once the demo is ready.
 pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Programs, ready: Duration) -> String {
     let (east, west) = (layout.founder(), layout.cluster("us-west"));
     let host = |service: &str| service_name(service).host();

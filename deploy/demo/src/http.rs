@@ -1,4 +1,4 @@
-//! HTTP/1.1 as a client of the demo speaks it: to an origin, to a forward proxy, and CONNECT.
+//! The demo's HTTP/1.1 client: requests to an origin server or a forward proxy, and CONNECT.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 /// How long an exchange may take. The bookshop itself gives up after three seconds.
 const EXCHANGE_WITHIN: Duration = Duration::from_secs(5);
-/// The largest answer that is taken; the bookshop's are under 4 KiB.
+/// The largest response body that is accepted; the bookshop's are under 4 KiB.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// An answer.
+/// A response.
 #[derive(Debug)]
 pub(super) struct Answer {
     status: StatusCode,
@@ -27,19 +27,19 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// The body of a success, as JSON.
+    /// Parses the body of a successful response as JSON.
     ///
     /// # Errors
-    /// When the answer is anything else.
+    /// When the status is not 2xx, or the body is not JSON.
     pub(super) fn json(&self) -> anyhow::Result<Value> {
         self.success()?;
         serde_json::from_slice(&self.body).context("the answer is not JSON")
     }
 
-    /// Whether the request succeeded.
+    /// Checks that the status is 2xx.
     ///
     /// # Errors
-    /// The status and the body, when it did not.
+    /// The status and the body, when it is not.
     pub(super) fn success(&self) -> anyhow::Result<()> {
         let text = String::from_utf8_lossy(&self.body);
         ensure!(self.status.is_success(), "status {}: {}", self.status.as_u16(), text.trim());
@@ -55,7 +55,7 @@ pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow:
     let exchange = async {
         let stream = TcpStream::connect(dialed).await.with_context(|| format!("cannot connect to {dialed}"))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // Ends with the exchange; connection errors surface in the response.
+        // The task ends with the exchange; connection errors surface in the response.
         tokio::spawn(connection);
         let request = Request::get(target).header(header::HOST, host).body(Empty::<Bytes>::new())?;
         let response = sender.send_request(request).await.context("no answer")?;
@@ -67,7 +67,7 @@ pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow:
     in_time(dialed, exchange).await
 }
 
-/// A connection to `authority` by CONNECT through the proxy at `proxy`.
+/// Opens a tunnel to `authority` by CONNECT through the proxy at `proxy`.
 ///
 /// # Errors
 /// When the proxy does not answer 200 in time.

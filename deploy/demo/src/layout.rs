@@ -38,7 +38,7 @@ pub(super) struct Service {
     pub(super) manifests: &'static str,
 }
 
-/// The bookshop.
+/// The bookshop's services.
 pub(super) static SERVICES: [Service; 5] = [
     Service {
         name: "productpage",
@@ -77,14 +77,14 @@ pub(super) static SERVICES: [Service; 5] = [
     },
 ];
 
-/// A cluster's place, and its workloads as service and version.
+/// A cluster's name and region, and its workloads as (service, version).
 struct Site {
     name: &'static str,
     region: &'static str,
     workloads: &'static [(&'static str, &'static str)],
 }
 
-/// The founder comes first.
+/// The demo's clusters. The founder comes first.
 static SITES: [Site; 3] = [
     Site {
         name: "us-east",
@@ -111,7 +111,7 @@ pub(super) const CLUSTERS: u8 = 3;
 pub(super) struct Layout {
     /// The state directory, absolute.
     pub(super) dir: PathBuf,
-    /// The founder comes first.
+    /// The clusters. The founder comes first.
     pub(super) clusters: Vec<Cluster>,
 }
 
@@ -122,7 +122,7 @@ pub(super) struct Cluster {
     pub(super) name: &'static str,
     /// Its region.
     pub(super) region: &'static str,
-    /// Its part of the state directory.
+    /// Its subdirectory of the state directory.
     pub(super) dir: PathBuf,
     /// Its gateway's configuration.
     pub(super) config: GatewayConfig,
@@ -139,7 +139,7 @@ pub(super) struct Workload {
     pub(super) service: &'static Service,
     /// Its version.
     pub(super) version: &'static str,
-    /// Its own address.
+    /// The workload's IP address.
     pub(super) ip: Ipv4Addr,
     /// The sidecar's configuration file.
     pub(super) config_file: PathBuf,
@@ -148,7 +148,7 @@ pub(super) struct Workload {
 }
 
 impl Layout {
-    /// The demo in `dir`, with its clusters at 127.0.`block`.0/24 and the two following.
+    /// Lays out a demo in `dir`, with its clusters at 127.0.`block`.0/24 and the next two /24 networks.
     pub(super) fn new(dir: &Path, block: u8) -> Self {
         let blocks = (0..CLUSTERS).map(|index| block.saturating_add(index));
         let clusters = SITES.iter().zip(blocks).enumerate();
@@ -173,7 +173,7 @@ impl Layout {
         self.clusters.iter().flat_map(|cluster| &cluster.workloads)
     }
 
-    /// The clusters that have `service`.
+    /// The clusters that run `service`.
     pub(super) fn local_instances(&self, service: &str) -> impl Iterator<Item = &Cluster> {
         self.clusters.iter().filter(move |cluster| cluster.workloads.iter().any(|w| w.service.name == service))
     }

@@ -36,7 +36,7 @@ use state_dir::StateDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// For the command's help.
+/// The examples in the help of `isthmus demo`.
 const EXAMPLES: &str = "\
 Examples:
   # Three clusters until Ctrl-C, and what to try with them
@@ -115,7 +115,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     ended
 }
 
-/// A check that is cut short did not succeed.
+/// Reports the signal `name`. An interrupted check counts as failed.
 fn stopped(name: &str, check: bool) -> anyhow::Result<()> {
     notice(format_args!("{name}, stopping"));
     if check { bail!("the check was interrupted by {name}") } else { Ok(()) }

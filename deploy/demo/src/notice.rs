@@ -12,10 +12,10 @@ pub(super) fn notice(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "isthmus demo: {text}");
 }
 
-/// Prints what was asked for, on standard output.
+/// Prints a result on standard output.
 ///
 /// # Errors
-/// When the reader went away.
+/// When standard output is closed.
 pub(super) fn print(text: impl Display) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{text}").and_then(|()| out.flush()).context("cannot write to standard output")

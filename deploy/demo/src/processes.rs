@@ -1,4 +1,4 @@
-//! The demo's processes: started, signalled, restarted, and none left behind.
+//! Starts, watches and stops the demo's processes, and leaves none behind.
 //!
 //! Each gets a process group of its own, so that Ctrl-C in a terminal reaches the demo alone, which then stops them in
 //! order. Waiting for an exit uses SIGCHLD, not polling.
@@ -67,7 +67,7 @@ pub(super) struct Program {
     pub(super) log: PathBuf,
 }
 
-/// The command line, as a shell takes it.
+/// Writes the command line, quoted for a shell.
 impl fmt::Display for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&quote(&self.binary.to_string_lossy()))?;
@@ -75,7 +75,7 @@ impl fmt::Display for Program {
     }
 }
 
-/// A word as a shell takes it.
+/// Quotes a word for a shell, if necessary.
 pub(super) fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:=,@+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -101,7 +101,7 @@ impl fmt::Display for Exit {
 }
 
 impl Exit {
-    /// The last lines of its log, which should say why.
+    /// Returns the last lines of the process's log, which should say why it exited.
     pub(super) fn log_tail(&self) -> String {
         let log = std::fs::read(&self.log).map(|log| String::from_utf8_lossy(&log).into_owned()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
@@ -110,7 +110,7 @@ impl Exit {
     }
 }
 
-/// All processes.
+/// The demo's running processes.
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
     running: Mutex<BTreeMap<Name, Running>>,
@@ -130,7 +130,7 @@ impl Running {
 
     fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid() {
-            // Fails only for a process that is gone, which is noticed by its own signal.
+            // This fails only for a process that has exited, which SIGCHLD reports.
             let _ = kill_process(pid, signal);
         }
     }
@@ -192,7 +192,7 @@ impl Fleet {
         Some(Exit { name, status, log })
     }
 
-    /// Stops every process: first the workloads, then the gateways that they still ask while they drain.
+    /// Stops every process: first the workloads, then the gateways, which the workloads still need while they drain.
     pub(super) async fn stop(&self) {
         self.stop_those(|role| role != Role::Gateway).await;
         self.stop_those(|_| true).await;

@@ -30,27 +30,27 @@ impl Programs {
         Ok(Self { isthmus, proxy })
     }
 
-    /// The binary with the command line.
+    /// Returns the path of the `isthmus` binary.
     pub(super) fn isthmus(&self) -> &Path {
         &self.isthmus
     }
 
-    /// A cluster's gateway, once it is a member or the founder.
+    /// The command for a cluster's gateway that is already a member, or is the founder.
     pub(super) fn gateway(&self, cluster: &Cluster) -> (Name, Program) {
         let args = ["gateway".into(), "--config".into(), cluster.config_file().into_os_string()];
         let program = Program { binary: self.isthmus.clone(), args: args.into(), log: log(&cluster.dir, "gateway") };
         (Name { cluster: cluster.name, role: Role::Gateway }, program)
     }
 
-    /// A cluster's gateway that joins with the token in `token_file`.
+    /// The command for a cluster's gateway that joins with the token in `token_file`.
     pub(super) fn joining_gateway(&self, cluster: &Cluster, token_file: &Path) -> (Name, Program) {
         let (name, mut program) = self.gateway(cluster);
-        // From a file, so that the secret is not in the list of processes.
+        // The token is read from a file, so that the secret does not appear in the process list.
         program.args.extend(["--join".into(), OsString::from(format!("@{}", token_file.display()))]);
         (name, program)
     }
 
-    /// A workload's application.
+    /// The command for a workload's application.
     pub(super) fn app(&self, cluster: &Cluster, workload: &Workload) -> (Name, Program) {
         let app = workload.service;
         let mut args: Vec<OsString> = vec!["sample-app".into()];
@@ -72,7 +72,7 @@ impl Programs {
         (Name { cluster: cluster.name, role: Role::App(app.name) }, program)
     }
 
-    /// A workload's sidecar.
+    /// The command for a workload's sidecar.
     pub(super) fn sidecar(&self, cluster: &Cluster, workload: &Workload) -> (Name, Program) {
         let config: [OsString; 2] = ["--config".into(), workload.config_file.clone().into_os_string()];
         let (binary, args) = match &self.proxy {

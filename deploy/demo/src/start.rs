@@ -1,7 +1,7 @@
-//! From files to a federation that is ready.
+//! Starts the demo's processes, and waits until the federation is ready.
 //!
-//! Everything that does not need something else starts at once: applications and the founder first, then the
-//! other gateways with a join token each, then the sidecars with a token of their own cluster's gateway.
+//! Each process starts as soon as its dependencies allow: applications and the founder first, then the other gateways
+//! with a join token each, then the sidecars with a token from their own cluster's gateway.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::{files, http};
 /// How long one part may take to get ready, on a machine that is busy with other things. Usually the whole
 /// demo is ready within five seconds.
 pub(super) const READY_WITHIN: Duration = Duration::from_secs(60);
-/// A token that ends sooner than this is replaced.
+/// A token that expires sooner than this is replaced.
 const TOKEN_LIFE_MIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Starts everything, and returns when it is ready.
@@ -51,7 +51,7 @@ pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Programs) -
     until(READY_WITHIN, "the clusters to know all of each other", async || is_complete(layout).await).await
 }
 
-/// Gateways that start by themselves, and those that have to join first.
+/// Splits the clusters into those that can start directly (members and the founder) and those that have to join.
 fn split(layout: &Layout) -> anyhow::Result<(Vec<&Cluster>, Vec<&Cluster>)> {
     let (members, newcomers): (Vec<_>, Vec<_>) =
         layout.clusters.iter().partition(|cluster| cluster.is_member() || cluster.config.found);
@@ -111,7 +111,7 @@ pub(super) async fn sidecar_ready(workload: &Workload) -> anyhow::Result<()> {
     until(READY_WITHIN, &what, look).await
 }
 
-/// Whether a token from an earlier start still works, and will for a while.
+/// Whether the token from an earlier start is still valid for at least [`TOKEN_LIFE_MIN`].
 fn has_token(workload: &Workload, known: &Tokens) -> bool {
     let text = std::fs::read_to_string(&workload.token_file).unwrap_or_default();
     let Ok(token) = text.parse::<BearerToken>() else { return false };
@@ -121,11 +121,11 @@ fn has_token(workload: &Workload, known: &Tokens) -> bool {
     known.tokens.iter().filter(works).any(|record| record.id == token.id && record.grant == grant)
 }
 
-/// Whether every gateway of the demo has its place in the registry, reaches every other, and knows every export
-/// with its instances.
+/// Checks that every gateway of the demo is a voter in the registry, reaches every other, and knows every export with
+/// its instances.
 ///
 /// # Errors
-/// The first thing that is still missing.
+/// The first condition that does not hold yet.
 pub(super) async fn is_complete(layout: &Layout) -> anyhow::Result<()> {
     let names: Vec<&ClusterName> = layout.clusters.iter().map(|cluster| &cluster.config.cluster).collect();
     try_join_all(layout.clusters.iter().map(async |cluster| {
@@ -145,8 +145,8 @@ pub(super) async fn is_complete(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether `viewer` lists each of `names` as a replica, and reaches it. Others may have joined since, and need not
-/// run: they are no part of the demo.
+/// Checks that `viewer` lists each of `names` as a replica, and reaches it. Other clusters may have joined since; they
+/// are not part of the demo, and need not be running.
 fn knows_all(names: &[&ClusterName], viewer: &ClusterName, listed: &Clusters) -> anyhow::Result<()> {
     for name in names {
         let found = listed.clusters.iter().find(|cluster| cluster.name == **name);
@@ -158,7 +158,7 @@ fn knows_all(names: &[&ClusterName], viewer: &ClusterName, listed: &Clusters) ->
     Ok(())
 }
 
-/// A cluster that has `service` and is not in `offering`.
+/// Returns a cluster that runs `service` but is not in `offering`.
 fn missing<'a>(layout: &'a Layout, offering: &[ClusterName], service: &str) -> Option<&'a str> {
     layout
         .local_instances(service)

@@ -15,10 +15,10 @@ use super::notice::notice;
 /// bytes for sockets (`sun_path` of unix(7)).
 const PATH_BYTES_MAX: usize = 107 - "/eu-central/data/admin.sock".len();
 
-/// Directories of one process id that are tried.
+/// The most directory names that are tried for one process id.
 const DIRECTORIES_MAX: usize = 100;
 
-/// The directory.
+/// The state directory.
 #[derive(Debug)]
 pub(super) struct StateDir {
     path: PathBuf,
@@ -26,10 +26,10 @@ pub(super) struct StateDir {
 }
 
 impl StateDir {
-    /// Uses `given`, made if need be, or a new directory.
+    /// Uses `given`, creating it if necessary, or else a new temporary directory.
     ///
     /// # Errors
-    /// When it cannot be made, or its path is too long.
+    /// When the directory cannot be created, or its path is too long.
     pub(super) fn open(given: Option<PathBuf>) -> anyhow::Result<Self> {
         let removed_at_end = given.is_none();
         let path = match given {
@@ -48,12 +48,12 @@ impl StateDir {
         Ok(Self { path, removed_at_end })
     }
 
-    /// Its absolute path.
+    /// Returns the absolute path.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Removes it before anything was started, unless it is the user's.
+    /// Removes the directory, unless it is the user's.
     pub(super) fn discard(&self) {
         if self.removed_at_end
             && let Err(error) = std::fs::remove_dir_all(&self.path)
@@ -62,7 +62,7 @@ impl StateDir {
         }
     }
 
-    /// Removes it after the end, unless it is the user's or somebody has to look into its logs.
+    /// Removes the directory after the demo, unless it is the user's or the demo failed and its logs are needed.
     pub(super) fn close(&self, failed: bool) {
         let shown = self.path.display();
         if !self.removed_at_end {

@@ -1,4 +1,5 @@
-//! Visitors of the bookshop, so that the dashboard and `isthmus top` have something to show: each cluster has some.
+//! Background traffic to the bookshop from each cluster, so that the dashboard and `isthmus top` have something to
+//! show.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::layout::{HTTP_PORT, Layout, service_name};
 /// The interval between visits in each cluster: long enough not to load a laptop.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Visits until this is dropped. Failures are left for the dashboard to show.
+/// Sends requests until the future is dropped. Failures are left for the dashboard to show.
 pub(super) async fn visit(layout: &Layout) {
     let host = format!("{}:{HTTP_PORT}", service_name("productpage").host());
     let url = format!("http://{host}/");

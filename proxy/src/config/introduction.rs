@@ -1,4 +1,4 @@
-//! The workload's identity in the sidecar's configuration: by a token, or by the user that the sidecar runs as.
+//! The configuration fields that prove the workload's identity: a token, the sidecar's Unix user, or a service account.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use crate::net::unix::PATH_BYTES_MAX;
 
 /// The most gateways allowed.
 const GATEWAYS_MAX: usize = 16;
-/// The fields that introduce the workload.
+/// The fields that each select a way to authenticate the workload. Exactly one must be set.
 const WAYS: [&str; 4] = ["token", "token_file", "gateway_socket", "service_account"];
 /// The fields that a token already contains.
 const NAMES: [&str; 2] = ["federation", "cluster"];
@@ -80,7 +80,7 @@ pub(super) fn read(top: &mut Section<'_>, beside: &Path) -> Option<Introduced> {
     Some(Introduced { trust_domain, introduction, token_source: None })
 }
 
-/// The service account of a Kubernetes pod.
+/// Reads the section `service_account`, for a Kubernetes pod.
 fn service_account(section: &mut Section<'_>) -> Option<Introduction> {
     let token_file = section.required("token_file", text);
     let root = section.required("root", |text| Digest::try_from(text.to_owned()));
@@ -88,7 +88,7 @@ fn service_account(section: &mut Section<'_>) -> Option<Introduction> {
     Some(Introduction::ServiceAccount { token_file: token_file?.into(), root: root?, gateway: gateway? })
 }
 
-/// A Unix socket's path, which must be absolute and short enough for the system.
+/// Parses a Unix socket's path, which must be absolute and short enough for the system.
 pub(super) fn absolute(text: &str) -> Result<PathBuf, String> {
     let socket = PathBuf::from(text);
     if !socket.is_absolute() {
@@ -128,7 +128,7 @@ fn by_token(
     Some(Introduced { trust_domain, introduction: Introduction::Token { token, gateways }, token_source: Some(source) })
 }
 
-/// Writes the fields back, without the token's secret.
+/// Writes these fields as YAML, without the token's secret.
 pub(super) fn write(
     f: &mut fmt::Formatter<'_>,
     trust_domain: &TrustDomain,

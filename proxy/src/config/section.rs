@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use super::tree::{Located, Problem, Value, normalize, parse};
 
-/// The size of a configuration file. The longest have under 100 lines; anything near this is not a configuration.
+/// The maximum size of a configuration file. Real ones have under 100 lines, so a file near this is not one.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// The problems of a file. Prints one `file:line: message` per line.
@@ -20,7 +20,7 @@ const FILE_BYTES_MAX: u64 = 256 * 1024;
 pub struct ConfigError {
     /// The file.
     pub file: PathBuf,
-    /// Everything wrong with it, by line.
+    /// All problems, sorted by line.
     pub problems: Vec<Problem>,
 }
 
@@ -55,11 +55,11 @@ pub fn read_text(file: &Path) -> Result<String, Problem> {
 pub enum Dialect {
     /// Unquoted scalars are interpreted as YAML does. A field without a value is an error.
     Gateway,
-    /// Scalars are as they are written. A field without a value counts as absent.
+    /// Scalars are kept as written. A field without a value counts as absent.
     Sidecar,
 }
 
-/// Reads a text with `read`, after `prepare` has changed its tree.
+/// Parses `text`, lets `prepare` change the tree, and then reads the top section with `read`.
 ///
 /// # Errors
 /// Every problem, by line.
@@ -147,7 +147,7 @@ fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
 /// A mapping whose fields are taken one by one; errors accumulate in `problems`.
 pub struct Section<'p> {
     dialect: Dialect,
-    /// `listen.` within `listen`; empty at the top.
+    /// The prefix of field names in messages: `listen.` within `listen`, empty at the top level.
     prefix: String,
     line: u64,
     fields: Vec<(Located<String>, Located<Value>)>,
@@ -155,7 +155,7 @@ pub struct Section<'p> {
     problems: &'p mut Vec<Problem>,
 }
 
-/// Empties a section with `read`; fields that are left over are problems.
+/// Reads a section with `read`, and reports the fields that are left over as unknown.
 fn read_section<R>(
     dialect: Dialect,
     prefix: String,
@@ -197,7 +197,7 @@ impl Section<'_> {
         self.line
     }
 
-    /// Whether a field is still to be taken.
+    /// Whether the field is present and has not been read yet.
     pub fn has(&self, name: &str) -> bool {
         self.fields.iter().any(|(key, node)| key.value == name && !self.is_absent(&node.value))
     }
@@ -226,13 +226,13 @@ impl Section<'_> {
         Some(Located { line: key.line, value: node.value })
     }
 
-    /// The section `name` within this one, read with `read`; without any field if the file does not have it.
+    /// Reads the subsection `name` with `read`. A missing subsection is read as an empty one.
     pub fn section<R>(&mut self, name: &'static str, read: impl FnOnce(&mut Section<'_>) -> R) -> R {
         let node = self.take(name).unwrap_or(Located { line: self.line, value: Value::Null });
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
-    /// The section `name` within this one, if it is there.
+    /// Reads the subsection `name` with `read`, if it is present.
     pub fn optional_section<R>(
         &mut self,
         name: &'static str,
@@ -242,7 +242,7 @@ impl Section<'_> {
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
-    /// All fields of a section whose names are data, each a section that `read` reads.
+    /// Reads this section as a map from user-chosen names to subsections, each with `read`.
     pub fn named_sections<R>(&mut self, read: impl Fn(&mut Section<'_>) -> Option<R>) -> Vec<(String, R)> {
         let fields = std::mem::take(&mut self.fields).into_iter();
         let read = fields.filter_map(|(Located { value: name, .. }, node)| {
@@ -252,7 +252,7 @@ impl Section<'_> {
         read.collect()
     }
 
-    /// An optional list of sections, each read with `read`; at most `max` of them.
+    /// Reads an optional list of at most `max` sections, each with `read`.
     pub fn sections<R>(&mut self, name: &'static str, max: usize, read: impl Fn(&mut Section<'_>) -> R) -> Vec<R> {
         let Some(node) = self.take(name) else { return Vec::new() };
         let Value::List(items) = node.value else {
@@ -271,7 +271,7 @@ impl Section<'_> {
             .collect()
     }
 
-    /// An optional scalar, read by `parse`.
+    /// Reads an optional scalar with `parse`.
     pub fn scalar<T, E: fmt::Display>(
         &mut self,
         name: &'static str,
@@ -286,7 +286,7 @@ impl Section<'_> {
         self.scalar(name, parse).map(|found| found.value)
     }
 
-    /// A scalar that has to be there.
+    /// Reads a scalar with `parse`, and reports a problem if it is missing.
     pub fn required<T, E: fmt::Display>(
         &mut self,
         name: &'static str,
@@ -300,7 +300,7 @@ impl Section<'_> {
         self.value(name, parse)
     }
 
-    /// An optional list of pairs of texts.
+    /// Reads an optional list of string pairs.
     pub fn pairs(&mut self, name: &'static str) -> Vec<(String, String)> {
         let Some(node) = self.take(name) else { return Vec::new() };
         let pair = |item: Located<Value>| match item.value {
@@ -320,7 +320,7 @@ impl Section<'_> {
         })
     }
 
-    /// Reports a list that is there without an entry.
+    /// Reports a problem if the list `name` is present but empty.
     pub fn refuse_empty_list(&mut self, name: &str) {
         let is_empty = |value: &Value| matches!(value, Value::List(items) if items.is_empty());
         if let Some((key, _)) = self.fields.iter().find(|(key, node)| key.value == name && is_empty(&node.value)) {
@@ -328,7 +328,7 @@ impl Section<'_> {
         }
     }
 
-    /// An optional list of scalars, each read by `parse`; at most `max` of them.
+    /// Reads an optional list of at most `max` scalars, each with `parse`.
     pub fn list<T, E: fmt::Display>(
         &mut self,
         name: &'static str,
@@ -347,7 +347,7 @@ impl Section<'_> {
         Some(items.into_iter().take(max).filter_map(|item| self.parsed(name, item, &parse)).collect())
     }
 
-    /// All fields of a section whose names are data, each name and value read by its parser; at most `max` of them.
+    /// Reads this section as a map of at most `max` entries, parsing its keys with `name` and its values with `value`.
     pub fn entries<K, V, E: fmt::Display, F: fmt::Display>(
         &mut self,
         max: usize,

@@ -1,16 +1,16 @@
-//! A YAML file as a tree that remembers its lines.
+//! A YAML file as a tree of values with their line numbers.
 
 use std::collections::{HashMap, HashSet};
 
 use granit_parser::{Event, Marker, Parser, ScalarStyle, StrInput, options};
 use serde::Serialize;
 
-/// The most that aliases may repeat in one file, in values and pieces of text: a few lines could otherwise expand to
-/// millions.
+/// The most values that aliases may repeat in one file (see [`PIECE_LEN`] for long scalars). A few lines could
+/// otherwise expand to millions.
 const REPEATED_MAX: usize = 10_000;
 /// The length of text, in bytes, that counts as one value.
 const PIECE_LEN: usize = 64;
-/// The key that adds the fields of other mappings.
+/// YAML's merge key, which adds the fields of other mappings.
 const MERGE: &str = "<<";
 
 /// A problem at a line of the file, counted from 1.
@@ -45,7 +45,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Counts its values and pieces of text.
+    /// Returns the size that counts against [`REPEATED_MAX`].
     fn count(&self) -> usize {
         1 + match self {
             Self::Null => 0,
@@ -79,7 +79,7 @@ pub(super) fn normalize(text: &str) -> String {
     if let Some(number) = [("0x", 16), ("0o", 8), ("0b", 2), ("", 10)].into_iter().find_map(of_radix) {
         return number.to_string();
     }
-    // Rust also reads words such as `infinity`.
+    // A digit is required, because Rust also parses words such as `infinity`.
     let fraction = lower.parse::<f64>().ok().filter(|_| lower.contains(|digit: char| digit.is_ascii_digit()));
     fraction.filter(|number| number.is_finite()).map_or_else(|| text.to_owned(), |number| number.to_string())
 }
@@ -87,7 +87,7 @@ pub(super) fn normalize(text: &str) -> String {
 struct Composer<'t> {
     events: Parser<'t, StrInput<'t>>,
     plain: Plain,
-    /// Values that aliases can repeat, by the parser's numbers.
+    /// Values that aliases can repeat, by the parser's anchor ID.
     anchors: HashMap<usize, Value>,
     repeated: usize,
 }
@@ -123,7 +123,7 @@ impl<'t> Composer<'t> {
         }
     }
 
-    /// The value that begins with `event`.
+    /// Reads the value that begins with `event`.
     fn value(&mut self, event: Event<'t>, line: u64, plain: Plain) -> Result<Located<Value>, Problem> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -200,7 +200,7 @@ impl<'t> Composer<'t> {
     }
 }
 
-/// A scalar without quotes.
+/// Interprets an unquoted scalar: as null, or with `plain`.
 fn scalar(text: &str, plain: Plain) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -212,7 +212,7 @@ fn scalar(text: &str, plain: Plain) -> Value {
 mod tests {
     use super::*;
 
-    /// A tree as JSON, without its lines.
+    /// Converts a tree to JSON, without its line numbers.
     fn json(value: &Value) -> serde_json::Value {
         match value {
             Value::Null => serde_json::Value::Null,

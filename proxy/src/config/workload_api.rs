@@ -7,7 +7,7 @@ use super::introduction::absolute;
 use super::section::{Section, number};
 use crate::net::unix::{Callers, is_one_user};
 
-/// The most users allowed: one per process of a workload with privilege separation, with room.
+/// The most user ids allowed: enough for a workload with privilege separation, which has one per process.
 const UIDS_MAX: usize = 64;
 
 /// The SPIFFE Workload API's socket and users. `Display` writes it as a section of the YAML file.

@@ -1,6 +1,7 @@
-//! `/metrics`: the series of pairs, and the two formats that scrapers read.
+//! `/metrics`: the series of workload pairs, and the two exposition formats.
 //!
-//! The series are written here and not by `prometheus-client`, which takes no exemplars from outside.
+//! These series are written here and not by `prometheus-client`, which does not accept exemplars that are stored
+//! elsewhere.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -29,13 +30,14 @@ const PASSTHROUGH: &str = "PassthroughCluster";
 type Label<'a> = (&'static str, Cow<'a, str>);
 type Labels<'a> = Vec<Label<'a>>;
 
-/// The metrics in the format that a scraper asks for, with its content type: OpenMetrics, or Prometheus' text format 0.0.4.
+/// Returns the content type and the metrics, in the format that the scraper accepts: OpenMetrics, or Prometheus' text
+/// format 0.0.4.
 ///
 /// # Errors
 /// Never for metrics whose names are valid.
 pub fn expose(registry: &Registry, metrics: &Metrics, asked: &HeaderMap) -> Result<(&'static str, String), fmt::Error> {
     let mut accepted = asked.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
-    // Version 0.1 gave OpenMetrics to everybody, and there are tools that send no `Accept` and read it.
+    // Version 0.1 always served OpenMetrics, and some tools that read it send no `Accept`.
     let is_asked_for = accepted.any(|accept| accept.contains(OPENMETRICS));
     let is_open = !asked.contains_key(header::ACCEPT) || is_asked_for;
     let mut text = String::new();
@@ -50,7 +52,8 @@ pub fn expose(registry: &Registry, metrics: &Metrics, asked: &HeaderMap) -> Resu
     Ok(("text/plain; version=0.0.4; charset=utf-8", classic(&text)?))
 }
 
-/// Converts OpenMetrics to Prometheus' text format 0.0.4: the type of a counter has its name with `_total`, and there are no units.
+/// Converts OpenMetrics to Prometheus' text format 0.0.4, where a counter's metadata has the suffix `_total` and there
+/// are no units.
 fn classic(text: &str) -> Result<String, fmt::Error> {
     let mut written = String::with_capacity(text.len());
     let mut help = "";
@@ -68,7 +71,7 @@ fn classic(text: &str) -> Result<String, fmt::Error> {
     Ok(written)
 }
 
-/// Writes the series of all pairs, as the settings say.
+/// Writes the series of all pairs, without the metrics and labels that the telemetry settings remove.
 fn pairs(metrics: &Metrics, has_exemplars: bool, text: &mut String) -> fmt::Result {
     let (pairs, settings) = (metrics.pairs.current(), metrics.telemetry.settings());
     let (connections, requests): (Vec<_>, Vec<_>) = pairs.iter().partition(|pair| pair.key.protocol == Protocol::Tcp);
@@ -86,7 +89,7 @@ struct Series<'a, V> {
     metric: &'static str,
     settings: &'a Settings,
     series: Vec<(Labels<'a>, V)>,
-    /// Whether some lack labels, and may therefore be the same.
+    /// Whether labels were removed from some series, which may then be duplicates.
     has_removed: bool,
 }
 
@@ -181,7 +184,7 @@ impl Series<'_, u64> {
     }
 }
 
-/// Appends a label to those before it.
+/// Appends a label to a comma-separated list, escaping its value.
 fn write_label((name, value): &Label<'_>, text: &mut String) {
     if !text.is_empty() {
         text.push(',');
@@ -295,7 +298,8 @@ fn labels(key: &PairKey) -> Labels<'_> {
 }
 
 impl End {
-    /// Workload, app, version, the last two again as canonical service and revision, namespace, principal and cluster.
+    /// Returns the label values: workload, app, version, canonical service (the app), canonical revision (the version),
+    /// namespace, principal and cluster.
     fn values(&self) -> [Cow<'_, str>; 8] {
         let mut parts = self.names.iter().flat_map(|names| names.parts());
         let [workload, app, version] = std::array::from_fn(|_| parts.next().unwrap_or(UNKNOWN));

@@ -1,7 +1,7 @@
-//! The access log: a line for each finished request or connection that the settings select, on standard output.
+//! The access log: a line on standard output for each finished request or connection that the settings select.
 //!
-//! A thread of its own writes the lines once a second, or when many wait, because a full pipe must not hold up requests. Lines that do not fit
-//! into its buffer are dropped and counted.
+//! A dedicated thread writes the lines, because a full pipe must not hold up requests. It writes once a second, or
+//! sooner when the buffer is a quarter full. Lines that do not fit into the buffer are dropped and counted.
 
 pub(super) mod line;
 
@@ -18,7 +18,7 @@ use prometheus_client::metrics::counter::Counter;
 use super::pairs::Reporter;
 use super::telemetry::{Details, Ended};
 
-/// Lines that wait to be written, in bytes.
+/// The most bytes of lines that may wait to be written.
 const BUFFER_MAX: usize = 256 * 1024;
 /// The interval between writes, unless many lines arrive.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_WRITES_MAX: u32 = 60;
 /// The thread's stack size, in bytes. The thread only writes.
 const STACK_LEN: usize = 64 * 1024;
-/// Lines in a second about failed requests, unless a filter asks for more.
+/// The most lines per second under the default filter, which logs only failures.
 const ERRORS_PER_SECOND: u32 = 10;
 /// The time limit for writing the last lines when the process ends.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
@@ -47,9 +47,9 @@ struct Shared {
 struct Lines {
     waiting: Vec<u8>,
     is_thread_running: bool,
-    /// Whether the process ends.
+    /// Whether the process is exiting.
     is_last: bool,
-    /// The failed requests of a second.
+    /// The count of failed requests in the current second.
     failures: Option<Failures>,
 }
 
@@ -67,12 +67,12 @@ thread_local! {
 }
 
 impl AccessLog {
-    /// Counts in `dropped` the lines that do not fit.
+    /// Creates a log that counts its dropped lines in `dropped`.
     pub(super) fn new(dropped: Counter) -> Self {
         Self(Arc::new(Shared { dropped, ..Shared::default() }))
     }
 
-    /// Writes a line, if the settings say so.
+    /// Queues a line, if the settings select the request or an `AUDIT` policy matches it.
     pub(super) fn note(&self, settings: &Settings, details: &Details, ended: &Ended<'_>) {
         let logged = &settings.logged;
         let filter = if ended.pair.key.reporter == Reporter::Source { &logged.client } else { &logged.server };
@@ -114,7 +114,7 @@ impl AccessLog {
         }
         let log = self.clone();
         let writing = thread::Builder::new().name("access-log".to_owned()).stack_size(STACK_LEN);
-        // Without a thread, the next line tries again.
+        // If the thread cannot be spawned, the next line tries again.
         lines.is_thread_running = writing.spawn(move || log.write(&mut std::io::stdout())).is_ok();
     }
 
@@ -147,7 +147,7 @@ impl AccessLog {
         self.0.changed.notify_all();
     }
 
-    /// Waits until the last lines are written, when the process ends.
+    /// Flushes the log before the process exits, waiting at most [`FLUSH_WITHIN`].
     pub(super) fn finish(&self) {
         let mut lines = self.lines();
         lines.is_last = true;
@@ -158,7 +158,7 @@ impl AccessLog {
 }
 
 impl Lines {
-    /// Whether a further failed request gets a line.
+    /// Counts a failed request, and returns whether it is within [`ERRORS_PER_SECOND`].
     fn takes_error(&mut self, format: LogFormat) -> bool {
         self.end_second();
         let failures = self.failures.get_or_insert_with(|| Failures { begun: Instant::now(), count: 0, format });

@@ -14,13 +14,13 @@ use super::telemetry::{Details, Ended, Telemetry};
 
 /// The response flag of a request that did not fail.
 pub(crate) const NONE: &str = "-";
-/// Envoy's flag for a client that left before the end of the response.
+/// Envoy's flag for a client that disconnected before the end of the response.
 pub(crate) const CLIENT_LEFT: &str = "DC";
 /// Envoy's flag for a response that broke off or never came.
 pub(crate) const BROKEN: &str = "UC";
 /// Envoy's flag for a response that timed out.
 pub(crate) const TIMED_OUT: &str = "UT";
-/// The gRPC status of a call whose client has left.
+/// The gRPC status of a call whose client disconnected.
 pub(crate) const GRPC_CANCELLED: u8 = 1;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The status that gRPC clients assume for a response without one: `UNKNOWN`.
@@ -44,12 +44,12 @@ impl Length {
     }
 }
 
-/// The status of a gRPC call, by the header or the trailers of its response.
+/// Reads the status of a gRPC call from the headers or the trailers of its response.
 pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
     headers.get(GRPC_STATUS)?.to_str().ok()?.parse().ok().filter(|status| *status <= 16)
 }
 
-/// A request, which is counted when this is dropped with the response's body.
+/// A request in flight. It is counted when this value is dropped together with the response's body.
 pub(crate) struct RequestFlow {
     pub(crate) pair: Arc<Pair>,
     pub(crate) started: Instant,
@@ -59,12 +59,12 @@ pub(crate) struct RequestFlow {
     pub(crate) sent: u64,
     /// Whether all of the response was sent.
     pub(crate) is_whole: bool,
-    /// For the access log and traces, if the request can be in them.
+    /// The details for the access log and traces; `None` if the request can appear in neither.
     pub(crate) details: Option<Details>,
 }
 
 impl RequestFlow {
-    /// Notes a part of the response.
+    /// Records a frame of the response's body.
     pub(crate) fn note(&mut self, frame: &Frame<Bytes>, is_last: bool) {
         self.is_whole |= is_last;
         if let Some(data) = frame.data_ref() {
@@ -99,14 +99,14 @@ pub(crate) struct ConnectionEnds {
     pub(crate) pair: Arc<Pair>,
     pub(crate) telemetry: Telemetry,
     pub(crate) client: Option<IpAddr>,
-    /// The instance or gateway that it leads to.
+    /// The instance or gateway that the connection leads to.
     pub(crate) upstream: Option<SocketAddr>,
     /// The port that was called.
     pub(crate) port: u16,
 }
 
 impl ConnectionEnds {
-    /// The connection begins.
+    /// Counts the connection as opened, and starts measuring it.
     pub(crate) fn begin(self) -> ConnectionFlow {
         let Self { pair, telemetry, client, upstream, port } = self;
         pair.count_opened();
@@ -121,18 +121,19 @@ impl ConnectionEnds {
     }
 }
 
-/// A connection whose bytes are counted as they pass. It has ended when this is dropped.
+/// A connection whose bytes are counted as they pass. It is counted as closed when this value is dropped.
 pub(crate) struct ConnectionFlow {
     pair: Arc<Pair>,
     started: Instant,
     flag: &'static str,
-    /// From the client, and to it.
+    /// The bytes from the client, and to it.
     bytes: [AtomicU64; 2],
     details: Option<Box<Details>>,
 }
 
 impl ConnectionFlow {
-    /// Returns the counters for bytes from the client, and to it.
+    /// Returns the byte counters of the pair and of this connection. Each has the bytes from the client, then those to
+    /// it.
     pub(crate) fn bytes(&self) -> [&[AtomicU64; 2]; 2] {
         [&self.pair.bytes, &self.bytes]
     }

@@ -1,6 +1,7 @@
 //! The table of workload pairs and their counts.
 //!
-//! A peer chooses the names in it only for its own service account, and no foreign cluster fills more than a quarter.
+//! The table is bounded: a peer can choose workload names only for its own service account, and no foreign cluster can
+//! fill more than a quarter.
 
 use std::borrow::Borrow;
 use std::collections::{HashMap, HashSet};
@@ -17,15 +18,15 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::peer::WorkloadNames;
 
-/// Pairs of a sidecar. Each takes about 1 kB.
+/// The most pairs at a sidecar. Each takes about 1 kB.
 pub(crate) const PAIRS_OF_SIDECAR: usize = 1_000;
-/// Pairs of a gateway.
+/// The most pairs at a gateway.
 pub(crate) const PAIRS_OF_GATEWAY: usize = 20_000;
 /// One foreign cluster may take the table's size divided by this.
 const FOREIGN_PART: usize = 4;
-/// Workloads of one service account.
+/// The most workload names for one service account.
 const WORKLOADS_MAX: usize = 16;
-/// Distinct outcomes per pair. Further ones are counted by status class.
+/// The most distinct outcomes per pair. Further ones are counted by status class.
 const OUTCOMES_MAX: usize = 16;
 /// The time for which a slow request stays a pair's exemplar while faster ones follow: a usual scrape interval.
 const EXEMPLAR_LASTS: Duration = Duration::from_secs(60);
@@ -110,7 +111,7 @@ impl PairKey {
         self.source == End::default() && self.destination == End::default()
     }
 
-    /// The key for all pairs that are not listed.
+    /// Returns the overflow key for this reporter and protocol.
     fn unlisted(&self) -> Self {
         Self { source: End::default(), destination: End::default(), service: Called::Unknown, ..*self }
     }
@@ -123,7 +124,7 @@ pub(crate) struct Outcome {
     pub(crate) code: u16,
     /// The status of gRPC calls.
     pub(crate) grpc_status: Option<u8>,
-    /// Why it failed, by Envoy's abbreviations; `-` if it did not.
+    /// Envoy's response flag; `-` if there was no failure.
     pub(crate) flag: &'static str,
 }
 
@@ -132,27 +133,27 @@ pub(crate) struct Outcome {
 pub(crate) struct Pair {
     pub(crate) key: PairKey,
     counts: Mutex<Counts>,
-    /// Bytes of connections, from the client and to it.
+    /// The bytes of TCP connections: from the client, and to it.
     pub(crate) bytes: [AtomicU64; 2],
-    /// The pair's cached access log fields, set by its first line, and the port of that call.
+    /// The port of the pair's first logged call, and the access log fields that were cached for it.
     pub(crate) line: OnceLock<(u16, Box<str>)>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Counts {
-    /// Requests, or connections that ended.
+    /// The number of finished requests or connections, by outcome.
     pub(crate) outcomes: Vec<(Outcome, u64)>,
     /// Connections that began.
     pub(crate) opened: u64,
     pub(crate) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
-    /// Lengths of bodies, of requests and of responses.
+    /// Body lengths: of requests, and of responses.
     pub(crate) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
     /// The counts already reported to the gateway.
     pub(crate) reported: Tally,
     last: Instant,
 }
 
-/// Numbers up to each bound, and those above the last.
+/// A histogram: a count for each bucket (not cumulative), and one for values above the last bound.
 #[derive(Clone, Debug)]
 pub(crate) struct Distribution<const BOUNDS: usize> {
     pub(crate) within: [u64; BOUNDS],
@@ -206,7 +207,7 @@ impl Pair {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it had no traffic for [`KEPT_FOR`].
+    /// Whether the pair has had no traffic for [`KEPT_FOR`].
     fn is_over(&self) -> bool {
         self.counts().last.elapsed() > KEPT_FOR
     }
@@ -262,8 +263,8 @@ impl Counts {
     }
 }
 
-/// The pair in which a connection's last call was counted, if only the cluster is known of its other end. Most connections call one service, so
-/// that it is looked up once.
+/// A cache of the pair of a connection's last call, for destinations of which only the cluster is known. Most
+/// connections call one service, so one lookup suffices.
 #[derive(Debug, Default)]
 pub(crate) struct LastPair(Mutex<Option<Arc<Pair>>>);
 
@@ -333,7 +334,7 @@ impl Pairs {
         Self { max, table: RwLock::default(), unlisted: Counter::default(), last_report: Mutex::new(Instant::now()) }
     }
 
-    /// The pair for `key`, or the one for all that are not listed.
+    /// Returns the pair for `key`, creating it if necessary, or the overflow pair if the table has no room.
     pub(crate) fn get(&self, mut key: PairKey) -> Arc<Pair> {
         let find = |table: &Table, key: &mut PairKey| {
             if !table.pairs.contains(key) {
@@ -356,7 +357,7 @@ impl Pairs {
         pair
     }
 
-    /// All pairs, without those that had no traffic for a day.
+    /// Returns all pairs, after evicting those that had no traffic for a day.
     pub(crate) fn current(&self) -> Vec<Arc<Pair>> {
         let all = |table: &Table| -> Vec<Arc<Pair>> { table.pairs.iter().map(|Listed(pair)| pair.clone()).collect() };
         let pairs = all(&self.table.read().unwrap_or_else(PoisonError::into_inner));
@@ -365,7 +366,7 @@ impl Pairs {
         }
         drop(pairs);
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        // Sessions that are open hold their last pair.
+        // A pair that is still referenced is kept: open sessions cache their last pair.
         let kept = |Listed(pair): &Listed| Arc::strong_count(pair) > 1 || !pair.is_over();
         let kept: Vec<Listed> = table.pairs.drain().filter(kept).collect();
         *table = Table::default();
@@ -375,8 +376,8 @@ impl Pairs {
 }
 
 impl Table {
-    /// Changes the key of a new pair: to one without the other end's names if its service account has too many, and to the one for all pairs
-    /// that are not listed if there is no room.
+    /// Applies the limits to the key of a new pair. Removes the other end's names if its service account has too many,
+    /// and substitutes the overflow key if there is no room.
     fn limit(&self, key: &mut PairKey, max: usize) {
         let other = key.other_end();
         if let (Some(id), Some(names)) = (&other.id, &other.names)

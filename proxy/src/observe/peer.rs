@@ -11,9 +11,9 @@ use isthmus_model::spiffe::SpiffeId;
 use super::Observer;
 use super::pairs::{Pair, Protocol};
 
-/// The longest name: that of a label's value in Kubernetes.
+/// The longest name: the limit of a label value in Kubernetes.
 const NAME_LEN_MAX: usize = 63;
-/// The version of a workload that names none, as Istio has it.
+/// The version of a workload that declares none, as in Istio.
 const NO_VERSION: &str = "latest";
 /// The workload name of gateways, in [`GATEWAY_NAMESPACE`].
 const GATEWAY: &str = "isthmus";
@@ -49,7 +49,7 @@ impl WorkloadNames {
         format!("{workload}/{app}/{version}").parse().ok()
     }
 
-    /// The default: the service account, and `latest`.
+    /// Returns the default names: the service account as workload and app, and the version `latest`.
     pub(crate) fn of(id: &SpiffeId) -> Option<Self> {
         let name = id.as_workload().map_or(GATEWAY, |workload| workload.service_account.as_str());
         Self::new(name, name, None)
@@ -71,14 +71,15 @@ impl std::fmt::Display for WorkloadNames {
     }
 }
 
-/// The first messages of a session name the workload: several, because concurrent messages can arrive in another order.
+/// The number of a session's first messages that carry `x-isthmus-peer`. One is not enough, because concurrent messages
+/// can arrive out of order.
 const NAMED_MESSAGES: u8 = 16;
 
-/// The pair in which a session's last exchange was counted. Most sessions lead to one pod, so that it is looked up once.
+/// A cache of the pair of a session's last exchange. Most sessions lead to one pod, so one lookup suffices.
 #[derive(Default)]
 pub(crate) struct SessionPair {
     last: Mutex<Last>,
-    /// Messages that named the own workload.
+    /// The number of messages sent with `x-isthmus-peer`.
     named: AtomicU8,
 }
 

@@ -1,4 +1,4 @@
-//! Sums of calls, which data planes report to their gateway.
+//! Call totals, which data planes report to their gateway.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,8 +13,8 @@ use super::peer::GATEWAY_NAMESPACE;
 pub(super) const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
 
 impl Pairs {
-    /// Returns the calls since the last report, and the time that they cover. The caller's data plane reports a call; that of the application does
-    /// if the caller has no sidecar. Calls that found the table full are left out.
+    /// Returns the time since the last report, and the calls in that time. The caller's data plane reports a call; the
+    /// destination's does only if the caller has no sidecar. Calls that did not fit in the table of pairs are left out.
     pub(crate) fn take_calls(&self) -> (Duration, Vec<(Edge, Tally)>) {
         let before =
             std::mem::replace(&mut *self.last_report.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
@@ -82,7 +82,7 @@ impl Counts {
 }
 
 impl Outcome {
-    /// Whether the server's side failed. A client that leaves is no failure.
+    /// Whether the server's side failed. A client's disconnect is not a failure.
     fn is_failure(&self) -> bool {
         match self.grpc_status {
             Some(status) => GRPC_SERVER_ERRORS.contains(&status),
@@ -92,7 +92,7 @@ impl Outcome {
 }
 
 impl End {
-    /// App, namespace, version and cluster.
+    /// Returns the app, namespace, version and cluster.
     pub(super) fn resource(&self) -> [String; 4] {
         let app = self.app();
         let (namespace, app) = app.split_once('/').unwrap_or_default();

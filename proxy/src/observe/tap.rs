@@ -1,4 +1,4 @@
-//! Taps: operators see the requests that the workload gets, as lines of the access log without queries.
+//! Taps: they show operators the workload's inbound requests, as access log lines without query strings.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -13,11 +13,12 @@ use super::access_log::line::{json_line, request_of};
 use super::pairs::End;
 use super::telemetry::{Details, Ended};
 
-/// Taps at a time.
+/// The most concurrent taps.
 const TAPS_MAX: usize = 8;
-/// Records in a second, of all taps together.
+/// The most records per second, for all taps together.
 const RECORDS_PER_SECOND: u32 = 100;
-/// Records that wait to be reported, in bytes. They go in one message with other things, of which a gateway takes 1 MiB.
+/// The most bytes of records that may wait to be reported. They share a message with other data, and a gateway accepts
+/// messages of 1 MiB.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// The taps of one data plane.
@@ -26,9 +27,9 @@ pub(crate) struct Taps {
     /// Whether there is a tap, so that most requests need no lock.
     is_on: AtomicBool,
     taps: RwLock<Arc<[Arc<Tap>]>>,
-    /// When the present second began, and its records.
+    /// The start of the current second, and the number of records in it.
     second: Mutex<Option<(Instant, u32)>>,
-    /// The length of all records that wait.
+    /// The total bytes of the records that wait to be reported.
     waiting: AtomicUsize,
 }
 
@@ -57,7 +58,7 @@ impl Taps {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Serves these taps from now on. One with a filter of a later version is left out.
+    /// Replaces the set of taps. A tap is skipped if this version cannot parse its filter.
     pub(crate) fn follow(&self, taps: observe::Taps) {
         let known = self.taps();
         let read = |tap: observe::Tap| {
@@ -90,7 +91,8 @@ impl Taps {
                 continue;
             }
             let is_wanted = tap.filter.takes(ended.has_failed(), || request_of(details, ended)) && self.has_room();
-            // Written before the lock is taken, so that threads do not wait for each other's formatting.
+            // The record is formatted before the lock is taken, so that threads do not wait for each other's
+            // formatting.
             let record = is_wanted.then(|| json_line(details, ended, &tap.headers));
             let mut seen = tap.seen();
             seen.requests = seen.requests.saturating_add(1);
@@ -103,7 +105,7 @@ impl Taps {
         }
     }
 
-    /// Whether there may be another record in this second.
+    /// Counts a record against the rate limit, and returns whether it is within the limit.
     fn has_room(&self) -> bool {
         let (mut second, now) = (self.second.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         let current = second.filter(|(began, _)| now.duration_since(*began) < Duration::from_secs(1));

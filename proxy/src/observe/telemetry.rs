@@ -24,9 +24,9 @@ pub struct Telemetry(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     settings: RwLock<Arc<Settings>>,
-    /// A copy from the settings, so that most requests need no lock.
+    /// Whether tracing is on, copied from the settings so that most requests need no lock.
     is_tracing: AtomicBool,
-    /// Whether each side, caller's and application's, can log requests, and whether it can log those that did not fail.
+    /// Two flags for each side, copied from the settings: whether it logs at all, and whether it may log successes.
     logs: PerSide<[AtomicBool; 2]>,
     log: AccessLog,
     spans: Spans,
@@ -41,16 +41,16 @@ pub(crate) struct Details {
     pub(crate) headers: HeaderMap,
     pub(crate) version: Version,
     pub(crate) client: Option<IpAddr>,
-    /// The instance or gateway that it was last sent to.
+    /// The instance or gateway of the last attempt.
     pub(crate) upstream: Option<SocketAddr>,
     /// The port that was called.
     pub(crate) port: u16,
     pub(crate) attempts: u8,
-    /// Why it was not served.
+    /// Why the request was not served.
     pub(crate) reason: Option<Cow<'static, str>>,
-    /// The `AUDIT` policy that it matches.
+    /// The `AUDIT` policy that the request matches.
     pub(crate) audited: Option<NamespacedName>,
-    /// With the span of the last attempt.
+    /// The request's trace, with the span of the last attempt.
     pub(crate) trace: Option<Box<Trace>>,
 }
 
@@ -84,12 +84,12 @@ pub(super) struct Ended<'a> {
     pub(super) pair: &'a Pair,
     pub(super) outcome: Outcome,
     pub(super) took: Duration,
-    /// Of the bodies of request and response, in bytes.
+    /// The body lengths of the request and the response, in bytes.
     pub(super) lengths: [u64; 2],
 }
 
 impl Ended<'_> {
-    /// Whether it was a connection of which only bytes are known.
+    /// Whether this is an opaque TCP connection and not a request.
     pub(super) fn is_connection(&self) -> bool {
         self.pair.key.protocol == Protocol::Tcp
     }
@@ -98,7 +98,7 @@ impl Ended<'_> {
         u64::try_from(self.took.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Whether it is logged by default.
+    /// Whether the request or connection failed. Only failures are logged by default.
     pub(super) fn has_failed(&self) -> bool {
         let Outcome { code, flag, .. } = self.outcome;
         flag != NONE || (!self.is_connection() && (code == 0 || code >= 500))
@@ -106,7 +106,7 @@ impl Ended<'_> {
 }
 
 impl Telemetry {
-    /// The default settings. The counters are of lines and spans that found no room.
+    /// Starts with the default settings. The counters count dropped lines and spans.
     pub(crate) fn new(lines_dropped: Counter, spans_dropped: Counter) -> Self {
         let (log, spans) = (AccessLog::new(lines_dropped), Spans::new(spans_dropped));
         let telemetry = Self(Arc::new(Shared { log, spans, ..Shared::default() }));
@@ -114,7 +114,7 @@ impl Telemetry {
         telemetry
     }
 
-    /// Follows these settings from now on.
+    /// Replaces the settings.
     pub fn follow(&self, settings: Arc<Settings>) {
         self.0.is_tracing.store(settings.tracing.is_some(), Ordering::Relaxed);
         let PerSide { client, server } = &settings.logged;
@@ -137,7 +137,7 @@ impl Telemetry {
         &self.0.taps
     }
 
-    /// Writes the last lines, when the process ends.
+    /// Flushes the access log before the process exits.
     pub fn finish(&self) {
         self.0.log.finish();
     }
@@ -165,7 +165,7 @@ impl Telemetry {
         self.logs(is_client)[0].load(Ordering::Relaxed) || (!is_client && self.0.taps.is_on())
     }
 
-    /// Writes a line and a span, if the settings say so.
+    /// Passes a finished request or connection to the taps, the access log and the span queue, as the settings select.
     pub(super) fn ended(&self, details: &Details, ended: &Ended<'_>) {
         let (is_client, outcome) = (ended.pair.key.reporter == Reporter::Source, &ended.outcome);
         if !is_client && self.0.taps.is_on() && !ended.is_connection() {

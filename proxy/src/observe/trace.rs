@@ -1,7 +1,7 @@
-//! Traces: a span for each attempt at the caller's side, and one at the side of the application.
+//! Traces: a client span for each attempt on the caller's side, and a server span on the application's side.
 //!
-//! The data plane that starts a trace decides whether it is sampled, and the others follow. [`context`] reads and writes the headers of a
-//! trace, [`span`] encodes spans.
+//! The data plane that starts a trace decides whether it is sampled, and the others follow. [`context`] reads and
+//! writes the headers of a trace, [`span`] encodes spans.
 
 mod context;
 mod span;
@@ -18,7 +18,7 @@ pub(crate) use span::{Finished, text_of};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// Spans that wait for the collector, in bytes.
+/// The most bytes of spans that may wait for the collector.
 const BUFFER_MAX: usize = 512 * 1024;
 /// The most spans in one message.
 const BATCH_MAX: usize = 512;
@@ -36,24 +36,24 @@ pub(crate) struct Trace {
     pub(super) id: u128,
     /// The span of the sender.
     pub(super) parent: Option<SpanId>,
-    /// The own span: the first, if there are several attempts.
+    /// This data plane's span. With several attempts it is the first one's, until the request's record takes the last.
     pub(crate) span: SpanId,
     pub(crate) began: SystemTime,
     formats: Formats,
 }
 
-/// The place of a span on a request's path.
+/// The position of a span on a request's path.
 #[derive(Clone, Copy)]
 pub(crate) struct Position {
     /// Whether this is the caller's side.
     pub(crate) is_client: bool,
-    /// Whether the client's decision to sample counts. That of a client from outside does not.
+    /// Whether the client's sampling decision is followed. That of an external client is not.
     pub(crate) trusts_sampling: bool,
 }
 
 impl Trace {
-    /// Begins the own span of a request, if its trace is sampled. Its headers say so from now on. `position.trusts_sampling`: whether the sender's sampling
-    /// decision is followed.
+    /// Begins this data plane's span for a request, if the trace is sampled. Writes the trace context and the sampling
+    /// decision into `headers`.
     pub(super) fn begin(
         tracing: &Tracing,
         headers: &mut HeaderMap,
@@ -76,7 +76,7 @@ impl Trace {
         is_sampled.then(|| Self { id, parent: sent.span, span, began: SystemTime::now(), formats })
     }
 
-    /// Writes another span into the headers of a further attempt.
+    /// Writes `span` into the headers of a further attempt.
     pub(crate) fn write(&self, headers: &mut HeaderMap, span: SpanId) {
         self.formats.write(headers, self.id, span, true);
     }
@@ -87,14 +87,14 @@ impl Trace {
     }
 }
 
-/// Spans that have ended. Clones share them.
+/// The queue of finished spans. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Spans(Arc<Waiting>);
 
 #[derive(Debug, Default)]
 struct Waiting {
     spans: Mutex<Ended>,
-    /// Notified by the first span, and when a message is full.
+    /// Notified for the first span in the queue, and when a batch is full.
     due: Notify,
     dropped: Counter,
 }
@@ -127,7 +127,7 @@ impl Spans {
         }
     }
 
-    /// Waits for a message's worth of spans, or for as long as the first may wait.
+    /// Returns the next batch, once it is full or its first span has waited for [`BATCH_WITHIN`].
     pub(crate) async fn batch(&self) -> Vec<Bytes> {
         while self.ended().spans.is_empty() {
             self.0.due.notified().await;
@@ -151,7 +151,7 @@ impl Spans {
         self.0.dropped.inc_by(count as u64);
     }
 
-    /// Takes the waiting spans, up to one message's worth.
+    /// Takes up to one batch of spans without waiting.
     pub(crate) fn take(&self) -> Vec<Bytes> {
         let mut ended = self.ended();
         let count = ended.spans.len().min(BATCH_MAX);

@@ -26,16 +26,17 @@ pub(crate) trait Properties: Send + Sync {
 
 /// The size of the length prefix of each message, in bytes.
 const LENGTH_LEN: usize = 4;
-/// The longest message of a plug-in: a body in its memory.
+/// The longest message from a plug-in, which can contain a body from its memory.
 const MESSAGE_LEN_MAX: usize = 40 * 1024 * 1024;
 const READ_LEN: usize = 64 * 1024;
-/// The time for which a replaced plug-in must be without requests.
+/// The time for which a replaced plug-in must be without requests before it is stopped.
 const UNUSED_FOR: Duration = Duration::from_secs(3);
 
-/// Messages about one side of a request. There are never more than a few: the plug-in answers, and then waits.
+/// The plug-in's messages about a request, or about its response. Only a few can queue up, because the plug-in answers
+/// and then waits.
 pub(crate) type Inbox = UnboundedReceiver<FromPlugin>;
 
-/// A request as the plug-in can ask about it, and its response.
+/// The state of one request and its response. Arrays have the request's side first.
 struct Stream {
     /// The channels for messages about each side. `None` if the process has ended.
     waiting: Option<[UnboundedSender<FromPlugin>; 2]>,
@@ -44,14 +45,14 @@ struct Stream {
     connection: Arc<dyn Properties>,
 }
 
-/// The requests at a process, by their numbers.
+/// The requests in flight at a process, by stream number.
 #[derive(Default)]
 struct Streams {
     by_number: HashMap<u32, Stream>,
     is_closed: bool,
 }
 
-/// The link to one process. It ends when this is dropped.
+/// The link to one process. The process exits when the link is dropped.
 pub(crate) struct Link {
     socket: UnixStream,
     output: Mutex<BytesMut>,
@@ -71,7 +72,7 @@ impl Link {
         Self { socket, output, has_output: Notify::new(), streams, next }
     }
 
-    /// Begins a request: its number, and the messages about it and about its response.
+    /// Registers a request. Returns its stream number, and the inboxes for the request and for its response.
     pub(crate) fn begin(&self, connection: Arc<dyn Properties>) -> (u32, [Inbox; 2]) {
         let ((request, of_request), (response, of_response)) = (unbounded_channel(), unbounded_channel());
         // Numbers repeat only after hours, and 0 means no request.
@@ -98,17 +99,17 @@ impl Link {
         split(&mut stream.held[usize::from(is_response)], length)
     }
 
-    /// Ends a request. The plug-in learns it unless it has seen the end itself.
+    /// Unregisters a request, and notifies the plug-in unless it has already seen the end (`is_over`).
     pub(crate) fn end(&self, number: u32, is_over: bool) {
         let ended = lock(&self.streams).by_number.remove(&number);
-        // Dropped outside the lock: it may be the last reference to a connection.
+        // The stream is dropped outside the lock, because it may hold the last reference to a connection.
         drop(ended);
         if !is_over {
             self.send(number, ToPlugin::Gone(Gone {}));
         }
     }
 
-    /// Sends a message with the next flush.
+    /// Queues a message for the next flush.
     pub(crate) fn send(&self, stream: u32, message: ToPlugin) {
         let message = isthmus_wire::plugin::ToPlugin { stream, message: Some(message) };
         let length = message.encoded_len();
@@ -120,8 +121,8 @@ impl Link {
         self.has_output.notify_one();
     }
 
-    /// Sends messages in a task of its own, so that all messages queued before it runs take one system call and wake
-    /// the process once.
+    /// Writes queued messages. This runs as a separate task, so that all messages queued before it is polled take one
+    /// system call and wake the process once.
     pub(super) async fn flush(&self) {
         loop {
             self.has_output.notified().await;
@@ -129,7 +130,7 @@ impl Link {
         }
     }
 
-    /// Returns whether nothing is left.
+    /// Writes output until the socket would block. Returns whether all of it was written.
     fn write(&self) -> bool {
         let mut output = lock(&self.output);
         while !output.is_empty() {
@@ -140,7 +141,7 @@ impl Link {
                 Err(_) => output.clear(),
             }
         }
-        // The first message holds the whole program. Free that memory.
+        // Free a large buffer: the first message holds the whole program.
         if output.try_reclaim(READ_LEN + 1) {
             *output = BytesMut::new();
         }
@@ -194,14 +195,15 @@ impl Link {
         let streams = lock(&self.streams);
         let Some(Stream { waiting: Some(waiting), .. }) = streams.by_number.get(&number) else { return };
         if matches!(message, FromPlugin::Failed(_)) {
-            // Both sides end.
+            // A failure ends both the request and the response.
             let _ = waiting[1].send(message.clone());
         }
         // The receiver may be gone.
         let _ = waiting[side].send(message);
     }
 
-    /// The body or property that the plug-in asks for. It blocks until the answer arrives, so the answer does not wait for the request's task.
+    /// Returns the body or property that the plug-in asks for. The plug-in blocks until it has the answer, so the link
+    /// answers without waiting for the request's task.
     fn wanted(&self, number: u32, wanted: &Wanted) -> Option<Bytes> {
         let streams = lock(&self.streams);
         let stream = streams.by_number.get(&number)?;
@@ -214,7 +216,8 @@ impl Link {
         }
     }
 
-    /// Returns when no request has needed the plug-in for a moment. One that has just found it may be about to begin.
+    /// Returns when two checks, [`UNUSED_FOR`] apart, find no request. One check is not enough, because a request that
+    /// has just selected the plug-in may be about to begin.
     pub(super) async fn unused(&self) {
         let mut was_unused = false;
         loop {
@@ -227,9 +230,10 @@ impl Link {
         }
     }
 
-    /// Ends the process if it has not ended by itself. Requests learn it, and may go on without the plug-in.
+    /// Closes the socket, which ends the process. The inboxes of its requests close, and those may continue without the
+    /// plug-in.
     pub(super) fn close(&self) {
-        // An error means that it is closed.
+        // An error means that the socket is already closed.
         let _ = SockRef::from(&self.socket).shutdown(Shutdown::Both);
         let mut streams = lock(&self.streams);
         streams.is_closed = true;
@@ -237,7 +241,7 @@ impl Link {
     }
 }
 
-/// Takes the first `length` bytes out.
+/// Removes and returns the first `length` bytes of `pieces`.
 fn split(pieces: &mut Vec<Bytes>, mut length: usize) -> Vec<Bytes> {
     let whole = pieces.iter().take_while(|piece| {
         let fits = piece.len() <= length;

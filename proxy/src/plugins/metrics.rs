@@ -21,7 +21,7 @@ pub(crate) struct PluginMetrics(Mutex<Known>);
 struct Known {
     /// By name, and then by plug-in.
     metrics: BTreeMap<String, (MetricType, BTreeMap<NamespacedName, Value>)>,
-    /// The names by the numbers that plug-ins use.
+    /// The metrics' names, by plug-in and the ID that it gave the metric.
     names: HashMap<(NamespacedName, u32), String>,
 }
 
@@ -69,7 +69,8 @@ impl PluginMetrics {
         });
     }
 
-    /// Writes them in the format of OpenMetrics. Counters keep the names that plug-ins gave them, and have therefore no type there.
+    /// Writes the metrics as OpenMetrics. Counters have the type `unknown`, so that they keep the names that plug-ins
+    /// gave them.
     pub(crate) fn write(&self, text: &mut String) -> fmt::Result {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, (kind, values)) in &known.metrics {
@@ -110,7 +111,7 @@ impl Value {
     }
 }
 
-/// The name as Prometheus takes it.
+/// Turns a name into a valid Prometheus name without a reserved prefix.
 fn valid_name(name: &str) -> String {
     let valid = |character: char| if character.is_ascii_alphanumeric() || character == ':' { character } else { '_' };
     let valid: String = name.chars().map(valid).collect();

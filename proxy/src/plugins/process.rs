@@ -17,7 +17,7 @@ use super::spawn::spawn;
 use super::{Launcher, Modules, READY_WITHIN, Running, State};
 use crate::fair_queue::Ticket;
 
-/// The first and the longest pause before a restart. The pause is reset after a process that ran for longer than the
+/// The first and the longest backoff before a restart. The backoff is reset after a process has run for longer than the
 /// longest.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LAST: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ pub(super) async fn keep(
         if began.elapsed() > PAUSE_LAST {
             pause = PAUSE_FIRST;
         }
-        // Requests wait for it only if it serves again in time.
+        // Requests wait `READY_WITHIN` for a restart. With a longer backoff, the plug-in counts as failed instead.
         let ends_again = ended.is_ok() && !retired.is_cancelled() && pause > READY_WITHIN;
         let ended = if ends_again { Err("its process ends again and again".to_owned()) } else { ended };
         if let Err(problem) = ended {
@@ -80,15 +80,16 @@ async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String
     modules.fetch(digest).await
 }
 
-/// Why a process ended that has no problem to report.
+/// The ways in which a process can end without an error to report.
 enum End {
     /// The process had served, or was retired.
     Over,
-    /// The process was starting, and another namespace needed its turn.
+    /// The process was starting, and its slot was revoked for another namespace.
     Displaced,
 }
 
-/// Runs the process until it ends. It starts in its `turn`. An error says why it does not serve.
+/// Runs the process until it ends. `turn` is its slot among the starting plug-ins, held until it is ready. An error
+/// says why the plug-in does not serve.
 async fn run(
     launcher: &Launcher,
     module: &Bytes,

@@ -1,4 +1,4 @@
-//! A new process of `isthmus-wasm`: a unit of systemd, or a child of this process.
+//! Starts a process of `isthmus-wasm`: as a systemd unit, or as a child of this process.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ const PROGRAM: &str = "isthmus-wasm";
 /// `MemoryDenyWriteExecute` from the data plane's unit, and could not compile.
 const UNIT_SOCKET: &str = "/run/isthmus-wasm.sock";
 
-/// A process that runs a plug-in. `None`: it is systemd's, and ends with its socket.
+/// A process that runs a plug-in. `None` if systemd started it; it then exits when its socket closes.
 pub(super) struct Process(Option<Child>);
 
 /// Starts a process, and returns the socket to it.
@@ -27,7 +27,8 @@ pub(super) async fn spawn() -> Result<(Process, UnixStream), String> {
         let (own, other) = std::os::unix::net::UnixStream::pair()?;
         own.set_nonblocking(true)?;
         let own = UnixStream::from_std(own)?;
-        // The environment may have secrets, and with standard error it could forge lines of the log.
+        // The child gets no environment, which may hold secrets, and no standard error, on which it could forge log
+        // lines.
         let mut command = Command::new(&program);
         command.env_clear().current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
         io::Result::Ok((Process(Some(command.stdin(OwnedFd::from(other)).spawn()?)), own))
@@ -35,7 +36,7 @@ pub(super) async fn spawn() -> Result<(Process, UnixStream), String> {
     start().map_err(|error| format!("cannot start {}: {error}", program.display()))
 }
 
-/// The program beside this one, or where the system looks for programs.
+/// Finds `isthmus-wasm` beside this executable, or in `PATH`.
 fn program() -> Option<PathBuf> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(PROGRAM));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -44,7 +45,7 @@ fn program() -> Option<PathBuf> {
 }
 
 impl Process {
-    /// Ends the process, which has nothing to save, and returns how it ended.
+    /// Kills the process, which has no state to save, and returns its exit status as text.
     pub(super) async fn end(self) -> String {
         let Some(mut child) = self.0 else { return "see `journalctl -u 'isthmus-wasm@*'`".to_owned() };
         let status = spawn_blocking(move || child.kill().and_then(|()| child.wait())).await;

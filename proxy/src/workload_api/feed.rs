@@ -26,8 +26,8 @@ impl Material {
     fn of(agent: &AgentHandle, now: SystemTime) -> Self {
         let svid = agent.identity.export_svid().filter(|svid| now < svid.not_after());
         let view = agent.view.borrow().clone();
-        // The first view may be held back while its roots are in use already: without its clusters, the bundles are
-        // incomplete.
+        // The first view may be held back while its roots are already in use. Without the view's clusters, the bundles
+        // would be incomplete.
         let trust = agent.identity.trust().filter(|_| view.generation > 0);
         let bundles = trust.map(|trust| Arc::new(Bundles::new(&view, &trust)));
         Self { svid, bundles, stopping: false }
@@ -54,7 +54,7 @@ impl Feed {
         Self { agent, served: watch::Sender::new(Material::default()) }
     }
 
-    /// The current data and its changes. Up to date with the agent.
+    /// Refreshes the data from the agent, and subscribes to it.
     pub(super) fn subscribe(&self) -> watch::Receiver<Material> {
         self.refresh();
         self.served.subscribe()
@@ -88,8 +88,8 @@ impl Feed {
         self.served.send_replace(Material { stopping: true, ..Material::default() });
     }
 
-    /// Publishes changed data, if any: the agent's state also changes with each message of a gateway. Under the lock of
-    /// the served data, so that a slow refresh cannot undo a later one.
+    /// Publishes the data only if it changed, because the agent's state also changes with each message from a gateway.
+    /// The data is derived under the channel's lock, so that a slow refresh cannot undo a later one.
     fn refresh(&self) {
         self.served.send_if_modified(|served| {
             let now = Material::of(&self.agent, SystemTime::now());

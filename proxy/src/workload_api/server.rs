@@ -19,11 +19,11 @@ use crate::agent::AgentHandle;
 use crate::config::WorkloadApiConfig;
 use crate::net::unix::{BindError, Bounds, Caller, UnixServer};
 
-/// A process keeps one connection open for life; servers that fork workers have some dozens. Streams: one per call,
-/// and as many again while a client restarts its calls. A request's message is empty.
+/// The server's limits. A process keeps one connection open for life, and servers that fork workers have some dozens.
+/// Each call takes a stream, and as many again are needed while a client restarts its calls.
 pub(super) const BOUNDS: Bounds =
     Bounds { connections: 256, per_user: 128, streams: 8, stream_window: REQUEST_BYTES_MAX };
-/// Bytes of one request.
+/// The largest request, in bytes. Valid request messages are empty.
 const REQUEST_BYTES_MAX: u32 = 4 * 1024;
 
 /// The Workload API with its socket bound.
@@ -59,8 +59,8 @@ impl WorkloadApi {
     }
 }
 
-/// Sent by every SPIFFE client with every call (Workload Endpoint §3): a request forged through another HTTP
-/// client does not have it.
+/// The header that every SPIFFE client sends with every call (Workload Endpoint §3). A request forged through another
+/// HTTP client (SSRF) does not have it.
 const SECURITY_HEADER: &str = "workload.spiffe.io";
 
 /// Admits a call, or returns the standard's error.
@@ -72,7 +72,7 @@ pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
     }
     match request.extensions().get() {
         Some(Caller { admitted: true, .. }) => Ok(request),
-        // Clients know this wording.
+        // SPIFFE clients recognize this exact message.
         _ => Err(Status::permission_denied("no identity issued")),
     }
 }
@@ -115,10 +115,10 @@ impl SpiffeWorkloadApi for Service {
 }
 
 impl Service {
-    /// The current data, then each change. A call that cannot be answered yet is refused, for the client to
-    /// retry.
+    /// Returns a stream of the current data and then each change.
     ///
-    /// The status is UNAVAILABLE, so that clients retry. PERMISSION_DENIED would say that the workload has no identity at all.
+    /// A call that cannot be answered yet fails with UNAVAILABLE, so that the client retries. PERMISSION_DENIED would
+    /// say that the workload has no identity at all.
     fn served(&self, suffices: impl FnOnce(&Material) -> bool) -> Result<WatchStream<Material>, Status> {
         let served: watch::Receiver<Material> = self.0.subscribe();
         let current = served.borrow().clone();
@@ -129,7 +129,7 @@ impl Service {
     }
 }
 
-/// Why a stream ends after it was served.
+/// Returns the status that ends an open stream.
 fn over(material: &Material) -> Status {
     Status::unavailable(if material.stopping { "the sidecar is stopping" } else { "the certificate has run out" })
 }
@@ -152,7 +152,7 @@ fn svid(svid: &ExportedSvid, bundle: &[u8]) -> X509svid {
 
 fn bundles_response(material: &Material) -> Option<X509BundlesResponse> {
     let bundles = material.bundles.as_deref()?;
-    // The standard requires the own bundle.
+    // The standard requires the bundle of the workload's own trust domain.
     bundles.own()?;
     Some(X509BundlesResponse { crl: Vec::new(), bundles: bundles.all() })
 }

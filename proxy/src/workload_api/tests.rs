@@ -1,5 +1,5 @@
-//! The Workload API over its real socket: with the `spiffe` crate as an independent client, and raw calls for
-//! invalid input. Behind it, an agent and a gateway without a federation.
+//! Tests of the Workload API over its real socket: with the `spiffe` crate as an independent client, and with raw calls
+//! for invalid input. A real agent and a fake gateway stand behind it.
 
 mod bounds;
 mod clients;
@@ -87,7 +87,7 @@ impl Served {
         Self { agent, socket, shutdown, serving, agent_shutdown, _dir: dir }
     }
 
-    /// With the socket for the own user and an agent that is attached to a gateway which knows `facts`.
+    /// Starts the API for this process's user, and waits until the agent is attached to a gateway that serves `facts`.
     async fn ready(federation: &Federation, facts: watch::Receiver<View>, lifetime: Duration) -> (Self, FakeGateway) {
         let gateway = FakeGateway::start(federation, facts, lifetime).await;
         let served = Self::start(federation, gateway.address, Callers::Owner);
@@ -104,7 +104,7 @@ impl Served {
         WorkloadApiClient::connect_to(self.endpoint()).await.expect("a socket")
     }
 
-    /// A channel that adds nothing to what is sent.
+    /// Returns a raw channel, which does not add the security header.
     async fn channel(&self) -> Channel {
         let socket = self.socket.clone();
         let connect = tower::service_fn(move |_| {

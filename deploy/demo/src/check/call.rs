@@ -26,10 +26,10 @@ pub(super) async fn directly(address: SocketAddr, service: &Service) -> anyhow::
     http::get(address, &authority(service), "/").await?.json()
 }
 
-/// A text in an answer, by JSON pointer (RFC 6901).
+/// Returns the string at a JSON pointer (RFC 6901) in a response.
 ///
 /// # Errors
-/// When the answer does not have it.
+/// When the response has no string there.
 pub(super) fn text(answer: &Value, pointer: &str) -> anyhow::Result<String> {
     let found = answer.pointer(pointer).and_then(Value::as_str);
     found.map(str::to_owned).with_context(|| format!("the answer has no {pointer}: {answer}"))
@@ -57,10 +57,10 @@ pub(super) fn ensure_whole(answer: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Talks to a greeter: it speaks first, then repeats. Returns the greeting.
+/// Checks that a greeter speaks first and then echoes. Returns the greeting.
 ///
 /// # Errors
-/// When it does anything else.
+/// When the greeter does anything else.
 pub(super) async fn greet(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Result<String> {
     const SAID: &[u8] = b"how do you do\n";
     let mut greeting = Vec::new();

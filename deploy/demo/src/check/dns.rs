@@ -1,4 +1,4 @@
-//! A DNS question over UDP, as a resolver asks it.
+//! DNS queries over UDP, as a stub resolver sends them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -33,10 +33,10 @@ pub(super) async fn query(server: SocketAddr, host: &str, kind: RecordType) -> a
     Ok(answer)
 }
 
-/// The address of `host`.
+/// Resolves the IPv4 address of `host`.
 ///
 /// # Errors
-/// When there is none.
+/// When the query fails, or the answer has no A record.
 pub(super) async fn address(server: SocketAddr, host: &str) -> anyhow::Result<IpAddr> {
     let answer = query(server, host, RecordType::A).await?;
     let found = answer.answers.iter().find_map(|record| match &record.data {
@@ -46,10 +46,10 @@ pub(super) async fn address(server: SocketAddr, host: &str) -> anyhow::Result<Ip
     found.with_context(|| format!("{server} has no address for {host}: {}", answer.metadata.response_code))
 }
 
-/// The port and target of `name`, an SRV name.
+/// Resolves the SRV name `name` to its port and target.
 ///
 /// # Errors
-/// When there is none.
+/// When the query fails, or the answer has no SRV record.
 pub(super) async fn service(server: SocketAddr, name: &str) -> anyhow::Result<(u16, String)> {
     let answer = query(server, name, RecordType::SRV).await?;
     let found = answer.answers.iter().find_map(|record| match &record.data {

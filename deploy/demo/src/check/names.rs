@@ -1,4 +1,4 @@
-//! DNS: every exported name everywhere, and nothing else.
+//! The DNS step: exported names resolve in every cluster, and other names do not.
 
 use anyhow::ensure;
 
@@ -8,7 +8,7 @@ use crate::layout::{GREETER_PORT, service_name};
 /// A service that nobody exports.
 const UNEXPORTED: &str = "secrets";
 
-/// Asks every gateway.
+/// Queries the DNS server of every gateway.
 pub(super) async fn resolve(check: Check<'_>) -> anyhow::Result<String> {
     let host = |service: &str| service_name(service).host();
     let mut addresses = Vec::new();
@@ -28,7 +28,7 @@ pub(super) async fn resolve(check: Check<'_>) -> anyhow::Result<String> {
         let (port, target) = dns::service(server, &format!("_tcp._tcp.{}", host("greeter"))).await?;
         ensure!(port == GREETER_PORT && target == host("greeter"), "{} says {target}:{port}", cluster.name);
         dns::absent(server, &host(UNEXPORTED)).await?;
-        // MCS: a name of one cluster's share of a service must not exist.
+        // The Multi-Cluster Services API forbids a name for one cluster's share of a service.
         dns::absent(server, &format!("us-east.{}", host("reviews"))).await?;
     }
     Ok(format!("reviews at {}; details also where it does not run; SRV; NXDOMAIN", addresses.join(", ")))

@@ -14,20 +14,20 @@ use tokio::net::TcpStream;
 
 /// How long a call may take, connecting included. A failover within it goes unnoticed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The largest answer that is taken.
+/// The largest response body that is accepted.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// The header that counts the calls leading to this one, so that call cycles end.
 pub(super) const DEPTH_HEADER: &str = "x-bookshop-depth";
 /// The headers of a trace. An application copies them from a request to the calls that it makes for it.
 const PASSED_ON: [&str; 7] =
     ["traceparent", "tracestate", "b3", "x-b3-traceid", "x-b3-spanid", "x-b3-sampled", "x-request-id"];
-/// The bookshop is three deep.
+/// The call depth at which a cycle is assumed. The bookshop's call tree is three deep.
 const DEPTH_MAX: u32 = 8;
 
 /// A service that is called.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Its name in the answer.
+    /// The callee's key in the response's `calls`.
     pub name: String,
     /// The absolute `http` URL to request.
     pub url: Uri,
@@ -48,7 +48,7 @@ impl FromStr for Call {
     }
 }
 
-/// Reads `http://HOST:PORT` and gives back `HOST:PORT`.
+/// Parses `http://HOST:PORT` and returns `HOST:PORT`.
 pub(super) fn parse_proxy(text: &str) -> Result<String, String> {
     let authority = text.strip_prefix("http://").map(|rest| rest.strip_suffix('/').unwrap_or(rest));
     let authority = authority.and_then(|rest| rest.parse::<http::uri::Authority>().ok());
@@ -62,7 +62,7 @@ fn depth(headers: &HeaderMap) -> u32 {
     sent.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Makes a call on behalf of a request with these headers. A failure is an answer too.
+/// Makes a call on behalf of a request with these headers. A failure is returned as `{"error": …}`.
 pub(super) async fn make(call: &Call, proxy: Option<&str>, headers: &HeaderMap) -> Value {
     let depth = depth(headers);
     if depth >= DEPTH_MAX {
@@ -82,9 +82,9 @@ async fn exchange(url: &Uri, proxy: Option<&str>, headers: &HeaderMap, depth: u3
     let dialed = proxy.unwrap_or(&origin);
     let stream = TcpStream::connect(dialed).await.with_context(|| format!("cannot connect to {dialed}"))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Ends with the exchange; connection errors surface in the response.
+    // The task ends with the exchange; connection errors surface in the response.
     tokio::spawn(connection);
-    // A proxy is asked in absolute form, an origin in origin form (RFC 9112 §3.2).
+    // A proxy gets the target in absolute form, an origin server in origin form (RFC 9112 §3.2).
     let target = match (proxy, url.path_and_query()) {
         (None, Some(path)) => path.as_str().parse()?,
         _ => url.clone(),

@@ -1,4 +1,4 @@
-//! Lines over plain TCP. The server speaks first, which no path that waits for the client's bytes survives.
+//! A TCP echo server. It speaks first, so it would hang behind a proxy that waits for the client's first bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Connections at a time; more wait in the backlog.
+/// The most concurrent connections; more wait in the backlog.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a client may be silent.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -19,7 +19,7 @@ pub(super) fn wanted(uri: &Uri, headers: &HeaderMap) -> bool {
     }
 }
 
-/// The page.
+/// Renders the call tree as HTML.
 pub(super) fn render(story: &Value) -> String {
     let mut page = String::from(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>Bookshop</title>\n\

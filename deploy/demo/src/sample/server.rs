@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{Args, call, caller, page};
 
-/// Connections at a time; more wait in the backlog.
+/// The most concurrent connections; more wait in the backlog.
 const CONNECTIONS_MAX: usize = 1024;
 /// How long a request's head may take.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ async fn answer(args: &Args, request: &Request<Incoming>) -> Response<Full<Bytes
     if path == "/healthz" {
         return respond(StatusCode::OK, "text/plain; charset=utf-8", "ok\n".to_owned());
     }
-    // For trying out retries, alerts and dashboards.
+    // `/status/CODE` answers with that status, for trying out retries, alerts and dashboards.
     let wanted = path.strip_prefix("/status/").and_then(|code| StatusCode::from_bytes(code.as_bytes()).ok());
     if let Some(status) = wanted.filter(|status| !status.is_informational()) {
         return respond(status, "text/plain; charset=utf-8", format!("{status}\n"));

@@ -18,7 +18,7 @@ const LINE_LEN_USUAL: usize = 1_024;
 /// The longest client-supplied text in a line.
 const TEXT_LEN_MAX: usize = 2_048;
 
-/// The request headers that lines have.
+/// The request headers that are logged.
 static SHOWN: [HeaderName; 4] =
     [HeaderName::from_static("x-forwarded-for"), USER_AGENT, HeaderName::from_static("x-request-id"), HOST];
 
@@ -26,9 +26,9 @@ thread_local! {
     static LAST: RefCell<Last> = const { RefCell::new(Last { second: 0, start: *START, upstream: None, client: None }) };
 }
 
-/// Texts of the last line. Most lines are of the same second and about the same addresses as the one before.
+/// Formatted parts of this thread's last line. Most lines have the same second and addresses as the one before.
 struct Last {
-    /// Since the Unix epoch.
+    /// Seconds since the Unix epoch.
     second: i64,
     start: [u8; START.len()],
     upstream: Option<(SocketAddr, String)>,
@@ -40,13 +40,13 @@ const START: &[u8; 39] = b"{\"start_time\":\"1970-01-01T00:00:00.000Z";
 /// The offset of the time in [`START`].
 const TIME: usize = 15;
 
-/// Writes the line about a request, in the format that the settings say.
+/// Writes a request's line in the configured format.
 pub(super) fn write(text: &mut Vec<u8>, settings: &Settings, details: &Details, ended: &Ended<'_>) {
     let mut line = Line { text, details, ended, with_query: settings.with_query };
     if settings.format == LogFormat::Json { line.json(&[]) } else { line.text() }
 }
 
-/// A finished request as filters look at it. Connections have no method and no path.
+/// Returns the attributes of a finished request that log filters evaluate. Connections have no method and no path.
 pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &Ended<'_>) -> LoggedRequest<'a> {
     let (method, path) = if ended.is_connection() { ("", "") } else { (details.method.as_str(), details.uri.path()) };
     LoggedRequest {
@@ -59,7 +59,7 @@ pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &Ended<'_>
     }
 }
 
-/// The line about a request in JSON, without its query, and with these of its headers.
+/// Returns a request's line in JSON, without the query string, and with the additional request headers `headers`.
 pub(in crate::observe) fn json_line(details: &Details, ended: &Ended<'_>, headers: &[HeaderName]) -> Vec<u8> {
     let mut text = Vec::with_capacity(LINE_LEN_USUAL);
     Line { text: &mut text, details, ended, with_query: false }.json(headers);
@@ -83,7 +83,7 @@ fn of_pair(key: &PairKey, port: u16) -> Box<str> {
     text.into()
 }
 
-/// Returns Istio's cluster name: a service as one side sees it.
+/// Returns `upstream_cluster` as Istio names it, such as `outbound|PORT||HOST`.
 fn upstream_cluster(key: &PairKey, port: u16) -> String {
     match &key.service {
         _ if key.reporter == Reporter::Destination => format!("inbound|{port}||"),
@@ -128,7 +128,8 @@ fn shown(headers: &HeaderMap) -> [Option<&[u8]>; 4] {
     shown
 }
 
-/// Writes one line, in few pieces and without `format!`, which would take longer than all of a request's metrics.
+/// A writer of one line. It appends few, large pieces and avoids `format!`, which would take longer than all of a
+/// request's metrics.
 struct Line<'a> {
     text: &'a mut Vec<u8>,
     details: &'a Details,
@@ -258,7 +259,7 @@ impl Line<'_> {
         self.add(outcome.flag);
         self.add(" ");
         let reason = reason.as_deref().unwrap_or(self.origin());
-        // One word, like those of Envoy.
+        // The reason becomes one word, like Envoy's response code details.
         self.text.extend(reason.bytes().map(|byte| if byte.is_ascii_alphanumeric() { byte } else { b'_' }));
         self.add(" - \"-\"");
         for number in [lengths[0], lengths[1], self.ended.milliseconds()] {
@@ -336,7 +337,7 @@ impl Line<'_> {
     /// Writes a text escaped for use between quotes, in both formats.
     fn escaped(&mut self, text: &[u8]) {
         let is_plain = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\');
-        // Without an early exit, many bytes are compared at once.
+        // The fold has no early exit, so that the compiler can compare many bytes at once.
         if text.len() <= TEXT_LEN_MAX && text.iter().fold(true, |so_far, byte| so_far & is_plain(*byte)) {
             return self.text.extend_from_slice(text);
         }
@@ -344,7 +345,7 @@ impl Line<'_> {
             match c {
                 '"' => self.add("\\\""),
                 '\\' => self.add("\\\\"),
-                // Also U+2028, which ends a line for some readers.
+                // U+2028 and U+2029 are escaped too, because they end a line for some readers.
                 c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') => {
                     self.add(&format!("\\u{:04x}", u32::from(c)));
                 }

@@ -1,4 +1,4 @@
-//! The headers by which a trace is passed on: W3C Trace Context, and both forms of B3.
+//! Trace propagation headers: W3C Trace Context, and both forms of B3.
 
 use std::num::NonZero;
 
@@ -22,12 +22,12 @@ pub(super) struct Context {
     /// `None`: the sender made no sampling decision.
     pub(super) is_sampled: Option<bool>,
     pub(super) formats: Formats,
-    /// Whether it has a valid `traceparent`, without which `tracestate` means nothing.
+    /// Whether the request has a valid `traceparent`, without which `tracestate` means nothing.
     pub(super) has_w3c: bool,
 }
 
-/// Which formats the request has besides W3C's, which it always gets. All formats that came are rewritten. Otherwise tools that read different
-/// formats would see different parent spans.
+/// The B3 formats that a request arrived with. They are rewritten along with `traceparent`, which is always written.
+/// Otherwise tools that read different formats would see different parent spans.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Formats {
     single: bool,
@@ -54,7 +54,7 @@ impl Context {
 }
 
 impl Formats {
-    /// Writes a span into all formats.
+    /// Writes the trace context into `traceparent` and these B3 formats.
     pub(super) fn write(self, headers: &mut HeaderMap, trace: u128, span: SpanId, is_sampled: bool) {
         let sampled = u8::from(is_sampled);
         let mut set = |name: HeaderName, text: String| {
@@ -74,14 +74,14 @@ impl Formats {
     }
 }
 
-/// Hexadecimal digits in lower case, of which one is not 0.
+/// Parses exactly `LEN` lower-case hexadecimal digits. Zero is invalid.
 fn hex<const LEN: usize>(text: &str) -> Option<u128> {
     let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let number = (text.len() == LEN && text.bytes().all(is_digit)).then(|| u128::from_str_radix(text, 16).ok())??;
     NonZero::new(number).map(NonZero::get)
 }
 
-/// W3C Trace Context §3.2. Later versions may have further fields.
+/// Parses `traceparent` (W3C Trace Context §3.2). Later versions may have further fields.
 fn parse_trace_parent(text: &str) -> Option<Context> {
     let mut fields = text.trim().split('-');
     let version = fields.next().filter(|version| version.len() == 2 && *version != "ff")?;
@@ -94,7 +94,7 @@ fn parse_trace_parent(text: &str) -> Option<Context> {
     Some(Context { trace: Some(trace), span: span.try_into().ok(), is_sampled, ..Context::default() })
 }
 
-/// `TRACE-SPAN[-SAMPLED[-PARENT]]`, or the decision alone.
+/// Parses `b3`: `TRACE-SPAN[-SAMPLED[-PARENT]]`, or the sampling decision alone.
 fn parse_b3(text: &str) -> Option<Context> {
     let Some((trace, rest)) = text.split_once('-') else {
         return Some(Context { is_sampled: Some(sampling(text)?), ..Context::default() });

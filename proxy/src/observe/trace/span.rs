@@ -1,4 +1,5 @@
-//! A span as collectors get it: names and attributes of OpenTelemetry's stable conventions for HTTP, and those for gRPC.
+//! Encodes spans for OTLP, with the names and attributes of OpenTelemetry's stable conventions for HTTP, and those for
+//! gRPC.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
@@ -49,10 +50,10 @@ pub(crate) struct Finished<'a> {
     pub(crate) headers: &'a HeaderMap,
     /// The client's HTTP version, in server spans.
     pub(crate) version: Option<Version>,
-    /// 0 without a response.
+    /// The HTTP status; 0 without a response.
     pub(crate) code: u16,
     pub(crate) grpc_status: Option<u8>,
-    /// Why it failed.
+    /// Why the request failed.
     pub(crate) reason: Option<&'a str>,
     pub(crate) upstream: Option<SocketAddr>,
     pub(crate) client: Option<IpAddr>,
@@ -76,7 +77,8 @@ impl Finished<'_> {
             trace_id: self.trace.id.to_be_bytes().to_vec(),
             span_id: self.span.to_be_bytes().to_vec(),
             parent_span_id: self.trace.parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default(),
-            // Without `http.route`, which is the application's: rules of routes belong to the caller's side, and are no templates.
+            // The name has no `http.route`, which only the application knows: route rules apply on the caller's side,
+            // and are not path templates.
             name: if self.grpc_status.is_some() { self.grpc_method().to_owned() } else { self.method.to_owned() },
             kind: if self.is_client { SpanKind::Client } else { SpanKind::Server }.into(),
             start_time_unix_nano: nanos(self.began),
@@ -91,7 +93,7 @@ impl Finished<'_> {
         span.encode_to_vec().into()
     }
 
-    /// Servers are not blamed for errors of their clients.
+    /// Whether the span has the status `Error`. A client's error does not fail a server span.
     fn is_failure(&self) -> bool {
         match self.grpc_status {
             Some(status) if self.is_client => status != 0,

@@ -20,7 +20,7 @@ async fn closed(mut stream: UnixStream) -> io::Result<usize> {
     soon(stream.read_to_end(&mut greeting)).await
 }
 
-/// Opens silent connections, and waits until each has a place: the server greets it.
+/// Opens silent connections, and waits until the server has accepted each and sent its first byte.
 async fn silent(served: &Served, count: usize) -> Vec<UnixStream> {
     let mut streams = Vec::new();
     for _ in 0..count {
@@ -41,7 +41,7 @@ async fn the_connection_after_the_last_is_closed_and_a_place_that_is_left_is_giv
     let surplus = UnixStream::connect(&served.socket).await.expect("a socket");
     assert!(matches!(closed(surplus).await, Ok(0) | Err(_)), "not even greeted");
 
-    // One leaves; when the server has noticed, there is room.
+    // One connection closes; once the server has noticed, it accepts another.
     drop(streams.pop());
     let answered = async {
         loop {
@@ -103,7 +103,7 @@ async fn shutdown_ends_streams_and_takes_the_socket_away() {
     let mut bundles = soon(client.stream_x509_bundles()).await.expect("served");
     soon(svids.next()).await.expect("open").expect("served");
     soon(bundles.next()).await.expect("open").expect("served");
-    // Some clients never say a word, and none may hold the sidecar up.
+    // Silent clients must not delay the shutdown.
     let _silent = silent(&served, 2).await;
 
     served.shutdown.cancel();

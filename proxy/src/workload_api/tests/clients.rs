@@ -12,7 +12,7 @@ use tokio_stream::StreamExt;
 use super::*;
 use crate::agent::tests::gateway::LIFETIME;
 
-/// So short that the agent renews within a test; not so short that it ends before.
+/// A certificate lifetime short enough for a renewal within a test, but long enough not to expire before it.
 const RENEWED_SOON: Duration = Duration::from_secs(3);
 
 fn domain(name: &str) -> TrustDomain {
@@ -72,7 +72,7 @@ async fn an_open_stream_gets_each_renewed_certificate() {
     assert_ne!(second.leaf().as_bytes(), first.leaf().as_bytes());
     assert_ne!(second.private_key().as_bytes(), first.private_key().as_bytes(), "each certificate has its own key");
 
-    // Bundle streams do not get the renewal: their next message is that of the next member.
+    // The renewal sends nothing on bundle streams: their next message is for the new member.
     facts.send_modify(|facts| add_member(facts, "eu-north"));
     assert_eq!(soon(bundles.next()).await.expect("open").expect("served").len(), 3);
 }

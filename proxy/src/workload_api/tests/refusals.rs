@@ -15,7 +15,7 @@ use super::*;
 use crate::agent::tests::gateway::LIFETIME;
 use crate::net::unix::BindError;
 
-/// A gateway that is not there.
+/// Returns an address at which no gateway listens.
 fn nowhere() -> SocketAddr {
     ([127, 0, 0, 1], 1).into()
 }
@@ -104,7 +104,7 @@ async fn what_is_not_offered_or_not_grpc_is_refused_and_the_connection_goes_on()
     }
     // A message with a declared length of 4 GiB.
     assert_eq!(status(&mut channel, "FetchX509SVID", &[0, 0xff, 0xff, 0xff, 0xff]).await, Code::OutOfRange);
-    // A compressed one, and no message at all.
+    // A compressed message, and no message at all.
     assert_eq!(status(&mut channel, "FetchX509SVID", &[1, 0, 0, 0, 0]).await, Code::Internal);
     assert_eq!(status(&mut channel, "FetchX509SVID", &[]).await, Code::Internal);
     let mut client = SpiffeWorkloadApiClient::new(channel);
