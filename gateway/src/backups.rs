@@ -1,4 +1,4 @@
-//! Backups of the registry in files: one for an operator, or many by a schedule.
+//! Backups of the registry: on an operator's request, or written to a directory on a schedule.
 
 use std::fs::{self};
 use std::io::{self};
@@ -14,10 +14,10 @@ use isthmus_model::name::Label;
 use crate::state::AdminState;
 
 const EXTENSION: &str = "backup";
-/// How often to see whether a backup is due.
+/// The interval between checks whether a backup is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Makes a backup. A large registry takes seconds.
+/// Creates a backup, encrypted for `recipient`. A large registry takes seconds.
 ///
 /// # Errors
 /// [`BackupError`].
@@ -69,7 +69,7 @@ fn write_next(
     let failed = |error: io::Error| format!("{}: {error}", directory.display());
     fs::create_dir_all(directory).map_err(failed)?;
     let mut files = backups(directory).map_err(failed)?;
-    // The clock may have been ahead when one was written.
+    // A modification time may be in the future, if the clock was ahead when the file was written.
     let age = |at: SystemTime| at.elapsed().unwrap_or_else(|ahead| ahead.duration());
     let mut ages = files.iter().filter_map(|file| Some(age(fs::metadata(file).ok()?.modified().ok()?)));
     if ages.any(|age| age < schedule.every) {
@@ -82,7 +82,7 @@ fn write_next(
         }
         sealed => sealed.map_err(|error| error.to_string())?,
     };
-    // Other systems do not allow colons in names. Gateways may share the directory.
+    // Some file systems forbid colons in names. The name includes the gateway's, as gateways may share the directory.
     let at = moment(SystemTime::now().into()).replace(':', "-");
     let file = directory.join(format!("{at}-{gateway}.{EXTENSION}"));
     write_file(&file, &sealed).map_err(failed)?;

@@ -40,12 +40,14 @@ pub enum Safe {
     Broken,
     /// The bytes are handled as one request, and nothing that follows is treated as another.
     Once,
-    /// The request reaches the upstream with this target, byte for byte, or is refused.
+    /// The request reaches the upstream with this target, byte for byte, or is refused. An ingress listener may forward
+    /// the target's canonical form instead.
     As(&'static [u8]),
     /// The request reaches the upstream without its [`forged`](FORGED) values, or is refused.
     Cleaned,
-    /// Like [`Cleaned`](Self::Cleaned), unless the client is trusted. A workload may have received the headers about a
-    /// request's origin from an edge proxy.
+    /// The request reaches the upstream. Its [`forged`](FORGED) origin headers (`X-Forwarded-For` and the like) are
+    /// removed if the client is unauthenticated. Otherwise they are kept: a workload may have received them from an
+    /// edge proxy.
     Entered,
 }
 
@@ -56,9 +58,9 @@ pub const SMUGGLED: &str = "x-smuggled";
 /// The marker in the value of every forged header.
 pub const FORGED: &str = "forged";
 
-/// Request targets, each with the form in which it must reach the upstream, if it does. Paths stay unchanged, because
-/// they decide nothing here and an upstream that decides by them must see the original. A fragment is not part of the
-/// target, and is removed before any other processing (RFC 9112 §3.2).
+/// Request targets, each with the form in which it must reach the upstream, unless it is refused. Paths stay unchanged,
+/// because no rule matches on them here, and an upstream that routes or authorizes by path must see the original. A
+/// fragment is not part of the target, and is removed before any other processing (RFC 9112 §3.2).
 pub const PATHS: [(&[u8], &[u8]); 22] = [
     (b"/", b"/"),
     (b"//", b"//"),

@@ -68,11 +68,11 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
-    /// Whether this cluster's gateway can reach it.
+    /// Whether the local cluster's gateway can reach it.
     pub reach: Reach,
     /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
     pub keeps_clients: bool,
-    /// Whether it forwards a session to the sidecar that the session names.
+    /// Whether it forwards a session to the specific sidecar that the TLS server name selects.
     pub knows_sidecars: bool,
 }
 
@@ -90,8 +90,8 @@ pub struct RemoteCluster {
 }
 
 impl RemoteCluster {
-    /// Whether a session through this address reaches the sidecar that it names. All gateways at the address must
-    /// support such names, unless they are down, because a load balancer may choose any of them.
+    /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support
+    /// this, unless they are down, because a load balancer may choose any of them.
     #[must_use]
     pub fn knows_sidecars_at(&self, east_west: SocketAddr) -> bool {
         let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
@@ -107,11 +107,11 @@ pub struct RemoteBackend {
     pub cluster: Arc<RemoteCluster>,
     /// The ports that it exports.
     pub ports: Vec<u16>,
-    /// The workloads that may answer for the service there.
+    /// The workload identities that may serve the service in that cluster.
     pub identities: BTreeSet<WorkloadName>,
-    /// Whether the cluster's gateways may answer themselves.
+    /// Whether the cluster's gateways may terminate TLS for the service, presenting their own identity.
     pub terminated: bool,
-    /// Its ready and total instances; one of one until its gateway has reported.
+    /// The numbers of ready and total instances; both are 1 until the cluster's gateway has reported.
     pub capacity: Capacity,
     /// The selected variant; `None` for all instances.
     pub variant: Option<VariantId>,
@@ -120,7 +120,7 @@ pub struct RemoteBackend {
 }
 
 impl RemoteBackend {
-    /// Whether `id` may answer for the service in this backend (secure naming).
+    /// Whether a server with identity `id` may serve this backend (secure naming).
     #[must_use]
     pub fn may_answer(&self, id: &SpiffeId) -> bool {
         use crate::spiffe::Principal;
@@ -153,7 +153,8 @@ pub enum Coverage {
     },
 }
 
-/// The key of [`View::local_instances`]. `(address, None)` is the lower bound of a range query for an address.
+/// An instance's address and its service: the key of [`View::local_instances`] and [`View::remote_instances`].
+/// `(address, None)` is the lower bound of a range query for an address.
 pub type Home = (IpAddr, Option<ServiceName>);
 
 /// The view. Cloning it is cheap.
@@ -177,9 +178,9 @@ pub struct View {
     pub services: OrdMap<ServiceName, Arc<Service>>,
     /// Services by virtual address.
     pub vips: OrdMap<IpAddr, ServiceName>,
-    /// The services with a local instance, by the instance's address. Set only on gateways.
+    /// The set of (address, service) pairs of local instances. Set only on gateways.
     pub local_instances: OrdMap<Home, ()>,
-    /// The headless services with an instance in another cluster, by the instance's address. Set only on gateways.
+    /// The set of (address, service) pairs of headless services' instances in other clusters. Set only on gateways.
     pub remote_instances: OrdMap<Home, ()>,
     /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,
@@ -197,7 +198,7 @@ pub struct View {
     pub routes: Routes,
     /// The external hosts that may be called. Set on gateways, and on sidecars that restrict their workload to them.
     pub outside: ExternalHosts,
-    /// External hosts for the clients of single namespaces. Set only on gateways.
+    /// The external hosts by client namespace, for namespaces with entries of their own. Set only on gateways.
     pub outside_by_namespace: Arc<external::ByNamespace>,
     /// The local cluster's authorization policies. A sidecar has those that select its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
@@ -289,8 +290,8 @@ impl View {
         names_at(&self.local_instances, address).filter_map(|name| self.services.get(name))
     }
 
-    /// The headless services whose instance in another cluster is reached at `address`. Empty if a local Service has an
-    /// instance there too, because the two could not be distinguished.
+    /// The headless services with an instance in another cluster at `address`. Empty if a local instance has the same
+    /// address, because the two could not be distinguished.
     pub fn elsewhere_at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         let is_own = names_at(&self.local_instances, address).next().is_some();
         let names = names_at(&self.remote_instances, address).filter(move |_| !is_own);
@@ -298,7 +299,7 @@ impl View {
         services.filter(move |service| service.elsewhere(address, &self.site.cluster).is_some())
     }
 
-    /// The instances of a headless service, except remote ones whose addresses the local cluster uses too.
+    /// The instances of a headless service, except remote ones whose address collides with a local instance's.
     pub fn distinct_instances<'a>(
         &'a self,
         service: &'a Service,

@@ -49,7 +49,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 impl Source {
     /// Watches the API server of the surrounding cluster, or of the current context of `KUBECONFIG`. Returns once every
     /// kind has been listed, because an incomplete catalog would withdraw exports. If that takes longer than 10
-    /// seconds, returns with the catalog that the last run saved in `file`.
+    /// seconds, and the last run saved a catalog with services in `file`, returns with that catalog.
     ///
     /// # Errors
     /// [`SourceError::Cluster`] if there is no usable cluster configuration.
@@ -147,8 +147,8 @@ impl Following {
         Self { index, changed, awaited, saved, authorities }
     }
 
-    /// Returns the initial state from the API server or, if it does not answer in time, the catalog `before` that the
-    /// last run saved.
+    /// Returns the initial state from the API server. After [`LIST_WITHIN`], returns the saved catalog `before`
+    /// instead, unless it has no services: then the wait continues.
     async fn first(&mut self, before: Arc<LocalCatalog>) -> Scan {
         if timeout(LIST_WITHIN, self.list()).await.is_err() {
             if !before.services.is_empty() {
@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    /// An expected kind that is missing keeps a starting gateway from applying changes for a while.
+    /// A starting gateway applies no changes while it waits for an expected kind that the API server does not serve.
     #[test]
     fn reference_grants_are_expected_only_for_backends_of_other_namespaces() {
         for (service, expected) in [("shop/reviews", false), ("books/reviews", true)] {

@@ -1,38 +1,41 @@
-//! The source of a cluster's own services: a directory of Kubernetes manifests, watched for changes.
+//! The sources of a cluster's own services and rules, each watched for changes: a directory of Kubernetes manifests
+//! ([`Source::directory`]), or the Kubernetes API ([`Source::kubernetes`]).
 //!
-//! The path of a change, which is also the order in which to read the modules:
+//! The path of a change in a directory, which is also the order in which to read the modules:
 //!
-//! 1. `watch`: the shell. inotify signals a change; [`Source`] publishes the result.
+//! 1. `watch`: schedules a scan when inotify signals a change, and publishes the result through [`Source`].
 //! 2. `scan`, using `walk`: lists the files, finds the changed ones and reads them, all within limits.
 //! 3. `document`: parses one file into objects with line numbers, each document separately.
-//! 4. `object`: validates a Service, EndpointSlice or ServiceExport.
+//! 4. `object`: validates each object: a Service, EndpointSlice, ServiceExport, route or policy.
 //! 5. `index`: decides which objects are in effect, given the current and previous contents of every file.
 //! 6. `catalog`: joins the objects into the [`LocalCatalog`](isthmus_model::catalog::LocalCatalog).
 //!
-//! Steps 3 to 6 are pure. Another source of the same objects starts at step 4.
+//! Steps 3 to 6 are pure. The Kubernetes source, `kube`, shares steps 4 and 6: it watches each kind on the API server,
+//! and has its own index. It saves its last catalog, for a gateway that starts while the API server is unreachable.
 //!
-//! # Input
+//! # Input from a directory
 //!
 //! Every `.yaml`, `.yml` and `.json` file under the directory is read, with any number of YAML documents, including
 //! `kind: List`: `v1` Service, `discovery.k8s.io/v1` EndpointSlice, and `multicluster.x-k8s.io` ServiceExport
 //! (`v1alpha1` and `v1beta1`); for routes, ingress and egress, `gateway.networking.k8s.io` HTTPRoute and
 //! `networking.istio.io` ServiceEntry. [`Kind`] has the full list. Other built-in Kubernetes kinds (Deployment,
 //! Namespace, ...) are silently ignored, so that a directory of an application's manifests can be used as it is; an
-//! unknown kind is reported. Annotations on an EndpointSlice supply the properties of its pods:
+//! unknown kind is reported. Annotations on an EndpointSlice supply the properties of its pods, which the Kubernetes
+//! source reads from the pods themselves:
 //!
 //! | annotation | meaning |
 //! | --- | --- |
 //! | `isthmus.dev/sidecar-port: "15006"` | the endpoints have a sidecar, whose inbound listener is on this port; absent: no sidecar |
 //! | `isthmus.dev/service-account: reviews` | the service account that the endpoints run as; absent: `default` |
 //!
-//! # Invalid input
+//! # Invalid input in a directory
 //!
 //! Invalid input becomes a [`Problem`] with file, line and reason, and the object keeps its last valid state. An object
 //! is withdrawn only if it is cleanly absent: its file was deleted, or its document was removed from an otherwise
 //! readable file.
 //!
-//! Deliberately unsupported: selectors and pods (the author of the files also writes the EndpointSlices), FQDN
-//! endpoints, and ports that are not TCP.
+//! Deliberately unsupported: finding endpoints by selectors and pods (the author of the files also writes the
+//! EndpointSlices), FQDN endpoints, and ports that are not TCP.
 
 mod catalog;
 mod check;

@@ -1,4 +1,4 @@
-//! One sidecar's stream, from hello to the end.
+//! A sidecar's control stream: authentication, certificates and view updates.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,11 +39,11 @@ use crate::quotas::{PlaneId, Quotas};
 use crate::sidecars::attached::{PER_WORKLOAD_MAX, Seat};
 use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
 
-/// How long a new stream may take to say hello.
+/// The time within which a new stream must send its `Hello`.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Messages that may wait for a slow sidecar; updates are merged while it does not read.
+/// The most messages queued for a slow sidecar. View updates are merged while the queue is full.
 const WAITING_MAX: usize = 4;
-/// Certificates that one stream may ask for in [`CERTIFICATE_WINDOW`]: renewal needs one in hours.
+/// The most certificates that one stream may request per [`CERTIFICATE_WINDOW`]. Normal renewals are hours apart.
 const CERTIFICATES_PER_WINDOW: u32 = 10;
 /// The most plaintext clients that are read from one message; sidecars send fewer.
 const PLAINTEXT_CLIENTS_MAX: usize = 64;
@@ -51,13 +51,13 @@ const CERTIFICATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The state that the control service needs.
 pub struct Inputs {
-    /// The own cluster.
+    /// The local federation, cluster and locality.
     pub site: Site,
     /// Signs the sidecars' certificates.
     pub authority: LiveAuthority,
     /// The lifetime of those certificates.
     pub certificate_ttl: Duration,
-    /// The workload of each user of the control socket.
+    /// The workload for each Unix user id that may use the control socket.
     pub users: Users,
     /// The registry, for looking up tokens.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -65,7 +65,7 @@ pub struct Inputs {
     pub view: watch::Receiver<Arc<View>>,
     /// The attached sidecars.
     pub attached: Attached,
-    /// Confirms service accounts, in Kubernetes.
+    /// Verifies service account tokens. `None` outside Kubernetes.
     pub reviewer: Option<Reviewer>,
     /// Sidecars that were refused.
     pub refused: RefusedSidecars,
@@ -73,19 +73,19 @@ pub struct Inputs {
     pub empty_services: EmptyServices,
     /// Records plaintext clients.
     pub plaintext: PlaintextCalls,
-    /// Divides limits for the whole federation.
+    /// Divides federation-wide rate limits among this gateway and its sidecars.
     pub quotas: Quotas,
     /// Records the calls that sidecars report.
     pub live: Live,
-    /// The programs of their plug-ins.
+    /// The WebAssembly modules of the sidecars' plug-ins.
     pub(crate) programs: Programs,
-    /// The sidecars' telemetry settings, unless an object overrides them.
+    /// The sidecars' telemetry settings, unless a Telemetry resource overrides them.
     pub telemetry: Arc<Settings>,
     /// Ends every stream.
     pub shutdown: CancellationToken,
 }
 
-/// Serves sidecars of the own cluster.
+/// The gRPC control service for the local cluster's sidecars.
 pub struct ControlService(Arc<Inputs>);
 
 impl ControlService {
@@ -112,7 +112,7 @@ struct Session {
     sent: View,
     /// The epoch of the sidecar's trust state, if newer than this gateway's. The sidecar then keeps its own roots.
     newer_epoch: Option<Epoch>,
-    /// The generation that carried the roots, until the sidecar acknowledges it.
+    /// The generation of the update that carried new roots, until the sidecar acknowledges it.
     roots_sent_in: Option<u64>,
     certificates: u32,
     window_began: tokio::time::Instant,
@@ -162,7 +162,7 @@ impl Session {
     /// Handles a message. Returns whether the sidecar asked for more of the view.
     async fn take(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
         match message.message {
-            // Without an answer, the sidecar attaches again after a while. Then the API may confirm it.
+            // The request is ignored, so the sidecar reattaches later, when the Kubernetes API may verify its token.
             Some(FromSidecarMessage::CertificateRequest(_)) if matches!(self.warrant, Warrant::Unconfirmed { .. }) => {
                 Ok(false)
             }
@@ -206,7 +206,7 @@ impl Session {
         }
     }
 
-    /// A certificate for the sidecar, and the key of the authority that signed it.
+    /// Signs a CSR, within the rate limit. Returns the certificate chain and the digest of the signing CA's key.
     fn sign(&mut self, csr: &[u8]) -> Result<(Vec<Vec<u8>>, Digest), Status> {
         if self.window_began.elapsed() > CERTIFICATE_WINDOW {
             (self.certificates, self.window_began) = (0, tokio::time::Instant::now());
@@ -250,7 +250,7 @@ impl Session {
         self.sent = next;
         self.warn_of_missing_routes(current);
         match update {
-            // A sidecar asks for the services that its workload calls.
+            // A sidecar subscribes to the services that its workload calls, so these count as called.
             Some(update) => {
                 self.sent.services.values().for_each(|service| self.inputs.empty_services.note(service));
                 self.seat.sent(self.sent.generation);
@@ -278,7 +278,7 @@ async fn send(outgoing: &Outgoing, message: ToSidecar) -> Result<(), Status> {
     sent.map_err(|_| Status::cancelled("the sidecar is gone"))
 }
 
-/// The first message of a stream, which must come soon and be a hello.
+/// Reads the first message of a stream, which must be a `Hello` and arrive within [`HELLO_TIMEOUT`].
 async fn hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await;
     match first.map_err(|_| Status::deadline_exceeded("no hello"))?? {
@@ -403,7 +403,7 @@ fn is_from(source: Option<IpAddr>, claimed: IpAddr) -> bool {
     source.map(|source| source.to_canonical()) == Some(claimed)
 }
 
-/// The workload of a pod. Its connection has to come from the address that it claims.
+/// Authenticates a pod by its service account token. The connection must come from the address that the pod claims.
 async fn by_service_account(
     inputs: &Inputs,
     hello: &Hello,

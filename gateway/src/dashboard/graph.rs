@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::{Calls, Graph, GraphEdge, Node, Sum, TrafficReport};
 
-/// More nodes are not legible on a screen.
+/// The most nodes in a graph: more are not legible on a screen.
 const NODES_MAX: usize = 40;
-/// Nodes per column.
+/// The most nodes per column.
 const ROWS_MAX: usize = 12;
 /// The source node of unauthenticated calls.
 const OUTSIDE: &str = "outside";
@@ -24,7 +24,7 @@ pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
         (!open.contains(&id(&namespace))).then_some(namespace)
     };
     let namespaces: BTreeSet<Place> = all.iter().filter_map(namespace).collect();
-    // Places without a namespace have no group.
+    // Nodes that cannot be grouped (no namespace, or one in `open`) come first.
     all.sort_by_key(|place| namespace(place).is_some());
     let alone = match all.len() {
         ..=NODES_MAX => all.len(),
@@ -40,7 +40,7 @@ pub(crate) fn graph(traffic: &TrafficReport, open: &BTreeSet<String>) -> Graph {
         let group = namespace(&place).filter(|namespace| !alone.contains(&place) && sizes.contains_key(namespace));
         group.unwrap_or(place)
     };
-    // The busiest stay, if even the groups are too many.
+    // If there are too many nodes even after grouping, only the busiest are shown.
     let places = busiest(&present, group);
     let left_out = places.len().saturating_sub(NODES_MAX);
     let shown: BTreeSet<Place> = places.into_iter().take(NODES_MAX).collect();
@@ -164,7 +164,7 @@ mod tests {
     fn a_thousand_services_are_grouped_and_a_group_can_be_opened() {
         let many = |_| (0..1_000).map(|number| calls("", &format!("ns{}/s{number}", number % 10))).collect::<Vec<_>>();
         let graph = graph_of(many(()), &[]);
-        // Ten groups, the outside, and the 29 busiest services.
+        // Ten namespace groups, the `outside` node, and the 29 busiest services.
         assert_eq!((graph.nodes.len(), graph.edges.len(), graph.left_out), (NODES_MAX, NODES_MAX - 1, 0));
         let services: usize = graph.nodes.iter().map(|node| node.services).sum();
         assert!(services == 1_001 && graph.nodes.iter().any(|node| node.label == "ns3 (100)"));

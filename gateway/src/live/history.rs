@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use isthmus_model::telemetry::{Edge, Tally};
 
-/// The most pairs of caller and destination. Each takes about 2 kB, 16 MB in total. Beyond, the longest idle are
-/// evicted.
+/// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At the limit, the edges
+/// that have been idle longest are evicted.
 const EDGES_MAX: usize = 8_000;
 /// The most edges per reporter, so that no reporter can fill the table.
 const EDGES_PER_REPORTER_MAX: usize = 1_000;
-/// The steps in which the last seconds are counted, with durations.
+/// The length of a step (time bucket) in the short history, which also records call durations.
 const FINE_STEP: Duration = Duration::from_secs(2);
 const FINE_STEPS: usize = 12;
-/// The steps whose sum is shown as the present.
+/// The number of short steps that are summed for the current traffic.
 const PRESENT_STEPS: u64 = 5;
-/// The latest steps, which are left out of that sum because their reports are incomplete.
+/// The number of latest short steps that are left out of that sum, because their reports are incomplete.
 const LATE_STEPS: u64 = 2;
 /// The length of a step in the 15-minute history.
 pub const STEP: Duration = Duration::from_secs(10);
@@ -29,9 +29,10 @@ pub const STEPS: usize = 90;
 pub struct Observed {
     /// Caller and destination.
     pub edge: Edge,
-    /// The calls of ten seconds, which ended a few seconds ago.
+    /// The current traffic: the calls in a ten-second window that ended a few seconds ago.
     pub present: Tally,
-    /// All calls and failed ones in each step of the last 15 minutes, oldest first, without the present step. Empty if not asked for.
+    /// The total and failed calls in each step of the last 15 minutes, oldest first, without the current step. Empty
+    /// unless the history was requested.
     pub steps: Vec<(u32, u32)>,
 }
 
@@ -50,7 +51,7 @@ struct Rings {
     coarse: Ring<(u32, u32), { STEPS + 1 }>,
 }
 
-/// The last steps, each at its number modulo `LENGTH`.
+/// A ring buffer of the latest `LENGTH` steps, indexed by step number modulo `LENGTH`.
 #[derive(Debug)]
 struct Ring<T, const LENGTH: usize> {
     steps: [T; LENGTH],
@@ -77,12 +78,13 @@ impl<T: Copy + Default, const LENGTH: usize> Ring<T, LENGTH> {
         self.last = self.last.max(step);
     }
 
-    /// The step, if it is not too old or still to come.
+    /// Returns a step, unless it has left the ring or is later than the latest one.
     fn at(&self, step: u64) -> Option<&T> {
         (step <= self.last && step + LENGTH as u64 > self.last).then(|| &self.steps[Self::place(step)])
     }
 
-    /// Changes the steps that a report at `now` covers, from the last one back. `add` gets the number of the part, and that of all parts.
+    /// Distributes a report about the period `covers` before `now` over steps of `length`. Calls `add` for each step,
+    /// newest first, with the step's index in the period and the period's number of steps.
     fn spread(&mut self, now: Duration, covers: Duration, length: Duration, mut add: impl FnMut(&mut T, u32, u32)) {
         let last = number(now, length);
         self.advance(last);
@@ -95,13 +97,13 @@ impl<T: Copy + Default, const LENGTH: usize> Ring<T, LENGTH> {
     }
 }
 
-/// The number of the step at `now`, of steps with this length.
+/// Returns the number of the step that contains `now`, for steps of `length`.
 fn number(now: Duration, length: Duration) -> u64 {
     u64::try_from(now.as_millis() / length.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl History {
-    /// Adds calls of the time from `covers` before `now`, evenly.
+    /// Records `tally`, spread evenly over the period `covers` before `now`.
     pub(super) fn add(&mut self, reporter: &str, now: Duration, covers: Duration, edge: Edge, tally: &Tally) {
         if !self.edges.contains_key(&edge) {
             if self.edges.len() >= EDGES_MAX {
@@ -123,7 +125,7 @@ impl History {
         });
     }
 
-    /// Whether the table takes another edge from `reporter`. The gateway itself, which has no name here, has no limit of its own.
+    /// Whether `reporter` is below its limit of edges. The gateway itself reports with an empty name, and is exempt.
     fn has_room(&self, reporter: &str) -> bool {
         reporter.is_empty() || self.reporters.get(reporter).is_none_or(|edges| *edges < EDGES_PER_REPORTER_MAX)
     }
@@ -142,12 +144,12 @@ impl History {
         });
     }
 
-    /// Forgets the eighth that was idle longest.
+    /// Evicts the eighth of the edges that has been idle longest.
     fn forget_idle(&mut self) {
         let mut ages: Vec<u64> = self.edges.values().map(|rings| rings.fine.last).collect();
         ages.sort_unstable();
         let limit = ages[EDGES_MAX / 8];
-        // Many may be of the same age.
+        // Many edges may have the same age, so only as many of those at `limit` are evicted as needed.
         let mut left = EDGES_MAX / 8 - ages.partition_point(|age| *age < limit) + 1;
         self.retain(|rings| match rings.fine.last.cmp(&limit) {
             Ordering::Less => false,

@@ -12,7 +12,7 @@ use isthmus_wire::observe::{Tap, Tapped, Watched};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Taps at a time.
+/// The most concurrent taps.
 const TAPS_MAX: usize = 8;
 /// A tap ends if its client has not asked for records for this long.
 const ASKED_WITHIN: Duration = Duration::from_secs(10);
@@ -20,12 +20,12 @@ const ASKED_WITHIN: Duration = Duration::from_secs(10);
 const TAP_LASTS_MAX: Duration = Duration::from_secs(600);
 /// The most records that are buffered between two polls.
 const RECORDS_MAX: usize = 1_000;
-/// Services for which more is logged.
+/// The most services with a temporary log filter.
 const LOGS_MAX: usize = 100;
 /// The longest duration of a temporary log filter. A forgotten one would otherwise stay on for months.
 pub const LOG_LASTS_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Why an order is not taken.
+/// The reason why an order is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     /// The limit on concurrent taps is reached.

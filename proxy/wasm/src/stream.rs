@@ -176,7 +176,8 @@ impl Message {
         }
     }
 
-    /// Releases the body received so far. If the plug-in has written to it, `content` covers all of it.
+    /// Releases the body received so far for forwarding. If the plug-in has modified it, `content` holds the whole
+    /// modified body and is sent as its replacement.
     fn release(&mut self) {
         let content = take(&mut self.content);
         (self.passed.body, self.passed.length) = (true, u32::try_from(self.held).unwrap_or(u32::MAX));

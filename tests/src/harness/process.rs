@@ -22,7 +22,7 @@ pub struct Spawn {
 }
 
 impl Spawn {
-    /// `name` names the files of its output.
+    /// Creates a builder that runs `binary`. `name` is the stem of the output files' names.
     #[must_use]
     pub fn new(name: &str, binary: &Path) -> Self {
         Self { name: name.to_owned(), binary: binary.to_owned(), args: Vec::new(), env: Vec::new() }
@@ -35,15 +35,15 @@ impl Spawn {
         self
     }
 
-    /// Adds to its environment.
+    /// Adds an environment variable.
     #[must_use]
     pub fn env(mut self, key: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
         self.env.push((key.as_ref().to_owned(), value.as_ref().to_owned()));
         self
     }
 
-    /// Starts the process in `directory`, as the leader of a process group. Its output goes to `NAME.stdout` and
-    /// `NAME.stderr` there, after what an earlier process of that name wrote.
+    /// Starts the process in `directory`, as the leader of a process group. Its output is appended to `NAME.stdout` and
+    /// `NAME.stderr` there.
     ///
     /// # Errors
     /// When the files cannot be written or the binary cannot be run.
@@ -76,7 +76,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// The process id, unless it ended and was waited for.
+    /// The process id; `None` once the process has been reaped.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
@@ -119,7 +119,7 @@ impl Process {
         self.signal(Signal::INT)
     }
 
-    /// Freezes the process with SIGSTOP: its sockets stay open and nobody answers.
+    /// Freezes the process with SIGSTOP: its sockets stay open, but it does not respond.
     ///
     /// # Errors
     /// When the process has ended already.
@@ -146,7 +146,7 @@ impl Process {
     /// Waits for the process to end.
     ///
     /// # Panics
-    /// When it does not end within `deadline`; with its standard error, which should say why.
+    /// When it does not end within `deadline`. The message includes the process's standard error.
     pub async fn wait(&mut self, deadline: Duration) -> ExitStatus {
         let ended = tokio::time::timeout(deadline, self.child.wait()).await;
         match ended {
@@ -155,10 +155,10 @@ impl Process {
         }
     }
 
-    /// Waits until `text` is in its standard output or standard error.
+    /// Waits until `text` appears in the process's standard output or standard error.
     ///
     /// # Panics
-    /// When it is not within `deadline`.
+    /// When `text` does not appear within `deadline`.
     pub async fn wait_for_output(&self, deadline: Duration, text: &str) {
         let what = format!("{} to write {text:?}", self.name);
         wait_until(deadline, &what, async || self.stdout().contains(text) || self.stderr().contains(text)).await;
@@ -169,8 +169,8 @@ impl Process {
         Ok(kill_process(pid, signal)?)
     }
 
-    /// Its process group, which has the id of its leader. `None` once the leader is reaped, when the id
-    /// may soon be somebody else's.
+    /// Returns the process group id, which is the leader's process id. `None` once the leader is reaped, because the
+    /// kernel may then reuse the id.
     fn group(&self) -> Option<Pid> {
         self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
     }
@@ -184,7 +184,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Some(group) = self.group() {
-            // Fails only when all of the group is gone.
+            // Fails only if every process in the group has exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
         if std::thread::panicking() {

@@ -5,13 +5,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// A backup is its operator's alone, sealed as it is.
+/// Only the owner may access a backup, although it is encrypted.
 const FILE_MODE: u32 = 0o600;
 
-/// Writes a file that was not there, whole or not at all.
+/// Creates a file atomically, through a temporary file. Never overwrites `path`.
 ///
 /// # Errors
-/// Those of the file system.
+/// When `path` exists, or a file operation fails.
 pub fn write_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".new");
@@ -19,7 +19,7 @@ pub fn write_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(FILE_MODE).open(&draft)?;
     let written = file.write_all(content).and_then(|()| file.sync_all());
     let linked = written.and_then(|()| match fs::hard_link(&draft, path) {
-        // Unlike a rename, a link replaces nothing. Some network file systems have no links.
+        // Unlike a rename, a hard link never overwrites. Rename is the fallback for network file systems without links.
         Err(_) if !path.exists() => fs::rename(&draft, path),
         linked => linked,
     });

@@ -1,4 +1,5 @@
-//! Message to model. Every count is bounded and every text parsed; the first fault refuses the message.
+//! Decodes protobuf messages into the model's types. Every list length is bounded and every string is parsed; the first
+//! error rejects the whole message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +26,7 @@ use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, routes, traffic};
 use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
 
-/// The members of a federation as a view holds them.
+/// The other member clusters by name, as in a view.
 pub(super) type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
 /// Roots and denied keys, with the registry version that they come from.
@@ -234,7 +235,7 @@ fn remote(service: &ServiceName, record: &control::Remote, clusters: &Clusters) 
     })
 }
 
-/// Reads a text that means "none" when it is empty.
+/// Parses an optional string field with `read`. An empty string is `None`.
 fn optional<T>(text: &str, read: impl FnOnce(&str) -> Result<T, WireError>) -> Result<Option<T>, WireError> {
     if text.is_empty() { Ok(None) } else { read(text).map(Some) }
 }

@@ -22,7 +22,7 @@ impl Reading {
         api::Clusters { clusters: clusters.collect(), departed: self.departed() }
     }
 
-    /// Clusters that are gone.
+    /// Returns the clusters that left or were fenced, and have not joined again.
     fn departed(&self) -> Vec<api::Departed> {
         let gone = self.registry.departed().iter().filter(|(name, _)| !self.registry.clusters().contains(name));
         gone.map(|(name, departure)| departed(name, departure)).collect()
@@ -58,7 +58,7 @@ impl Reading {
         }
     }
 
-    /// Whether a gateway answers; the one that was asked always does.
+    /// Returns a gateway's reachability as seen from this gateway, which counts itself as up.
     pub(crate) fn reach_of(&self, id: NodeId) -> Reach {
         if id == self.status.node { Reach::Up } else { self.peers.get(&id).map(|peer| peer.reach).unwrap_or_default() }
     }
@@ -81,7 +81,7 @@ impl Reading {
     }
 }
 
-/// A cluster's reach from that of its gateways: the best of them.
+/// Returns a cluster's reachability: the best among its gateways.
 pub(crate) fn reach(gateways: impl Iterator<Item = Reach>) -> Reach {
     let hope = |reach: &Reach| match reach {
         Reach::Down => 0,
