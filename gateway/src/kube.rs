@@ -1,8 +1,8 @@
 //! A gateway in a pod of the cluster that it serves.
 //!
-//! `outside` finds the address at which other clusters reach the gateway, `siblings` the cluster's other gateways, and `enroll` founds the
-//! federation or joins it. `mcs` gives the federation's services an address in the cluster, and `dns` their names. The objects that they use are those of
-//! `deploy/chart`.
+//! `outside` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
+//! gateways, and `enroll` founds or joins the federation. `mcs` gives the federation's services addresses in the
+//! cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
 
 mod dns;
 mod enroll;
@@ -43,13 +43,14 @@ pub use webhook::{Injector, POD_BYTES_MAX};
 
 use crate::control::review::Reviewer;
 
-/// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn at the same moment that its pod is terminating, and
-/// need most of this time to stop sending it connections. Without open requests, it ends a second later.
+/// How long a gateway accepts new connections after SIGTERM. Nodes and load balancers learn only at that moment that
+/// its pod is terminating, and need most of this time to stop sending it connections. Without open requests, the
+/// gateway exits a second later.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(28);
-/// The longest pause in a response of the API server: longer than the interval of its bookmarks, one minute.
+/// The read timeout for the API server's responses. It exceeds the interval of watch bookmarks, one minute.
 const READ_WITHIN: Duration = Duration::from_secs(90);
 
-/// A pod and what is known of its surroundings. Cheap to clone.
+/// The gateway's pod, a Kubernetes client, and watches of the cluster's state. Cheap to clone.
 #[derive(Clone)]
 pub struct InPod {
     pod: Pod,
@@ -80,13 +81,13 @@ impl LastFailure {
 }
 
 impl InPod {
-    /// Confirms the tokens of service accounts.
+    /// Returns a reviewer that verifies service account tokens with the API server.
     #[must_use]
     pub fn reviewer(&self, domain: &TrustDomain) -> Reviewer {
         Reviewer::new(self.client.clone(), domain)
     }
 
-    /// Watches a pod's surroundings until `shutdown`.
+    /// Starts to watch the external address, the other gateways and the Service CIDRs, until `shutdown`.
     ///
     /// # Errors
     /// When the pod has no service account.

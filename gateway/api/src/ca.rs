@@ -22,7 +22,8 @@ pub struct Ca {
     pub rotation: Option<Rotation>,
     /// The number of open tokens that pin a root which has stopped signing. They must be created again.
     pub outdated_tokens: usize,
-    /// Clusters that can open the root's key but are not administrators, unless administrators named the keepers.
+    /// The clusters that can unseal the root's key but are not administrators. Empty if administrators named the
+    /// keepers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_to: Vec<ClusterName>,
     /// The clusters that administer the federation.
@@ -43,7 +44,7 @@ pub enum Custody {
 /// A root of trust.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
-    /// SHA-256 of its public key (SPKI): what tokens pin.
+    /// The SHA-256 of its public key (SPKI), which tokens pin.
     pub key: Digest,
     /// The subject of its certificate.
     pub subject: String,
@@ -82,7 +83,7 @@ impl Rotation {
 pub struct ClusterProgress {
     /// The cluster.
     pub name: ClusterName,
-    /// Whether it answers the gateway that was asked.
+    /// Whether this gateway can reach it.
     pub reach: Reach,
     /// Whether all of its gateways have finished the phase.
     pub done: bool,
@@ -160,7 +161,7 @@ pub struct KeepersRequest {
     pub clusters: BTreeSet<ClusterName>,
 }
 
-/// The clusters that keep the roots' keys.
+/// The response to a [`KeepersRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepersSet {
     /// False if nothing changed.
@@ -176,7 +177,7 @@ pub struct RotationStarted {
     pub changed: bool,
 }
 
-/// Asks to go on to the next phase: `{"root":"…","from":"distribute"}`.
+/// Asks to advance to the next phase: `{"root":"…","from":"distribute"}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Advance {
@@ -184,7 +185,7 @@ pub struct Advance {
     pub root: Digest,
     /// The phase to finish.
     pub from: Phase,
-    /// Clusters to fence if they have not done their part.
+    /// The clusters to fence if they have not finished the phase.
     #[serde(default)]
     pub fence: Vec<ClusterName>,
 }

@@ -1,4 +1,4 @@
-//! The two JSON files that go to the machine with the root's key and come back.
+//! The two JSON files that carry requests to the machine with the root's key, and certificates back.
 //!
 //! Neither is secret, and neither is trusted: requests are shown to the operator and checked before signing, and
 //! certificates are verified before use. Each file has its kind, a format number, the federation and the root that it
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub const FORMAT: u32 = 1;
 /// The largest file that is read: every gateway of the largest federation, with four kilobytes for each.
 pub const FILE_BYTES_MAX: usize = 4096 * NODES_MAX;
-/// Entries of a file: every gateway of the largest federation.
+/// The most entries in a file: one for every gateway of the largest federation.
 pub const ENTRIES_MAX: usize = NODES_MAX;
 
 /// One gateway's requests.
@@ -41,9 +41,9 @@ pub struct Signed {
     pub cluster: ClusterName,
     /// Its name.
     pub gateway: Label,
-    /// The authority key that was asked for, by which the requests are found again.
+    /// The requested authority key, which matches the certificates to their requests.
     pub authority_key: Digest,
-    /// The answer.
+    /// The signed certificates.
     pub certificates: Certificates,
 }
 
@@ -116,7 +116,7 @@ pub enum FileError {
         /// The file's kind.
         found: String,
     },
-    /// From another release.
+    /// A format of another release.
     #[error("it has format {found}, this release knows {FORMAT}: use the same release on both machines")]
     Format {
         /// The file's format number.
@@ -164,7 +164,7 @@ impl<T: Entry> CaFile<T> {
         Ok(serde_json::to_string_pretty(self)? + "\n")
     }
 
-    /// Reads a file's text within the bounds.
+    /// Parses a file's text, within [`FILE_BYTES_MAX`] and [`ENTRIES_MAX`].
     ///
     /// # Errors
     /// [`FileError`].
@@ -190,10 +190,10 @@ impl<T: Entry> CaFile<T> {
 }
 
 impl RequestsFile {
-    /// Checks every request, and that no key is asked for twice: a key names one gateway, in one role.
+    /// Checks every request, and that no key occurs twice: a key identifies one gateway, in one role.
     ///
     /// # Errors
-    /// [`FileError::Entry`] for the first bad one.
+    /// [`FileError::Entry`] for the first bad entry.
     pub fn check(&self) -> Result<(), FileError> {
         let mut keys = BTreeSet::new();
         for (index, asking) in self.entries.iter().enumerate() {
@@ -210,7 +210,7 @@ impl RequestsFile {
 }
 
 impl SignedFile {
-    /// The answer to these requests, if it is in the file.
+    /// Returns the certificates for `requests`, if the file has them.
     #[must_use]
     pub fn answer_to(&self, requests: &Requests) -> Option<&Certificates> {
         let found = self.entries.iter().find(|signed| signed.authority_key.same_as(&requests.authority_key));

@@ -47,7 +47,7 @@ pub struct CaIssued {
     pub cluster: ClusterName,
     /// Its name.
     pub gateway: Label,
-    /// False when it had been answered before.
+    /// False if the certificates had been imported before.
     pub changed: bool,
     /// The certificates' expiry.
     pub certificates_end: UnixMillis,

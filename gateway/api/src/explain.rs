@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainRequest {
-    /// The caller, in the gateway's cluster: its service account, or a service that it is behind.
+    /// The caller, in the gateway's cluster: its service account, or a service that selects it.
     pub from: WorkloadName,
     /// The service that it calls.
     pub to: ServiceName,
-    /// The port. Missing: the first one.
+    /// The port; by default, the service's first.
     pub port: Option<u16>,
     /// The method that routes and policies are evaluated against.
     pub method: String,
@@ -20,7 +20,7 @@ pub struct ExplainRequest {
     pub path: String,
     /// Whether the application gets the request, too.
     pub send: bool,
-    /// Whether it is called by its name within the cluster, which means the instances there.
+    /// Whether the call uses the service's cluster-local name, which reaches only this cluster's instances.
     pub local: bool,
 }
 

@@ -6,7 +6,7 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::registry::exporters::ExportScope;
 use serde::{Deserialize, Serialize};
 
-/// A rule: `{"scope":"shop/reviews","clusters":["us-east"]}`. Without clusters, it is removed.
+/// A rule: `{"scope":"shop/reviews","clusters":["us-east"]}`. An empty list of clusters deletes the rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExportRule {
@@ -19,11 +19,11 @@ pub struct ExportRule {
 /// Every rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRules {
-    /// By scope.
+    /// The rules, sorted by scope.
     pub rules: Vec<ExportRule>,
 }
 
-/// The answer to a new rule.
+/// The result of setting or deleting a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRuleSet {
     /// False if nothing changed.

@@ -16,7 +16,7 @@ pub struct ViewRequest {
 /// The views of a workload's sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Views {
-    /// By address.
+    /// The sidecars, sorted by address.
     pub sidecars: Vec<SidecarView>,
 }
 

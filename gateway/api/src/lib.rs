@@ -37,6 +37,7 @@
 //! | `POST /v1/sidecar` with a pod | [`WithSidecar`] |
 //! | `POST /v1/backup` with [`BackupRequest`] | the backup, as bytes |
 //! | `GET /v1/ca` | [`Ca`](ca::Ca) |
+//! | `GET /v1/ca/keepers` | [`Keepers`](ca::Keepers) |
 //! | `POST /v1/ca/keepers` with [`KeepersRequest`](ca::KeepersRequest) | [`KeepersSet`](ca::KeepersSet) |
 //! | `POST /v1/ca/rotation` | [`RotationStarted`](ca::RotationStarted) |
 //! | `POST /v1/ca/rotation/advance` with [`Advance`](ca::Advance) | [`RotationChanged`](ca::RotationChanged) |
@@ -103,7 +104,7 @@ pub struct NameLookup {
     pub failure: Option<String>,
 }
 
-/// A pod, or a template of pods, as a workload should have it.
+/// A pod or pod template after sidecar injection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WithSidecar {
     /// The pod.
@@ -158,7 +159,7 @@ pub struct WithoutLandlock {
     pub sidecars: usize,
 }
 
-/// Virtual addresses, each with its ports counted one by one.
+/// Counts of virtual addresses. Each pair of address and port counts once.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vips {
     /// How many this gateway listens on.
@@ -203,7 +204,7 @@ pub struct RegistryState {
     pub stale_since: Option<UnixMillis>,
     /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
-    /// Whether gateways sign their changes: a day after all of them can.
+    /// Whether gateways sign their changes, which begins a day after all of them support signatures.
     #[serde(default)]
     pub signed: bool,
     /// Problems in replicating it with other gateways, each with its remedy.
@@ -211,10 +212,10 @@ pub struct RegistryState {
     pub problems: Vec<String>,
 }
 
-/// A replica by number, and by name if the agreed state has one for it.
+/// A replica's node id, and its names if the registry has them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its number.
+    /// Its node id.
     pub node: NodeId,
     /// Its cluster.
     pub cluster: Option<ClusterName>,
@@ -229,14 +230,14 @@ pub struct ClusterCounts {
     pub up: usize,
     /// Clusters none of whose gateways answers.
     pub down: usize,
-    /// Clusters that were not heard since this gateway started.
+    /// Clusters from which no message has arrived since this gateway started.
     pub unknown: usize,
 }
 
 /// The age of the data planes' view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotAge {
-    /// Grows with every published view of one process.
+    /// A counter that increases with each view that this process publishes.
     pub generation: u64,
     /// Services in the view.
     pub services: usize,
@@ -253,7 +254,7 @@ pub struct SnapshotAge {
 /// Every member cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clusters {
-    /// By name.
+    /// The members, sorted by name.
     pub clusters: Vec<Cluster>,
     /// The clusters that left or were fenced, by name.
     pub departed: Vec<Departed>,
@@ -276,7 +277,7 @@ pub struct Cluster {
     pub draining_since: Option<UnixMillis>,
     /// Services that it exports.
     pub exports: usize,
-    /// Its gateways, by number.
+    /// Its gateways, sorted by node id.
     pub gateways: Vec<Gateway>,
 }
 
@@ -303,7 +304,7 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
-    /// Whether it answers; the gateway that was asked always does.
+    /// Whether it is reachable. The gateway that gives this response always is.
     pub reach: Reach,
     /// Its role in the registry.
     pub seat: Seat,
@@ -316,7 +317,7 @@ pub struct Gateway {
 /// Every service that the gateway knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Services {
-    /// By name.
+    /// The services, sorted by name.
     pub services: Vec<Service>,
 }
 
@@ -366,7 +367,7 @@ pub struct Endpoints {
     pub vip: Option<IpAddr>,
     /// The port that the answer is about; null when the service has none.
     pub port: Option<u16>,
-    /// Nearest first.
+    /// The levels, nearest first.
     pub levels: Vec<Level>,
 }
 
@@ -377,7 +378,7 @@ pub struct Level {
     pub proximity: Proximity,
     /// Its share of all requests, per mille.
     pub share_permille: u32,
-    /// Every destination, also those that take nothing now.
+    /// All destinations, including those that get no requests at present.
     pub destinations: Vec<Destination>,
 }
 
@@ -392,7 +393,7 @@ pub struct Destination {
     pub address: SocketAddr,
     /// Whether requests are sent to it.
     pub used: bool,
-    /// Its share of all requests, per mille: its part of its level's, by capacity. 0 when it is not used.
+    /// Its share of all requests, per mille: the level's share is divided by capacity. 0 when it is not used.
     #[serde(default)]
     pub share_permille: u32,
     /// Whether the gateway answers; null for an instance in the own cluster.
@@ -401,7 +402,7 @@ pub struct Destination {
     pub ready: u32,
     /// All instances behind the address.
     pub total: u32,
-    /// Whether mutual TLS ends at the instance, not at a gateway or nowhere.
+    /// Whether mutual TLS ends at the instance's sidecar. Otherwise it ends at a gateway, or is not used.
     pub sidecar: bool,
     /// The identities that may answer there.
     pub identities: Vec<SpiffeId>,
@@ -413,7 +414,7 @@ pub struct Destination {
 /// Problems with the own cluster's manifests, its sidecars and the registry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problems {
-    /// By file and line.
+    /// The problems, sorted by file and line.
     pub problems: Vec<Problem>,
     /// The number of further problems that are not listed.
     pub suppressed: usize,

@@ -12,7 +12,7 @@ pub struct Departed {
     pub cluster: ClusterName,
     /// The reason it was fenced; null if it left.
     pub fenced_because: Option<String>,
-    /// The cluster whose operator brought it about.
+    /// The cluster whose operator removed it.
     pub by: ClusterName,
     /// The time of departure.
     pub at: UnixMillis,
@@ -34,9 +34,9 @@ pub enum MembershipChange {
         /// The reason.
         why: String,
     },
-    /// Takes a fence back.
+    /// Reverts a fence.
     Unfence {},
-    /// Lets the cluster's operators act on others, or no longer.
+    /// Grants or revokes the right of the cluster's operators to act on other clusters.
     Administer {
         /// Whether the cluster is an administrator.
         administrator: bool,
@@ -55,6 +55,6 @@ pub struct MembershipChanged {
 /// The changes of membership and trust, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
-    /// The last thousand.
+    /// The last thousand records.
     pub records: Vec<Record>,
 }

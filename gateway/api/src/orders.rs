@@ -39,7 +39,7 @@ pub struct Tapped {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogRequest {
-    /// The service whose workloads log them.
+    /// The service whose sidecars use the filter.
     pub service: ServiceName,
     /// The filter for requests.
     pub filter: LogFilter,

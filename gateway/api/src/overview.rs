@@ -26,7 +26,7 @@ pub struct Overview {
     pub federation: FederationDomain,
     /// The cluster of the gateway that was asked.
     pub cluster: ClusterName,
-    /// The worst that is known, in a sentence.
+    /// The most severe finding, in one sentence.
     pub verdict: Verdict,
     /// The clusters by name.
     pub clusters: Vec<ClusterTraffic>,
@@ -38,7 +38,7 @@ pub struct Overview {
     pub events: Vec<Event>,
 }
 
-/// A judgement in a sentence.
+/// A one-sentence summary of the federation's health.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     /// The severity.
@@ -152,7 +152,7 @@ pub struct Instances {
     pub reach: Reach,
 }
 
-/// One service: who calls it, and where these calls go.
+/// One service: its callers, and the destinations of their calls.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ServicePage {
     /// Its row in the list of services.
@@ -172,7 +172,8 @@ pub struct ServicePage {
     pub events: Vec<Event>,
     /// The destinations of requests for its first port.
     pub endpoints: Endpoints,
-    /// How many hours the histories of clusters can cover with `?hours=N`, which a Prometheus server answers. Empty without one.
+    /// The values offered for `?hours=N`, which reads the clusters' histories from Prometheus. Empty without a
+    /// Prometheus server.
     pub ranges: Vec<u32>,
 }
 
@@ -225,7 +226,7 @@ pub struct Node {
     pub services: usize,
     /// Its distance from where requests enter, from 0.
     pub column: usize,
-    /// Its place in the column, from 0.
+    /// Its position in the column, from 0.
     pub row: usize,
 }
 
@@ -260,6 +261,6 @@ pub struct Certificate {
     pub ends: UnixMillis,
     /// The party that renews it.
     pub renewed: String,
-    /// Whether that is overdue, or to be planned now.
+    /// Whether its renewal is overdue, or must be planned now.
     pub due: bool,
 }

@@ -43,8 +43,8 @@ fn file(kind: &'static str, text: &'static str) -> Response {
     (headers, text).into_response()
 }
 
-/// Refuses requests that were sent to a name. A web page that points its own name at 127.0.0.1 (DNS
-/// rebinding) can make a browser send them, and could read the answers.
+/// Refuses requests whose `Host` is not `localhost` or a loopback address. A web page that points its own name at
+/// 127.0.0.1 (DNS rebinding) can make a browser send such requests, and could read the responses.
 pub async fn refuse_foreign_host(request: Request, next: Next) -> Response {
     let mut hosts = request.headers().get_all(header::HOST).iter();
     let own = match (hosts.next(), hosts.next()) {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The sidecars that are attached to gateways of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxies {
-    /// By workload and address.
+    /// The sidecars, sorted by workload and address.
     pub proxies: Vec<Proxy>,
     /// The cluster's gateways that did not report, as `cluster/gateway`: they are unreachable, or of an earlier
     /// version.
@@ -27,9 +27,9 @@ pub struct Proxy {
     pub address: IpAddr,
     /// For how long it has been attached.
     pub attached_for_ms: u64,
-    /// For how long it has acknowledged no view, although it was sent a later one. Missing if it has the latest.
+    /// The time for which it has not acknowledged a newer view, in milliseconds. Null if it has the latest.
     pub behind_for_ms: Option<u64>,
-    /// When its certificate ends, at the latest.
+    /// An upper bound on its certificate's expiry.
     pub certificate_ends: Option<UnixMillis>,
     /// The gateway that it is attached to.
     #[serde(default)]
@@ -37,7 +37,7 @@ pub struct Proxy {
     /// The version of its software. Missing for those before 0.3.
     #[serde(default)]
     pub version: Option<String>,
-    /// For how long it has given no sign of life. Missing unless that is too long.
+    /// The time since its last message, in milliseconds. Null unless a message is overdue.
     #[serde(default)]
     pub silent_for_ms: Option<u64>,
     /// How far its machine's clock is ahead of the gateway's. Negative: behind.
@@ -57,14 +57,14 @@ pub struct RunningPlugin {
     pub url: String,
     /// The SHA-256 of the program that runs. Missing if none does.
     pub digest: Option<Digest>,
-    /// Why the program that it should have does not run.
+    /// The reason the configured program does not run.
     pub problem: Option<String>,
 }
 
 /// The plaintext clients of workloads in the last hour, as the sidecars attached to this gateway report them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaintextCalls {
-    /// By name.
+    /// The workloads, sorted by name.
     pub workloads: Vec<PlaintextCall>,
 }
 

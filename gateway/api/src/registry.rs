@@ -19,11 +19,11 @@ pub struct RegistryView {
     pub applied: u64,
     /// Index of the last entry that is in a snapshot on this gateway's disk; 0 before the first.
     pub snapshot: u64,
-    /// Index of the last entry that this gateway's log does not have any more.
+    /// Index of the last entry that was purged from this gateway's log.
     pub purged: u64,
     /// Bytes of the registry's file here.
     pub file_bytes: u64,
-    /// Bytes that are free where it is.
+    /// Free bytes on that file's disk.
     pub disk_free_bytes: u64,
     /// The number of voters that may still fail without losing the quorum; negative once it is lost. Only the leader
     /// knows.

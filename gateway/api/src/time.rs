@@ -1,10 +1,11 @@
-//! Moments and spans as people read them.
+//! Formats timestamps and durations for people.
 
 use std::time::Duration;
 
 use isthmus_model::time::UnixMillis;
 
-/// The largest clock skew between machines. Beyond it, tokens and certificates are briefly refused.
+/// The clock difference between machines above which a warning is reported: a wrong clock can get tokens and
+/// certificates refused. Certificates tolerate `isthmus_identity::CLOCK_SKEW`, five minutes.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30);
 
 /// Units of spans, longest first: length in milliseconds, name, and the shortest span that is printed in the unit.
@@ -22,7 +23,7 @@ pub fn span(millis: u64) -> String {
     unit.map_or_else(|| format!("{millis} ms"), |(length, name, _)| format!("{} {name}", millis / length))
 }
 
-/// How far a clock is from another one if it is `ahead` by so many milliseconds: `5 min ahead of`, `5 min behind`.
+/// Formats the offset of a clock that is `ahead` milliseconds ahead: `5 min ahead of`, `5 min behind`.
 #[must_use]
 pub fn apart(ahead: i64) -> String {
     let way = if ahead > 0 { "ahead of" } else { "behind" };

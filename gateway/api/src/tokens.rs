@@ -27,10 +27,10 @@ pub struct Invitation {
     /// Only clusters in this region.
     #[serde(default)]
     pub region: Option<Label>,
-    /// Only from these addresses. The gateway that gets the request compares its source.
+    /// Only from this network. The gateway that receives the join checks the source address.
     #[serde(default)]
     pub from: Option<IpNet>,
-    /// How many gateways; 1 unless given.
+    /// The number of gateways that may join; 1 by default.
     #[serde(default = "once")]
     pub uses: u32,
 }
@@ -77,7 +77,7 @@ pub struct Redemption {
     pub at: UnixMillis,
 }
 
-/// A token's record. Its secret is nowhere but in the token itself.
+/// A token's record, which does not contain the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// Its public part.
@@ -86,7 +86,7 @@ pub struct Token {
     pub grant: Grant,
     /// The cluster that minted it.
     pub minted_by: ClusterName,
-    /// The gateway there at which an operator asked for it.
+    /// The gateway of that cluster that created it.
     pub minted_at_gateway: Label,
     /// Its creation time.
     pub minted_at: UnixMillis,
@@ -129,6 +129,6 @@ pub struct TokenRevoked {
     pub id: TokenId,
     /// False when it had been revoked before.
     pub changed: bool,
-    /// Whether it is on record. Identities that it vouched for are revoked in either case.
+    /// Whether the registry has a record of it. Identities that were issued for it are revoked in either case.
     pub known: bool,
 }

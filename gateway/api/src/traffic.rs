@@ -37,7 +37,7 @@ pub struct Calls {
     pub p50_ms: Option<f64>,
     /// The 99th percentile of the durations, in milliseconds.
     pub p99_ms: Option<f64>,
-    /// The calls of ten seconds in each bucket of `istio_request_duration_milliseconds`.
+    /// The number of calls in the last ten seconds for each bucket of `istio_request_duration_milliseconds`.
     pub durations: Vec<u32>,
     /// Calls in each step of the last 15 minutes, oldest first. Only with `?history=true`.
     pub history: Vec<u32>,
@@ -76,13 +76,13 @@ impl Sum {
         if self.per_second > 0.0 { self.failed_per_second / self.per_second } else { 0.0 }
     }
 
-    /// Calls a second, with a digit after the point if there are few.
+    /// Formats the calls a second, with one decimal below 10.
     #[must_use]
     pub fn rate(&self) -> String {
         if self.per_second < 10.0 { format!("{:.1}", self.per_second) } else { format!("{:.0}", self.per_second) }
     }
 
-    /// The share of failed calls.
+    /// Formats the share of failed calls as a percentage.
     #[must_use]
     pub fn errors(&self) -> String {
         let share = self.failures() * 100.0;

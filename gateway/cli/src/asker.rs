@@ -1,4 +1,4 @@
-//! Asks a gateway and prints its answer.
+//! Queries a gateway's admin API and prints the response.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -7,7 +7,7 @@ use crate::client::{self, AdminClient};
 use crate::namespace::Namespace;
 use crate::{CliError, Output, print};
 
-/// The gateway that a command asks, and the options that all such commands have.
+/// The admin API client of a command, and the global options for output and namespace.
 pub(crate) struct Asker {
     pub(crate) client: AdminClient,
     pub(crate) output: Output,
@@ -15,12 +15,12 @@ pub(crate) struct Asker {
 }
 
 impl Asker {
-    /// Asks `client` on behalf of another command, without options.
+    /// Wraps `client` with default options, for a command that runs another command.
     pub(crate) fn of(client: AdminClient) -> Self {
         Self { client, output: Output::Table, namespace: Namespace::default() }
     }
 
-    /// Prints the answer of a route: as `table` formats it, or as JSON.
+    /// Gets `path` and prints the response: formatted by `table`, or as JSON.
     pub(crate) async fn show<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -30,7 +30,7 @@ impl Asker {
         self.print(answer, table)
     }
 
-    /// As [`show`](Self::show), for a route whose answer has a `list` that `-n` filters by `fields`.
+    /// Like [`show`](Self::show), but `-n` filters the rows of the response's field `list` by their `fields`.
     pub(crate) async fn list<T: DeserializeOwned>(
         &self,
         path: &str,

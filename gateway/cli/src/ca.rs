@@ -52,7 +52,7 @@ pub(super) enum Command {
     Create(create::Args),
 }
 
-/// Gives a federation that was just founded the root that the flags name, unless it has it.
+/// Rotates a newly founded federation to the root that the flags name, unless it already has that root.
 pub(super) async fn use_root(asker: &Asker, flags: RootArgs, federation: &FederationDomain) -> Result<(), CliError> {
     let key = match flags.read(federation)? {
         RootSource::Unsaid | RootSource::New => return Ok(()),

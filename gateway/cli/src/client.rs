@@ -1,4 +1,4 @@
-//! The admin API's client: HTTP/1.1 over a Unix socket or a TCP connection, one request each.
+//! The admin API's client: HTTP/1.1 over a Unix socket, TCP or a Kubernetes exec stream, one request per connection.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -35,7 +35,7 @@ pub enum AdminAddress {
     Socket(PathBuf),
     /// The read-only port: `host:port`.
     Port(String),
-    /// A pod of the cluster of this context in the kubeconfig: this one, or any that is ready.
+    /// A kubeconfig context and a gateway pod in its cluster; `None` selects any ready pod.
     Context(String, Option<String>),
 }
 
@@ -83,7 +83,7 @@ impl fmt::Display for AdminAddress {
     }
 }
 
-/// Asks one gateway.
+/// A client of one gateway's admin API.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     address: AdminAddress,
@@ -135,7 +135,7 @@ impl AdminClient {
     /// Sends a DELETE request.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// When the gateway returns an error or does not answer.
     pub async fn delete(&self, path: &str) -> Result<Value, CliError> {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
@@ -210,7 +210,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> CliError {
     }
 }
 
-/// The error for an answer that is not what this release expects.
+/// Returns the error for a response that this release cannot parse.
 pub(super) fn unreadable(error: &serde_json::Error) -> CliError {
     CliError::Failed(format!(
         "the gateway's answer is unreadable ({error}): is it of another release than this command?"

@@ -100,7 +100,7 @@ pub(super) enum Command {
 
 /// The interval for polling a drain.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The wait for a drain beyond its expected duration.
+/// The extra time that a drain may take beyond its expected duration.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
@@ -156,7 +156,7 @@ async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
     let (began, mut reported) = (tokio::time::Instant::now(), None);
     loop {
         let answer = match asker.client.get("/v1/clusters").await {
-            // A lost response does not end the drain.
+            // The drain continues although a poll fails, so retry.
             Err(CliError::Unreachable { .. }) if began.elapsed() < DRAIN_PATIENCE => {
                 tokio::time::sleep(LOOK_INTERVAL).await;
                 continue;

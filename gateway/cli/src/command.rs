@@ -1,8 +1,8 @@
 //! The commands, and the function that runs each.
 //!
 //! The grammar is `isthmus NOUN VERB [NAME]`, with a singular noun. `list` and `show` read, `create` and `delete` are
-//! opposites, and any other change is taken back by the same command with `--undo`. The tools that kubectl, istioctl
-//! and linkerd have too are single words: `install`, `check`, `top`, `tap`.
+//! opposites, and the same command with `--undo` reverts any other change. Commands that kubectl, istioctl or linkerd
+//! also have are single words: `install`, `check`, `top`, `tap`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `isthmus csr`: certificate requests for a root whose key is offline, and the files that go there and come back.
+//! `isthmus csr`: certificate requests for an offline root, and the files that carry requests and certificates.
 
 mod import;
 mod list;
@@ -43,7 +43,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
     }
 }
 
-/// How many gateways, in words.
+/// Formats a count of gateways: `1 gateway`, `2 gateways`.
 fn gateways(count: usize) -> String {
     if count == 1 { "1 gateway".to_owned() } else { format!("{count} gateways") }
 }
@@ -53,7 +53,7 @@ pub(super) fn failed(path: &Path, error: impl std::fmt::Display) -> CliError {
     CliError::Failed(format!("{}: {error}", path.display()))
 }
 
-/// Reads a file of entries within its bound.
+/// Reads a file of entries, of at most [`FILE_BYTES_MAX`] bytes.
 pub(super) fn read<T: Entry>(path: &Path) -> Result<CaFile<T>, CliError> {
     let mut text = Vec::new();
     let file = fs::File::open(path).map_err(|error| failed(path, error))?;
@@ -63,7 +63,7 @@ pub(super) fn read<T: Entry>(path: &Path) -> Result<CaFile<T>, CliError> {
     CaFile::parse(&text).map_err(|error| failed(path, error))
 }
 
-/// Writes a file of entries, whole or not at all.
+/// Writes a file of entries atomically.
 pub(super) fn write<T: Entry>(path: &Path, file: &CaFile<T>) -> Result<(), CliError> {
     let text = file.to_text().map_err(|error| failed(path, error))?;
     let mut draft = path.as_os_str().to_owned();

@@ -34,7 +34,7 @@ pub(super) async fn run(asker: &Asker, context: bool, args: &Args) -> Result<(),
     print(&format!("http://{}/\n", config["listen"]["admin"].as_str().unwrap_or_default()))
 }
 
-/// Shows the dashboard of a gateway in a pod, whose loopback port nobody outside reaches. Only reads are passed on.
+/// Serves the dashboard of a gateway in a pod, whose admin port is on the pod's loopback. Forwards only GET requests.
 async fn serve(client: AdminClient, port: u16) -> Result<(), CliError> {
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     print(&format!("http://{}/ until Ctrl-C\n", listener.local_addr()?))?;

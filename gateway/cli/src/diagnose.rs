@@ -15,7 +15,7 @@ Examples:
 The file has no keys, tokens, requests or manifests. It names clusters, services, workloads and addresses: read it before you
 send it to others.";
 
-/// Only its owner reads it.
+/// The file's mode: only the owner has access.
 const MODE: u32 = 0o600;
 
 #[derive(Debug, clap::Args)]

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::CliError;
 
-/// For the command's help.
+/// The examples in the command's help.
 pub const EXAMPLES: &str = "\
 Examples:
   # The first gateway of a federation, with `found: true` in its configuration
@@ -91,8 +91,8 @@ impl PodArgs {
 
 const IN_A_POD: &str = "In a Kubernetes pod, set by the Helm chart";
 
-/// An unparsed token, which `Debug` does not show. It is parsed after the command line, because clap's error would echo
-/// it, and it may be wrong in one character only.
+/// An unparsed token, which `Debug` does not show. It is parsed after the command line, because clap would echo an
+/// invalid token, which may differ from the valid one in a single character.
 #[derive(Clone)]
 pub(super) struct TokenArgument(String);
 
@@ -111,12 +111,12 @@ impl fmt::Debug for TokenArgument {
 }
 
 impl TokenArgument {
-    /// As if `@FILE` was given.
+    /// Returns the argument `@FILE`.
     pub(super) fn of_file(file: &Path) -> Self {
         Self(format!("@{}", file.display()))
     }
 
-    /// The token that was given for `flag`.
+    /// Parses the token, or reads it from `@FILE`. Errors name `flag`.
     pub(super) fn read(&self, flag: &str) -> Result<BearerToken, CliError> {
         let bad = |why: String| CliError::Usage(format!("{flag}: {why}"));
         match self.0.strip_prefix('@') {

@@ -1,4 +1,4 @@
-//! `isthmus init`: where the root's key shall be, chosen before the first gateway starts.
+//! `isthmus init`: chooses where the root's key is kept, before the first gateway starts.
 
 use std::path::{Path, PathBuf};
 

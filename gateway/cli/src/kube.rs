@@ -30,13 +30,13 @@ async fn client(context: Option<&str>) -> Result<Client, String> {
     Client::try_from(config).map_err(|error| causes(&error))
 }
 
-/// An error with its causes, which the Kubernetes client's own texts leave out.
+/// Formats an error with its causes, which the Kubernetes client's messages omit.
 fn causes(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 
-/// Selects pods that have not ended, as those of Jobs do.
+/// Selects pods that have not terminated, which excludes those of finished Jobs.
 fn running() -> ListParams {
     ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed")
 }
@@ -60,7 +60,7 @@ async fn check_owner(client: &Client, instead: impl Fn(&str) -> String) -> Resul
     Err(CliError::Failed(format!("Helm manages this installation; use `{instead} --namespace {NAMESPACE}`")))
 }
 
-/// The context that is used if none is named.
+/// Returns the kubeconfig's current context.
 fn current_context() -> Option<String> {
     kube::config::Kubeconfig::read().ok()?.current_context
 }

@@ -1,7 +1,7 @@
 //! The command line.
 //!
-//! Each command has a file with its arguments and its output. Commands that ask a running gateway go through
-//! [`client`]; what they print is a table for people, or with `-o json` the API's own answer.
+//! Each command has a file with its arguments and its output. Commands that query a running gateway use [`client`], and
+//! print a table, or with `-o json` the API's response.
 //!
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway's admin API could not be reached.
 
@@ -93,7 +93,7 @@ Examples:
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway could not be reached.";
 
-/// Set apart in every command's help from the command's own options.
+/// The help heading that separates the global options from a command's own.
 const GLOBAL: &str = "Asking a gateway";
 
 #[derive(Debug, clap::Args)]
@@ -192,11 +192,11 @@ pub fn main<E: Extension>() -> ExitCode {
     let cli = match parse::<E>() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
-            // Arguments that are not understood are repeated, and a token may be among them.
+            // clap echoes unknown arguments, and a token may be among them.
             notify(without_tokens(error.render().to_string().trim_end()));
             return ExitCode::from(USAGE);
         }
-        // Help and version, which were asked for.
+        // clap returns `--help` and `--version` as errors too.
         Err(error) => error.exit(),
     };
     match run(cli) {

@@ -37,11 +37,11 @@ pub(super) struct RootArgs {
 pub(super) enum RootSource {
     /// No flag was given.
     Unsaid,
-    /// A new one, sealed.
+    /// A new root, with a sealed key.
     New,
-    /// An operator's own, to be sealed.
+    /// The operator's own root, whose key is to be sealed.
     Own(RootAuthority),
-    /// One whose key is elsewhere.
+    /// A root whose key is offline.
     Offline(RootCertificate),
 }
 
@@ -51,7 +51,7 @@ impl RootArgs {
         self.root.is_some() || self.root_cert.is_some()
     }
 
-    /// Reads and checks the files that are named, for a root of `federation`.
+    /// Reads and validates the files that the flags name, for a root of `federation`.
     pub(super) fn read(&self, federation: &FederationDomain) -> Result<RootSource, CliError> {
         match (self.root, &self.root_cert, &self.root_key) {
             (None, None, _) => Ok(RootSource::Unsaid),

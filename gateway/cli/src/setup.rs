@@ -42,12 +42,12 @@ const DIRECTORY: &str = "/etc/isthmus";
 const UNITS: &str = "/etc/systemd/system";
 /// The drop-in file that extends a packaged unit.
 const DROP_IN: &str = "setup.conf";
-/// Addresses of services, unless the operator names others: the same for all machines of a cluster.
+/// The default range of virtual addresses. All machines of a cluster must use the same range.
 const VIP_RANGE: &str = "10.11.0.0/16";
 /// The timeout for a first start: a join, or a sidecar's first certificate.
 const READY_WITHIN: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The lines of the log that are shown if it does not start.
+/// The number of log lines shown when a unit does not start.
 const LOG_LINES: &str = "20";
 
 #[derive(Debug, clap::Args)]
@@ -112,7 +112,7 @@ impl Common {
     }
 }
 
-/// The address from which this machine reaches others. Nothing is sent for that.
+/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
 fn own_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     // An address for documentation (RFC 5737), to which only the default route leads.
@@ -164,7 +164,7 @@ fn show_start(unit: &str) -> Result<(), CliError> {
     super::print(&format!("$ systemctl enable {unit}\n$ systemctl restart {unit}\n\n"))
 }
 
-/// Enables and starts a unit, and waits until it says at `address` that it is ready.
+/// Enables and restarts a unit, and waits until `/readyz` at `address` answers 200.
 fn start(unit: &str, address: SocketAddr) -> Result<(), CliError> {
     let failed = |why: &str| {
         let log = Process::new("journalctl").args(["-u", unit, "-n", LOG_LINES, "--no-pager", "-o", "cat"]).output();

@@ -1,4 +1,4 @@
-//! `isthmus sidecar list`.
+//! `isthmus sidecar list` and `show`.
 
 use std::time::SystemTime;
 
@@ -69,7 +69,7 @@ fn views(views: &Views) -> String {
     table.to_string()
 }
 
-/// A plug-in with the beginning of its program's SHA-256.
+/// Formats a plug-in with the first digits of its program's SHA-256.
 fn plugin(plugin: &RunningPlugin) -> String {
     let version = plugin.digest.map_or_else(|| "none".to_owned(), |digest| format!("{digest:.8}"));
     let problem = plugin.problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
@@ -82,7 +82,7 @@ fn table(workload: Option<&WorkloadName>, proxies: &Proxies) -> String {
     let is_wanted = |proxy: &&Proxy| wanted.as_ref().is_none_or(|name| *name == proxy.workload);
     let proxies_wanted: Vec<&Proxy> = proxies.proxies.iter().filter(is_wanted).collect();
     let heading = ["WORKLOAD", "ADDRESS", "VERSION", "GATEWAY", "VIEW", "CERTIFICATE", "PLUG-INS"];
-    // Few clusters have plug-ins.
+    // Few clusters have plug-ins, so the last column is shown only when needed.
     let columns = if proxies_wanted.iter().any(|proxy| !proxy.plugins.is_empty()) { 7 } else { 6 };
     let mut table = Table::new(&heading[..columns]);
     for proxy in proxies_wanted {

@@ -70,7 +70,7 @@ pub(crate) fn modernize(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
-/// The positions of the command's words, which are followed by its first arguments.
+/// Returns the positions of the positional arguments: the command's words, then its own arguments.
 fn word_positions(arguments: &[OsString]) -> Vec<usize> {
     let mut positions = Vec::new();
     let mut rest = arguments.iter().map(|argument| argument.to_string_lossy()).enumerate().skip(1);

@@ -63,7 +63,7 @@ fn registry_line(registry: &RegistryState) -> String {
 fn agreement_line(registry: &RegistryState) -> String {
     match (registry.stale_since, registry.stale_for_ms) {
         (Some(since), Some(age)) => {
-            // True of an election and of a lost majority alike: which it is shows only later.
+            // The text fits both an election and a lost quorum, which cannot be distinguished yet.
             format!("agreed state is {} old: no leader with a quorum since {}", time::span(age), time::moment(since))
         }
         _ => {

@@ -7,13 +7,13 @@ use rustix::termios::tcgetwinsize;
 
 /// Blanks between columns.
 const GAP: usize = 2;
-/// The narrowest that a column gets so that a table fits the terminal.
+/// The minimum width to which a column shrinks so that a table fits the terminal.
 const WIDTH_MIN: usize = 8;
 /// The characters after which a cell may wrap.
 const BREAKS: [char; 4] = [' ', '/', ',', '.'];
 
-/// A table with a heading. Columns are as wide as their widest cell. On a terminal that is too narrow for that, cells take several lines; nothing
-/// is cut.
+/// A table with a heading. Columns are as wide as their widest cell. On a terminal that is too narrow, cells wrap;
+/// nothing is truncated.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
     columns: usize,
@@ -27,7 +27,8 @@ impl Table {
         Self { columns: heading.len(), rows: vec![heading] }
     }
 
-    /// Adds a row. An empty cell shows as `-`, a control character as `�`: cells quote files and peers.
+    /// Adds a row. An empty cell shows as `-`. Control characters show as `�`, because cells have text from files and
+    /// peers.
     pub(super) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         let mut row: Vec<String> = cells.into_iter().map(|cell| printable(&cell)).collect();
         row.resize(self.columns, "-".to_owned());
@@ -64,7 +65,7 @@ impl Table {
     }
 }
 
-/// A cell in pieces of at most `width` characters.
+/// Wraps a cell into lines of at most `width` characters.
 fn broken(cell: &str, width: usize) -> Vec<String> {
     let (mut rest, mut pieces) = (cell.chars().collect::<Vec<char>>(), Vec::new());
     while rest.len() > width {
@@ -77,7 +78,7 @@ fn broken(cell: &str, width: usize) -> Vec<String> {
     pieces
 }
 
-/// A cell as it is safe to show on a terminal.
+/// Replaces control characters, so that the cell is safe to print on a terminal. An empty cell becomes `-`.
 pub(super) fn printable(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
@@ -87,7 +88,7 @@ pub(super) fn printable(cell: &str) -> String {
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A line that is searched by another program has to be whole.
+        // Wrap only on a terminal: programs such as grep need whole lines.
         let terminal = stdout().is_terminal().then(|| tcgetwinsize(stdout()).ok()).flatten();
         let width = terminal.map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
         f.write_str(&self.render(width.unwrap_or(usize::MAX)))

@@ -22,7 +22,7 @@ Examples:
 
 It shows at most 100 requests a second of each sidecar, and ends after ten minutes or with Ctrl-C.";
 
-/// How often new requests are asked for.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest tap.
 const LASTS_MAX: Duration = Duration::from_secs(600);
@@ -55,7 +55,7 @@ pub(super) struct Args {
     lasts: Duration,
 }
 
-/// The first and last status that are meant.
+/// An inclusive range of status codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Code(u16, u16);
 
@@ -120,7 +120,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         if is_over {
             break last;
         }
-        // Requests that arrived in the meantime are shown too.
+        // After the deadline or Ctrl-C, one more poll fetches the remaining requests.
         is_over = tokio::select! {
             () = sleep(INTERVAL) => Instant::now() >= ends,
             _ = stopped.as_mut() => true,
@@ -134,7 +134,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A request in a line.
+/// Formats a request as one line.
 fn line(request: &Value, headers: &[String]) -> String {
     let text = |key: &str| request[key].as_str().unwrap_or("-");
     let time = text("start_time").get(11..23).unwrap_or_default();

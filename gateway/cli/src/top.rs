@@ -1,4 +1,4 @@
-//! `isthmus top`: who calls whom, and how well that goes.
+//! `isthmus top`: the rate, errors and latency of calls, by caller and service.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
@@ -19,7 +19,7 @@ Examples:
 
 /// The refresh interval.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Clears a terminal, and goes to its first line.
+/// The escape sequence that clears the terminal and moves the cursor to the top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
 #[derive(Debug, clap::Args)]

@@ -1,4 +1,4 @@
-//! `backup`: when the gateway writes backups by itself.
+//! `backup`: the schedule of automatic backups.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use super::read::within;
 const EVERY_MIN: Duration = Duration::from_secs(60);
 const EVERY_MAX: Duration = Duration::from_secs(31 * 24 * 3600);
 const EVERY_DEFAULT: Duration = Duration::from_secs(24 * 3600);
-/// Files that are kept at most.
+/// The upper bound of `keep`.
 const KEEP_MAX: usize = 1_000;
 const KEEP_DEFAULT: usize = 7;
 

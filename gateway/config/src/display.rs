@@ -96,8 +96,8 @@ impl fmt::Display for Ingress {
     }
 }
 
-/// A YAML double-quoted scalar; its escapes are those of JSON. Quoting spares asking whether a label such as
-/// `1e3` or `no` would be read as something else.
+/// Formats a YAML double-quoted scalar, with JSON's escapes. Unquoted, a label such as `1e3` or `no` could be read as a
+/// number or a boolean.
 pub(super) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

@@ -15,7 +15,7 @@ pub struct DurationError(String);
 /// Reads a duration.
 ///
 /// # Errors
-/// [`DurationError`] for anything but numbers with units, and for what does not fit 64 bits of milliseconds.
+/// [`DurationError`] for anything but numbers with units, and for durations that overflow 64 bits of milliseconds.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     millis(text).map(Duration::from_millis).ok_or_else(|| DurationError(text.to_owned()))
 }

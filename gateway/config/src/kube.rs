@@ -17,16 +17,16 @@ pub const NAMESPACE: &str = isthmus_sources::GATEWAY_NAMESPACE;
 pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
 /// Selects the gateways' pods.
 pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
-/// The operator's Secret, for the cluster's first gateway.
+/// The Secret with the join token that an operator provides for the cluster's first gateway.
 pub const JOIN_SECRET: &str = "isthmus-join";
 /// The token's key in a Secret.
 pub const TOKEN_KEY: &str = "token";
 /// The ConfigMap with the key that founded the federation here. A gateway that lost its disk must not found a second
 /// federation.
 pub const FOUNDER_MAP: &str = "isthmus-federation";
-/// The Lease of the gateway that writes.
+/// The Lease that elects the one gateway which writes the cluster's objects.
 pub const LEASE: &str = "isthmus-leader";
-/// The controller's name in entries.
+/// The `controllerName` in the GatewayClass and in the status of routes and policies.
 pub const CONTROLLER: &str = "isthmus.dev/gateway";
 /// The gateways' field manager, as the API server records it.
 pub const MANAGER: &str = "isthmus.dev";

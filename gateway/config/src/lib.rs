@@ -53,7 +53,7 @@ pub struct ControlSocketConfig {
     pub workloads: Users,
 }
 
-/// Which workload the processes of a user are, by user id.
+/// The workload of each user's processes, by user id.
 pub type Users = BTreeMap<u32, WorkloadName>;
 
 /// A validated configuration. Serializes to the shape of the file.
@@ -69,7 +69,7 @@ pub struct GatewayConfig {
     pub locality: Locality,
     /// Whether the gateway founds the federation when its data directory is empty and it has no token.
     pub found: bool,
-    /// Keys, certificates, the registry's log and the admin socket.
+    /// The directory for keys, certificates, the registry's log and the admin socket.
     pub data_dir: PathBuf,
     /// The source of the cluster's services.
     #[serde(flatten)]
@@ -99,7 +99,7 @@ pub struct GatewayConfig {
     pub client_limits: ClientLimits,
     /// Proxies whose `X-Forwarded-*` fields are kept.
     pub trusted_proxies: Vec<IpNet>,
-    /// Clients of the forward proxy.
+    /// The networks whose clients may use the forward proxy.
     pub egress_sources: Vec<IpNet>,
     /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
@@ -128,13 +128,13 @@ pub struct GatewayConfig {
     pub raft: Raft,
     /// The timeouts for joining.
     pub join: Join,
-    /// How long open requests may finish after a signal to stop.
+    /// The time that in-flight requests get to finish after a signal to stop.
     #[serde(with = "duration::text")]
     pub drain: Duration,
 }
 
 impl GatewayConfig {
-    /// For other processes, whose working directory may be another one: the directory of manifests is absolute.
+    /// Returns a copy with an absolute manifest directory, for processes with another working directory.
     #[must_use]
     pub fn with_absolute_paths(&self) -> Self {
         let mut config = self.clone();
@@ -162,7 +162,7 @@ pub enum CatalogSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ApiServer {
-    /// That of the surrounding cluster, or of the current context of `KUBECONFIG`.
+    /// The API server of the pod's cluster, or of the current context of `KUBECONFIG`.
     Kubernetes,
 }
 
@@ -207,11 +207,11 @@ impl Listen {
 /// change with them, so they are manifests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Ingress {
-    /// The name by which HTTPRoutes ask for it (`parentRefs.name`).
+    /// The name by which HTTPRoutes attach to it (`parentRefs.name`).
     pub gateway: String,
-    /// Over TLS: the listener `https`.
+    /// The address of the TLS listener, `https`.
     pub https: SocketAddr,
-    /// In the clear: the listener `http`.
+    /// The address of the plaintext listener, `http`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<SocketAddr>,
     /// The directory of certificates and keys: `NAME.crt` and `NAME.key`, PEM.
@@ -234,11 +234,11 @@ pub struct ProxyProtocol {
 /// DNS for names that are not the federation's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Dns {
-    /// Resolvers to ask. None: such names are refused.
+    /// The upstream resolvers. If there are none, queries for such names are refused.
     pub upstreams: Vec<SocketAddr>,
-    /// Clients for whom they are asked; others are refused.
+    /// The clients whose queries are forwarded; others are refused.
     pub forward_for: Vec<IpNet>,
-    /// Whether the cluster's DNS is made to forward the federation's names, where the gateway runs in a pod.
+    /// Whether a gateway in a pod configures the cluster's DNS to forward the federation's names.
     pub configure: bool,
 }
 
@@ -260,7 +260,7 @@ pub struct Raft {
     /// The time a voter may be silent before another gateway replaces it.
     #[serde(with = "duration::text")]
     pub voter_replace_after: Duration,
-    /// Bytes a second at which this gateway sends snapshots of the registry, all together.
+    /// The total rate at which this gateway sends snapshots of the registry, in bytes a second.
     #[serde(with = "size::text")]
     pub snapshot_rate: NonZeroU64,
 }
@@ -282,10 +282,10 @@ impl Default for Raft {
 /// The timeouts for joining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Join {
-    /// For one attempt at one contact.
+    /// The timeout for one attempt at one contact.
     #[serde(with = "duration::text")]
     pub attempt: Duration,
-    /// For all attempts, until the gateway gives up and exits.
+    /// The timeout for all attempts, after which the gateway exits.
     #[serde(with = "duration::text")]
     pub deadline: Duration,
 }
@@ -305,10 +305,11 @@ impl GatewayConfig {
         Self::load_in(None, file)
     }
 
-    /// The same for a gateway in a pod, whose name and address all gateways of a cluster leave out of the file that they share.
+    /// Like [`load`](Self::load), but `pod` supplies the gateway's name and address, which the file omits because all
+    /// gateways of a cluster share it.
     ///
     /// # Errors
-    /// Like [`load`](Self::load).
+    /// Every problem of the file, as for [`load`](Self::load).
     pub fn load_in(pod: Option<&Pod>, file: &Path) -> Result<Self, ConfigError> {
         let fail = |problems| ConfigError { file: file.to_owned(), problems };
         let text = read_text(file).map_err(|problem| fail(vec![problem]))?;
@@ -391,7 +392,7 @@ impl GatewayConfig {
         }
     }
 
-    /// The socket of the admin API that takes changes.
+    /// Returns the path of the admin API's socket, which also accepts writes.
     #[must_use]
     pub fn admin_socket(&self) -> PathBuf {
         self.data_dir.join(ADMIN_SOCKET)

@@ -24,7 +24,8 @@ pub fn obstacles(config: &GatewayConfig) -> Vec<String> {
     {
         obstacles.push(format!("`manifests`: there is no directory {}; create it", directory.display()));
     }
-    // If the gateway is running, it uses these ports itself. Other users may not connect to its socket, but see that it exists.
+    // A running gateway holds these ports itself. Other users may not connect to its socket, but can see that it
+    // exists.
     let answer = UnixStream::connect(config.admin_socket()).map_err(|error| error.kind());
     let is_running = !matches!(answer, Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused));
     let mut foreign = BTreeSet::new();
@@ -57,7 +58,8 @@ fn listeners(config: &GatewayConfig) -> impl Iterator<Item = (String, SocketAddr
     listen.into_iter().chain(ingress)
 }
 
-/// Ports that the gateway and a sidecar in `directory` both want. Sidecars whose configuration is invalid or cannot be read are left out.
+/// Returns the port conflicts between the gateway and the sidecars configured below `directory`. Skips configurations
+/// that are invalid or unreadable.
 #[must_use]
 pub fn conflicts(config: &GatewayConfig, directory: &Path) -> Vec<String> {
     let files = fs::read_dir(directory.join(SIDECARS)).into_iter().flatten().filter_map(Result::ok);

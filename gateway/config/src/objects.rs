@@ -19,24 +19,25 @@ use serde::{Serialize, Serializer};
 use super::display::{listed, quoted};
 use super::{CatalogSource, size};
 
-/// Namespaces in one list.
+/// The most namespaces in `trusted_namespaces`.
 const NAMESPACES_MAX: usize = 256;
 /// The least memory with which a small plug-in compiles and runs.
 const PLUGIN_MEMORY_MIN: u64 = 64 << 20;
-/// Two plug-ins that compile with so much fit the chart's limit of 1 GiB, beside the gateway and the cluster's programs.
+/// The default in a pod: two plug-ins that compile fit the chart's limit of 1 GiB, beside the gateway and the cluster's
+/// plug-in programs.
 const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
-/// Entries of `fetch_hosts`.
+/// The most entries in `fetch_hosts`.
 const FETCH_HOSTS_MAX: usize = 256;
 
-/// These settings, which stand at the top of the file.
+/// The limits for objects of the catalog. They are top-level fields of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ObjectSettings {
     /// The directory of the programs that WasmPlugins name by `file`.
     pub plugins: PathBuf,
-    /// The memory that the process of each of its plug-ins may have, also while it compiles.
+    /// The memory limit of each plug-in's process, also while it compiles.
     #[serde(with = "size::text")]
     pub plugin_memory: NonZeroU64,
-    /// Namespaces whose objects may concern clients of others.
+    /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted_namespaces: TrustedNamespaces,
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -79,7 +80,7 @@ fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> 
         let is_shared = matches!(source, Some(CatalogSource::Api(_)));
         return if is_shared { TrustedNamespaces::default() } else { TrustedNamespaces::All };
     };
-    // One `*` among them is all.
+    // A `*` in the list trusts all namespaces.
     let listed: Option<BTreeSet<Label>> = listed.into_iter().map(|namespace| namespace.value).collect();
     listed.map_or(TrustedNamespaces::All, TrustedNamespaces::Listed)
 }
@@ -99,14 +100,14 @@ impl fmt::Display for ObjectSettings {
 /// An entry of `fetch_hosts`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchHost {
-    /// Servers with this name, wherever they are.
+    /// Servers with this name, at any address.
     Name(HostPattern),
-    /// Servers in this network, whatever they are called.
+    /// Servers in this network, with any name.
     Network(IpNet),
 }
 
 impl FetchHost {
-    /// Whether it means the server `host` at `address`.
+    /// Whether the entry matches the server `host` at `address`.
     #[must_use]
     pub fn admits(&self, host: &str, address: IpAddr) -> bool {
         match self {

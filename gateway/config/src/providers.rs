@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use super::duration;
 use super::read::{boolean, within};
 
-/// Providers of one cluster.
+/// The most providers in one cluster.
 const PROVIDERS_MAX: usize = 64;
 /// The default timeout. Requests wait for it, so it is shorter than Istio's ten minutes.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
@@ -130,7 +130,7 @@ impl Serialize for ExtensionProviders {
     }
 }
 
-/// A provider as the file has it.
+/// Serializes a provider in the file's format.
 fn written(name: &str, authorizer: &ExternalAuthorizer) -> Value {
     let ExternalAuthorizer { service, port, protocol, timeout, fail_open, status_on_error, body } = authorizer;
     let mut fields = Map::from_iter([

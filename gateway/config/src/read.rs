@@ -1,4 +1,4 @@
-//! From the tree of a file to a [`GatewayConfig`]: defaults, bounds, and what must hold between fields.
+//! Converts a file's YAML tree to a [`GatewayConfig`]: defaults, bounds, and constraints between fields.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -25,7 +25,7 @@ use crate::{Pod, Users};
 
 /// The most upstream resolvers; more than a handful only delay a failing lookup.
 const UPSTREAMS_MAX: usize = 8;
-/// Networks in one list: each connection or query is compared with them one by one.
+/// The most networks in one list: each connection or query is compared with them one by one.
 const NETWORKS_MAX: usize = 64;
 /// The default life of a workload's certificate, as in Istio and Consul.
 const CERTIFICATE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
@@ -33,7 +33,7 @@ const CERTIFICATE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(60);
 /// An intermediate lives 90 days; a certificate must not outlive the one that signed it.
 const CERTIFICATE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Users of the control socket: the workloads of one machine.
+/// The most users of the control socket, which are the workloads of one machine.
 const USERS_MAX: usize = 1_024;
 /// The shortest idle timeout for external streams: a slow application must not look like a silent one.
 const STREAM_IDLE_MIN: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let objects = objects::read(top, base, source.as_ref());
     let listen = listen(top);
     let has_ingress = top.has("ingress");
-    // In a Kubernetes cluster, the Gateways' ports are one.
+    // In Kubernetes, the listeners of Gateways are an ingress too.
     let takes_requests = has_ingress || matches!(source, Some(CatalogSource::Api(_)));
     let proxy_protocol = top.section("proxy_protocol", |section| proxy_protocol(section, takes_requests));
     let control_socket = top.optional_section("control_socket", |section| control_socket(section, base));
@@ -119,11 +119,11 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     })
 }
 
-/// `manifests` or `source`: exactly one.
+/// Reads `manifests` or `source`, of which exactly one must be set.
 fn source(top: &mut Section<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static str>) -> Option<CatalogSource> {
     if !top.has("source") {
         let manifests = top.required("manifests", path).map(CatalogSource::Manifests);
-        // For the list of fields that there are.
+        // Reading `source` adds it to the known fields that error messages list.
         let _: Option<Located<String>> = top.scalar("source", str::parse);
         return manifests;
     }
@@ -287,7 +287,7 @@ fn own_addresses(listen: Option<&Listen>, advertise: Option<SocketAddr>) -> Vec<
     listeners.chain(advertise).map(|address| address.ip()).filter(|ip| !ip.is_unspecified()).collect()
 }
 
-/// A network, without bits behind its prefix.
+/// Parses a CIDR range, which must have no host bits set.
 fn range(text: &str) -> Result<IpNet, String> {
     let range = text.parse::<IpNet>().map_err(|_| format!("{text:?} is not a range: write it as 10.11.0.0/16"))?;
     if range.trunc() == range {
@@ -297,7 +297,7 @@ fn range(text: &str) -> Result<IpNet, String> {
     }
 }
 
-/// Peers, by an address or a network.
+/// Parses an address or a CIDR range.
 fn network(text: &str) -> Result<IpNet, String> {
     let network = text.parse::<IpAddr>().map(IpNet::from).or_else(|_| range(text))?;
     match network.addr().to_canonical() {
@@ -306,7 +306,7 @@ fn network(text: &str) -> Result<IpNet, String> {
     }
 }
 
-/// A proxy that says where connections or requests come from, by its address or network.
+/// Parses the address or range of a proxy that is trusted to report clients' addresses.
 fn proxy(text: &str) -> Result<IpNet, String> {
     match network(text)? {
         everyone if everyone.prefix_len() == 0 => {
@@ -344,7 +344,7 @@ fn proxy_protocol(section: &mut Section<'_>, has_ingress: bool) -> ProxyProtocol
 fn vip_range(top: &mut Section<'_>, own: &[IpAddr]) -> Option<IpNet> {
     let found = top.scalar("vip_range", |text| {
         let range = range(text)?;
-        // The registry's numbers start at 1, and the last address of a range stays unused.
+        // The registry numbers virtual addresses from 1, and the last address of a range stays unused.
         if range.max_prefix_len() - range.prefix_len() < 2 {
             return Err(format!("{range} has no room for a service; use a /16 to have room for all"));
         }
@@ -411,13 +411,13 @@ fn dns(section: &mut Section<'_>, listen: Option<&Listen>) -> Dns {
     Dns { upstreams: upstreams.into_iter().map(|upstream| upstream.value).collect(), forward_for, configure }
 }
 
-/// Networks of clients. By default, those that the Internet does not route.
+/// Reads a list of client networks. The default is the private networks.
 fn clients(section: &mut Section<'_>, field: &'static str) -> Vec<IpNet> {
     let listed = section.list(field, NETWORKS_MAX, network);
     listed.map_or_else(private_networks, |listed| listed.into_iter().map(|client| client.value).collect())
 }
 
-/// Whether a question to `upstream` would arrive at the gateway itself, as far as the configuration tells.
+/// Whether a query to `upstream` would loop back to this gateway, as far as the configuration shows.
 fn is_own_dns(upstream: SocketAddr, listen: &Listen) -> bool {
     let everywhere = listen.dns.ip().is_unspecified();
     let is_own = || listen.all().iter().any(|(_, address)| address.ip() == upstream.ip());

@@ -16,7 +16,7 @@ pub struct SizeError(String);
 /// Reads an amount of bytes.
 ///
 /// # Errors
-/// [`SizeError`] for anything but a number above zero with a unit, and for what does not fit 64 bits.
+/// [`SizeError`] for anything but a number above zero with a unit, and for amounts that overflow 64 bits.
 pub fn parse(text: &str) -> Result<NonZeroU64, SizeError> {
     let read = || {
         let (number, bytes) = UNITS.iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, bytes)))?;

@@ -1,4 +1,4 @@
-//! `access_log` and `tracing`: which requests are logged and traced, unless a `Telemetry` object says otherwise. And `prometheus`.
+//! The sections `access_log`, `tracing` and `prometheus`. `Telemetry` objects override the first two.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct AccessLog {
     pub requests: LogFilter,
     /// The format of the lines.
     pub format: LogFormat,
-    /// Whether they have the query of a path.
+    /// Whether logged paths include the query string.
     pub query: bool,
     /// Request headers that `isthmus tap` can show.
     pub tap_headers: Vec<String>,
@@ -49,7 +49,7 @@ pub enum Protocol {
 /// A Prometheus server that scrapes the data planes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Prometheus {
-    /// Its address, with a path if it is below one.
+    /// Its base URL, which may have a path prefix.
     #[serde(serialize_with = "uri")]
     pub url: Uri,
 }
@@ -58,7 +58,7 @@ fn uri<S: Serializer>(uri: &Uri, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(uri)
 }
 
-/// Names in `tap_headers`.
+/// The most names in `tap_headers`.
 const HEADERS_MAX: usize = 32;
 /// Headers with credentials.
 const SECRET: [&str; 3] = ["authorization", "cookie", "proxy-authorization"];
@@ -104,7 +104,7 @@ fn read_server(section: &mut Section<'_>) -> Option<Prometheus> {
 }
 
 impl GatewayConfig {
-    /// Writes what this file is about.
+    /// Writes the fields `dashboard`, `access_log`, `tracing` and `prometheus`.
     pub(super) fn write_telemetry(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "dashboard: {}\n{}", self.dashboard, self.access_log)?;
         if let Some(tracing) = &self.tracing {
@@ -174,7 +174,7 @@ fn read_collector(section: &mut Section<'_>) -> Option<Tracing> {
 
 pub(super) fn read(section: &mut Section<'_>) -> AccessLog {
     let requests = section.scalar("requests", |text| match text {
-        // YAML takes `off` for this.
+        // YAML parses an unquoted `off` as `false`.
         "false" => Ok(LogFilter::Off),
         text => text.parse().map_err(|error| format!("write errors, all, off or an expression: {error}")),
     });

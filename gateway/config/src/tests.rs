@@ -18,7 +18,7 @@ fn config(extra: &str) -> GatewayConfig {
     GatewayConfig::parse(&format!("{LEAST}{extra}"), Path::new("/etc/isthmus")).expect("valid")
 }
 
-/// The problems of the least configuration with `extra` from line 6 on, as `line: message`.
+/// Returns the problems of [`LEAST`] followed by `extra`, which begins at line 6, as `line: message`.
 fn problems(extra: &str) -> Vec<String> {
     let problems = GatewayConfig::parse(&format!("{LEAST}{extra}"), Path::new("")).expect_err("invalid");
     problems.into_iter().map(|problem| format!("{}: {}", problem.line, problem.message)).collect()
@@ -298,7 +298,7 @@ fn values_without_quotes_are_what_yaml_takes_them_for() {
     let found = config("gateway: \"01\"\nfound: yes\ndashboard: Off\nopaque_ports: [2_525, 0x19]\n");
     assert_eq!((found.gateway.as_str(), found.found, found.dashboard), ("01", true, false));
     assert_eq!(found.opaque_ports, [25, 2525].into());
-    // The data directories of earlier versions have this name.
+    // Earlier versions read `01` as `1`, and stored that name in their data directories.
     assert_eq!(config("gateway: 01\n").gateway.as_str(), "1");
 }
 

@@ -14,15 +14,16 @@ use super::{Join, Raft, duration, size};
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 /// The longest election timeout: the registry accepts no writes during an election.
 const ELECTION_MAX: Duration = Duration::from_secs(60);
-/// An election must survive a lost heartbeat or two.
+/// The election timeout must tolerate one or two lost heartbeats.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
-/// A voter that merely restarts keeps its seat: each change of voters seals the root's key anew.
+/// The shortest delay before a voter is replaced. A restart must not exceed it: each change of voters reseals the
+/// root's key.
 const VOTER_REPLACE_MIN: Duration = Duration::from_secs(5);
 /// The longest delay before a voter is replaced; beyond it, an operator would act first.
 const VOTER_REPLACE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The slowest that snapshots may go: ten megabytes take three minutes, and longer would let the log run away.
+/// The lowest snapshot rate: ten megabytes take three minutes. Any slower, and the log would get too far ahead.
 const SNAPSHOT_RATE_MIN: NonZeroU64 = NonZeroU64::new(64 << 10).expect("not zero");
-/// The fastest: no link between clusters is faster.
+/// The highest snapshot rate: no link between clusters is faster.
 const SNAPSHOT_RATE_MAX: NonZeroU64 = NonZeroU64::new(10 << 30).expect("not zero");
 /// A bound on the other timeouts, to catch a wrong unit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -75,7 +76,7 @@ pub(super) fn join(section: &mut Section<'_>) -> Join {
     join
 }
 
-/// Bytes a second at which snapshots of the registry may go.
+/// Parses `snapshot_rate`, in bytes a second.
 fn rate(text: &str) -> Result<NonZeroU64, String> {
     let found = size::parse(text).map_err(|error| error.to_string())?;
     if (SNAPSHOT_RATE_MIN..=SNAPSHOT_RATE_MAX).contains(&found) {

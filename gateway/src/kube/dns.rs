@@ -1,6 +1,7 @@
-//! Makes the cluster's DNS forward the federation's names to the gateways, proves that it works, and takes the change back if not.
+//! Configures the cluster's DNS to forward the federation's names to the gateways, verifies the change, and reverts it
+//! if it does not work.
 //!
-//! The change is looked at every minute, because upgrades of managed clusters and restarts of k3s restore their own configuration.
+//! The configuration is checked every minute, because upgrades of managed clusters and restarts of k3s overwrite it.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use super::{InPod, LastFailure};
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the cluster's own names may fail after a change.
 const OWN_NAMES_FAIL_MAX: Duration = Duration::from_secs(15);
-/// How long until the new names have to answer: nodes take a minute or two to see a changed ConfigMap, and CoreDNS half a minute to read it.
+/// The time within which the federation's names must resolve: nodes take a minute or two to see a changed ConfigMap,
+/// and CoreDNS half a minute to reload it.
 const EFFECTIVE_WITHIN: Duration = Duration::from_secs(300);
 /// Pause after a change that did not work.
 const FAILED_PAUSE: Duration = Duration::from_secs(3600);
@@ -66,7 +68,8 @@ pub async fn look_up() -> Result<(), String> {
     }
 }
 
-/// Waits until the cluster's DNS answers the federation's names. Fails early if it loses its own ones.
+/// Waits until the cluster's DNS resolves the federation's names. Fails early if the cluster's own names stop
+/// resolving.
 async fn proven() -> Result<(), String> {
     let (deadline, mut own_answered) = (Instant::now() + EFFECTIVE_WITHIN, Instant::now());
     loop {

@@ -27,23 +27,23 @@ const FOUNDER_KEY: &str = "founder-key";
 
 /// How often to look for a token.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a refusal: the other side counts failed attempts.
+/// The pause after a refused join, because the contacted gateway counts failed attempts.
 const REFUSED_PAUSE: Duration = Duration::from_secs(15);
-/// How long a token works that one gateway gives another.
+/// The lifetime of a token that one gateway creates for another.
 pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
-/// A request that is not answered in this time is made anew: the others had no quorum when they saw it.
+/// The time after which an unanswered request is recreated: the other gateways had no quorum when they saw it.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// The next step of enrollment.
 enum Step {
     Found,
-    /// With a token from this Secret.
+    /// Join with the token from the named Secret.
     Join(String, BearerToken),
     Wait(String),
 }
 
 impl InPod {
-    /// Founds or joins, however long that takes. `may_found`: the configuration has `found: true`.
+    /// Founds or joins the federation, and retries until it succeeds. `may_found` is the setting `found`.
     ///
     /// # Errors
     /// When the data directory cannot be used.
@@ -110,7 +110,7 @@ impl InPod {
         Ok(Step::Wait(reason))
     }
 
-    /// Whether this gateway is the one that founds: the first to say so, whose key stays on record.
+    /// Whether this gateway may found the federation. The first one to record its key in the founder's ConfigMap may.
     async fn claim_founding(&self, key: &str) -> kube::Result<bool> {
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
         let data = Some(BTreeMap::from([(FOUNDER_KEY.to_owned(), key.to_owned())]));
@@ -172,7 +172,7 @@ pub(super) fn has_token(secret: &Secret) -> bool {
     secret.data.as_ref().is_some_and(|data| data.contains_key(TOKEN_KEY))
 }
 
-/// Whether a request's token has expired, or none came.
+/// Whether a request's token has expired, or the request was not answered in time.
 fn is_outdated(secret: &Secret) -> bool {
     let life = if has_token(secret) { TOKEN_TTL } else { ANSWER_WITHIN };
     let age = secret.metadata.creation_timestamp.as_ref().map(|created| Timestamp::now().duration_since(created.0));

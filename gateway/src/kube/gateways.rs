@@ -1,4 +1,4 @@
-//! Gateways of the Gateway API: the Service that leads to them, their class, and their status.
+//! Gateways of the Gateway API: their Service, their GatewayClass, and their status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,25 +22,25 @@ use super::status::{Condition, Known, StatusWatch, StatusWriter, now, written};
 use super::{Backoff, InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
-/// The Service for clients from outside. It exists while there is a Gateway.
+/// The Service for external clients. It exists while there is a Gateway.
 const SERVICE: &str = "isthmus-ingress";
-/// The chart's Service that owns it.
+/// The chart's Service that is the ingress Service's owner reference.
 const OWNER: &str = "isthmus";
-/// A gateway has listeners that are not served.
+/// The condition reason for a Gateway with listeners that are not served.
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
-/// How often to look at the Service, its address and the class.
+/// The interval for reconciling the Service, its address and the GatewayClass.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval while the Service has no address.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl InPod {
-    /// Keeps class, Service and status for as long as this gateway leads.
+    /// Reconciles the GatewayClass, the Service and the Gateways' status for as long as this gateway leads.
     pub(super) async fn report_gateways(&self, inputs: LeaderInputs) {
         let (sender, addresses) = watch::channel(Vec::new());
         join(self.keep_service(inputs.clone(), sender), self.report_status(inputs, addresses)).await;
     }
 
-    /// Keeps the Service while there is a Gateway. That can be one of Istio, in a cluster without the Gateway API.
+    /// Maintains the Service while there is a Gateway, including an Istio Gateway in a cluster without the Gateway API.
     async fn keep_service(&self, mut inputs: LeaderInputs, addresses: watch::Sender<Vec<Value>>) {
         let mut troubles = Backoff::default();
         loop {
@@ -79,7 +79,7 @@ impl InPod {
         }
     }
 
-    /// Writes the class, and its status if that is about an earlier version.
+    /// Applies the GatewayClass, and its status if that is outdated.
     async fn write_class(&self) -> Result<(), Error> {
         let (api, params) = (Api::<DynamicObject>::all_with(self.client.clone(), &gateway_class()), apply());
         let mut class = json!({
@@ -100,7 +100,7 @@ impl InPod {
         api.patch_status(INGRESS, &params, &Patch::Apply(&class)).await.map(drop)
     }
 
-    /// Writes the Service for clients from outside, or deletes it. Returns its addresses, as a Gateway's status has them.
+    /// Applies or deletes the Service for external clients. Returns its addresses in the format of a Gateway's status.
     async fn write_service(&self, is_wanted: bool) -> Result<Vec<Value>, Error> {
         let services: Api<Service> = Api::namespaced(self.client.clone(), NAMESPACE);
         if !is_wanted {
@@ -119,7 +119,7 @@ impl InPod {
             },
             "spec": {
                 "type": kind,
-                // The gateways limit connections by their source.
+                // `Local` preserves the source address, by which the gateways limit connections.
                 "externalTrafficPolicy": "Local",
                 "selector": { label: pods },
                 "ports": [
@@ -165,7 +165,7 @@ fn apply() -> PatchParams {
     PatchParams::apply(MANAGER).force()
 }
 
-/// True with a remark, or false for a reason.
+/// Builds a condition: true with a message, or false with the refusal's reason.
 fn condition(kind: &'static str, holds: Result<String, Refusal>) -> Condition {
     match holds {
         Ok(message) => Condition { kind, is_true: true, reason: kind.into(), message },
@@ -182,7 +182,7 @@ fn status(gateway: &IngressGateway, known: &Known, addresses: &[Value], unusable
         let certificate = || listener.secrets.iter().find_map(|secret| unusable.get(secret));
         let certificate = || Some(Refusal::new("InvalidCertificateRef", certificate()?.clone()));
         let unresolved = listener.unresolved.clone().or_else(certificate);
-        // One of several certificates is enough.
+        // A listener is programmed if at least one of its certificates is usable.
         let is_usable = |secret| !unusable.contains_key(secret);
         let lacking = unresolved.as_ref().filter(|one| one.reason != "InvalidRouteKinds");
         let lacking = lacking.filter(|_| !listener.secrets.iter().any(is_usable));

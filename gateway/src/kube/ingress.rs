@@ -1,4 +1,4 @@
-//! Requests from outside, in a Kubernetes cluster: the listeners of all gateways of the Gateway API, with certificates from Secrets.
+//! Ingress in Kubernetes: serves the listeners of all Gateways, with certificates from Secrets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use super::InPod;
 use crate::ingress::{Addresses, Proxies, listen};
 
-/// The pods' ports behind 80 and 443 of the gateways' Service.
+/// The target ports of the ingress Service's ports 80 and 443.
 pub(super) const HTTP: u16 = 8080;
 pub(super) const HTTPS: u16 = 8443;
 /// How often to look for renewed certificates.
@@ -31,7 +31,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
 const CERTIFICATES: SharedLimit = SharedLimit { limit: PublicCertificates::MAX, unit: "certificates" };
 
-/// Why certificates of listeners cannot be used, by their Secret.
+/// The reason each unusable Secret provides no certificate.
 pub type UnusableSecrets = BTreeMap<NamespacedName, String>;
 
 /// A chain of certificates and its key, PEM.
@@ -39,7 +39,7 @@ type Pair = (Vec<u8>, Vec<u8>);
 
 /// The reason there is no certificate.
 enum Lacking {
-    /// The API server did not say whether there is one.
+    /// The request to the API server failed, so the Secret may exist.
     Answer(String),
     Certificate(String),
 }
@@ -116,7 +116,8 @@ impl InPod {
             });
             tokio::select! {
                 () = sleep(LOOK_INTERVAL) => {}
-                // Most changes of the catalog concern endpoints.
+                // Most changes of the catalog concern endpoints, so wake only when the set of Secrets or their hosts
+                // changes.
                 changed = catalog.wait_for(|catalog| secrets(catalog) != wanted) => if changed.is_err() { return },
             }
         }
@@ -147,7 +148,7 @@ impl InPod {
     }
 }
 
-/// The Secrets of all listeners that are served, and the hosts of these; none means all.
+/// Returns the Secrets of all served listeners, each with its listeners' hosts. An empty list means any host.
 fn secrets(catalog: &LocalCatalog) -> BTreeMap<NamespacedName, Vec<HostPattern>> {
     let mut secrets: BTreeMap<NamespacedName, Option<Vec<HostPattern>>> = BTreeMap::new();
     let listeners = catalog.gateways.values().flat_map(|gateway| &gateway.listeners);

@@ -1,7 +1,7 @@
-//! Which changes put a sidecar into a pod. Pure.
+//! Computes the patch that injects a sidecar into a pod. Pure.
 //!
-//! The pod stays JSON throughout: types would drop fields that they do not know. The sidecar is a native one, an init container that goes on
-//! running, so that the pod's other init containers are in the mesh and Jobs end.
+//! The pod stays JSON throughout, because typed structs would drop unknown fields. The sidecar is a native one (an init
+//! container that keeps running), so that the pod's other init containers are in the mesh and Jobs can complete.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,42 +18,42 @@ use serde_json::{Value, json};
 
 use crate::control::review::audience;
 
-/// The container that sets the redirection.
+/// The init container that installs the redirection rules.
 const REDIRECT: &str = "isthmus-redirect";
-/// Their program.
+/// The program of both injected containers.
 const PROGRAM: &str = "/usr/local/bin/isthmus-proxy";
 const TOKEN_VOLUME: &str = "isthmus-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/isthmus";
-/// In memory, until the pod ends or its node restarts: a container that restarts keeps its certificate, and the roots that replaced the one in
-/// its arguments.
+/// The sidecar's in-memory volume, which lasts until the pod ends or its node restarts. A restarted container keeps its
+/// certificate, and any roots that have replaced the one in its arguments.
 const STATE_VOLUME: &str = "isthmus-state";
 const STATE_DIRECTORY: &str = "/var/run/isthmus";
 /// The token's lifetime. The kubelet renews it after four fifths.
 const TOKEN_SECONDS: u32 = 12 * 3600;
-/// The gateways' control port.
+/// The address of the gateways' control Service.
 const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
 
-/// Annotations that change the redirection, with its arguments.
+/// The annotations that change the redirection, each with its flag of `isthmus-proxy redirect`.
 const REDIRECT_ANNOTATIONS: [(&str, &str); 3] = [
     ("isthmus.dev/skip-inbound-ports", "--skip-port"),
     ("isthmus.dev/skip-outbound-ports", "--skip-to-port"),
     ("isthmus.dev/skip-outbound-cidrs", "--skip-to"),
 ];
-/// Annotations that change the sidecar's resources, with their place.
+/// The annotations that change the sidecar's resources, each with its path below `resources`.
 const RESOURCE_ANNOTATIONS: [(&str, &str, &str); 4] = [
     ("isthmus.dev/sidecar-cpu", "requests", "cpu"),
     ("isthmus.dev/sidecar-cpu-limit", "limits", "cpu"),
     ("isthmus.dev/sidecar-memory", "requests", "memory"),
     ("isthmus.dev/sidecar-memory-limit", "limits", "memory"),
 ];
-/// Annotations by which Prometheus finds what to scrape.
+/// The prefix of Prometheus's scrape annotations.
 const SCRAPING: &str = "prometheus.io/";
 /// The annotation by which Kiali recognizes pods with a sidecar.
 const KIALI_MARK: &str = "sidecar.istio.io/status";
-/// `none` leaves the redirection out, where pod security forbids it.
+/// The annotation whose value `none` omits the redirection, for namespaces where Pod Security forbids it.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
 
-/// The fewest digits with which CronJobs end the names of their Jobs: minutes since 1970.
+/// The fewest digits in the suffix that a CronJob gives its Jobs' names: minutes since 1970.
 const CRON_DIGITS_MIN: usize = 8;
 
 /// The settings that all sidecars of the cluster share.
@@ -61,15 +61,15 @@ const CRON_DIGITS_MIN: usize = 8;
 pub(super) struct Sidecars {
     /// The image.
     pub(super) image: String,
-    /// The Secrets for its registry.
+    /// The image pull Secrets.
     pub(super) pull_secrets: Value,
     /// Which external hosts their workloads can call.
     pub(super) outbound_policy: OutboundPolicy,
     /// The cluster's trust domain.
     pub(super) domain: TrustDomain,
-    /// The root that gateways show, by its key.
+    /// The key digest of the root by which sidecars verify the gateways.
     pub(super) root: Digest,
-    /// Whether the pods' first address is of IPv6. The sidecar serves connections of that family.
+    /// Whether the pods' primary address is IPv6. The sidecar serves connections of that family.
     pub(super) ipv6: bool,
     /// The networks of the cluster's Services.
     pub(super) service_cidrs: Vec<String>,
@@ -93,13 +93,13 @@ impl Sidecars {
     pub(super) fn inject(&self, pod: &Value) -> Injection {
         let spec = &pod["spec"];
         if let Some(at) = container_index(&spec["initContainers"], SIDECAR_CONTAINER) {
-            // Webhooks that do not know the field drop it, and the pod would wait for the sidecar to end.
+            // Webhooks that do not know `restartPolicy` drop it, and the pod would wait for the sidecar to exit.
             let path = format!("/spec/initContainers/{at}/restartPolicy");
             let is_whole = spec["initContainers"][at]["restartPolicy"] == "Always";
             let repair = json!([{ "op": "add", "path": path, "value": "Always" }]);
             return match other_mesh(spec) {
                 _ if !is_whole => Injection::Patch(repair),
-                // Its webhook was called after this one.
+                // The other mesh's webhook ran after this one.
                 Some(other) => Injection::Left(format!(
                     "{other} was added beside {SIDECAR_CONTAINER}, and the two break each other's connections: label the namespace for one mesh only"
                 )),
@@ -142,8 +142,8 @@ impl Sidecars {
         Injection::Patch(patch.into())
     }
 
-    /// Returns the annotations that describe the sidecar to other tools. Existing Prometheus annotations may be about
-    /// the application's metrics.
+    /// Returns the annotations for Prometheus and Kiali. Existing Prometheus annotations are kept, because they may
+    /// describe the application's metrics.
     fn annotations(&self, known: &Value) -> Vec<(&'static str, String)> {
         let is_scraped = known.as_object().is_some_and(|known| known.keys().any(|name| name.starts_with(SCRAPING)));
         let scraping = [
@@ -208,7 +208,7 @@ impl Sidecars {
             "env": [
                 known("POD_IP", "status.podIP"),
                 known("NODE", "spec.nodeName"),
-                // Pods have it since Kubernetes 1.35.
+                // Pods have this label since Kubernetes 1.35.
                 known("ZONE", "metadata.labels['topology.kubernetes.io/zone']"),
             ],
             "ports": [{ "name": "isthmus-metrics", "containerPort": METRICS_PORT }],
@@ -250,7 +250,7 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
     let owner = metadata["ownerReferences"].as_array().into_iter().flatten().find(|owner| owner["controller"] == true);
     let own = || metadata["name"].as_str().or_else(|| Some(metadata["generateName"].as_str()?.trim_end_matches('-')));
     let name = owner.and_then(|owner| owner["name"].as_str()).or_else(own)?;
-    // Deployments name their ReplicaSets, and CronJobs their Jobs.
+    // Strip the suffix that Deployments give their ReplicaSets, and CronJobs their Jobs.
     let is_made = |ending: &str| {
         let is_job = owner.is_some_and(|owner| owner["kind"] == "Job");
         metadata["labels"]["pod-template-hash"] == ending
@@ -266,11 +266,11 @@ fn names(pod: &Value) -> Option<WorkloadNames> {
     WorkloadNames::new(workload, app, version)
 }
 
-/// Redirects the kubelet's probes to the sidecar, as application health checks. Probes over TLS pass through the
-/// sidecar unchanged.
+/// Rewrites the kubelet's checks to go through the sidecar, as application health checks. HTTPS checks are not
+/// rewritten, and pass through the sidecar unchanged.
 fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Value>) {
     let (mut probes, mut patch) = (BTreeMap::new(), Vec::new());
-    // Of init containers, only sidecars have probes.
+    // Among init containers, only native sidecars have health checks.
     let containers = ["containers", "initContainers"].into_iter().flat_map(|list| {
         let containers = spec[list].as_array().into_iter().flatten().enumerate();
         containers.map(move |(at, container)| (format!("/spec/{list}/{at}"), container))
@@ -291,11 +291,12 @@ fn take_over_probes(spec: &Value) -> (BTreeMap<String, AppHealthCheck>, Vec<Valu
     (probes, patch)
 }
 
-/// Returns the application health check for a kubelet's probe, and its handler field, if the sidecar can make it.
+/// Converts a kubelet's check to an application health check, and returns it with its handler field. `None` if the
+/// sidecar cannot perform it.
 fn original(container: &Value, probe: &Value) -> Option<(AppHealthCheck, &'static str)> {
     let handler = ["httpGet", "tcpSocket", "grpc"].into_iter().find(|handler| probe[handler].is_object())?;
     let action = &probe[handler];
-    // Another host, or TLS with a certificate that nobody checks.
+    // Checks of another host are not rewritten, nor are HTTPS checks, whose certificate the kubelet does not verify.
     if !action["host"].is_null() || action["scheme"] == "HTTPS" {
         return None;
     }
@@ -307,7 +308,7 @@ fn original(container: &Value, probe: &Value) -> Option<(AppHealthCheck, &'stati
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let headers = action["httpHeaders"].as_array().into_iter().flatten();
     let headers = headers.filter_map(|header| Some((text(&header["name"])?, text(&header["value"])?))).collect();
-    // The kubelet adds a slash that is missing.
+    // The kubelet adds a missing leading slash.
     let path = || format!("/{}", action["path"].as_str().unwrap_or_default().trim_start_matches('/'));
     let path = (handler == "httpGet").then(path);
     let grpc = (handler == "grpc").then(|| text(&action["service"]).unwrap_or_default());
@@ -326,7 +327,7 @@ fn put_entries(patch: &mut Vec<Value>, path: &str, object: &Value, entries: Vec<
     }
 }
 
-/// Puts items before those of a list that may be missing.
+/// Prepends items to a list that may not exist.
 fn put_first(patch: &mut Vec<Value>, path: &str, list: &Value, items: Vec<Value>) {
     if list.as_array().is_some_and(|list| !list.is_empty()) {
         let items = items.into_iter().rev();

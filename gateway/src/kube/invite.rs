@@ -1,4 +1,4 @@
-//! Answers the cluster's other gateways that ask for a token ([`super::enroll`]).
+//! Gives join tokens to the cluster's other gateways when they request one ([`super::enroll`]).
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -23,7 +23,7 @@ use super::enroll::{ANSWER_WITHIN, LOOK_INTERVAL, REQUEST_LABEL, TOKEN_TTL, has_
 pub type CreateToken = Box<dyn Fn(Duration) -> BoxFuture<'static, Result<BearerToken, String>> + Send + Sync>;
 
 impl InPod {
-    /// Answers for as long as it runs.
+    /// Answers token requests until the future is dropped.
     pub async fn invite(self, create_token: CreateToken) {
         let secrets: Api<Secret> = Api::namespaced(Client::clone(&self.client), NAMESPACE);
         let config = watcher::Config::default().labels(REQUEST_LABEL);
@@ -34,7 +34,7 @@ impl InPod {
                     let name = secret.name_any();
                     match answer(&secrets, secret, &create_token).await {
                         Ok(()) => tracing::info!(secret = name, "gave another gateway of this cluster a join token"),
-                        // Another gateway was faster, or it asks again.
+                        // Another gateway answered first, or the requester will ask again.
                         Err(reason) => {
                             tracing::info!(secret = name, reason, "did not answer a request for a join token")
                         }
@@ -48,7 +48,7 @@ impl InPod {
 }
 
 async fn answer(secrets: &Api<Secret>, secret: Secret, create_token: &CreateToken) -> Result<(), String> {
-    // Right after its own join, this gateway does not know the federation yet.
+    // Retry, because right after its own join this gateway has not replicated the registry yet.
     let deadline = Instant::now() + ANSWER_WITHIN;
     let token = loop {
         match create_token(TOKEN_TTL).await {
@@ -59,6 +59,6 @@ async fn answer(secrets: &Api<Secret>, secret: Secret, create_token: &CreateToke
     };
     let data = BTreeMap::from([(TOKEN_KEY.to_owned(), ByteString(token.to_string().into_bytes()))]);
     let (name, answered) = (secret.name_any(), Secret { data: Some(data), ..secret });
-    // Fails if the Secret has changed since.
+    // The replace fails if the Secret has changed since it was read.
     secrets.replace(&name, &PostParams::default(), &answered).await.map(drop).map_err(|error| error.to_string())
 }

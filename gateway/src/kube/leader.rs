@@ -1,4 +1,4 @@
-//! The one gateway of a cluster that writes its objects: the holder of a Lease.
+//! Leader election among a cluster's gateways: only the holder of a Lease writes the cluster's objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use tokio::time::sleep;
 use super::{InPod, LastFailure, UnusableSecrets};
 use crate::fetch::problems::FetchProblems;
 
-/// How long a silent holder keeps it, and how long before that it is renewed, in seconds.
+/// The Lease's duration, and how long before its expiry it is renewed, in seconds.
 const LEASE_SECONDS: (u64, u64) = (15, 10);
 /// The time for which changes are batched.
 pub(super) const GATHER: Duration = Duration::from_millis(50);
-/// Pause after a first failure, and after many.
+/// The backoff after the first failure, and its maximum.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -38,18 +38,19 @@ pub struct LeaderInputs {
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The view built from both.
     pub view: watch::Receiver<Arc<View>>,
-    /// Certificates of gateways that cannot be used.
+    /// The Secrets of Gateways whose certificates cannot be used.
     pub unusable_secrets: watch::Receiver<Arc<UnusableSecrets>>,
     /// Objects that refer to something which cannot be fetched.
     pub(crate) fetch_problems: FetchProblems,
-    /// The name that HTTPRoutes have for the gateways' own ingress.
+    /// The `parentRefs` name of the ingress in the gateway's configuration.
     pub ingress: Option<String>,
     /// Whether the cluster's DNS is to forward the federation's names.
     pub configures_dns: bool,
 }
 
 impl InPod {
-    /// Writes whenever this gateway holds the Lease. Ends with the last sender of `inputs`.
+    /// Writes the cluster's objects whenever this gateway holds the Lease. Returns when the senders of `inputs` are
+    /// dropped.
     pub async fn lead(self, inputs: LeaderInputs) {
         while inputs.registry.has_changed().is_ok() {
             let (leads, holding) = self.lease().await.watch().await;
@@ -81,7 +82,7 @@ impl InPod {
         }
     }
 
-    /// Returns when the Lease is gone. Its manager would wait for it for ever.
+    /// Returns when the Lease has been deleted. Its `LeaseManager` would wait for the deleted Lease for ever.
     async fn miss_lease(&self) {
         let leases: Api<Lease> = Api::namespaced(self.client.clone(), NAMESPACE);
         while !matches!(leases.get_opt(LEASE).await, Ok(None)) {

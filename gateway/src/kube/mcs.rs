@@ -1,9 +1,9 @@
-//! The Multi-Cluster Services API (KEP-1645): an address in the cluster for each service of the federation, for pods without a sidecar, and the
-//! status of the cluster's exports.
+//! The Multi-Cluster Services API (KEP-1645): an address in the cluster for each service of the federation, for pods
+//! without a sidecar, and the status of the cluster's exports.
 //!
-//! The leading gateway writes. `plan` says which objects should be there, and this file writes what differs. Every ten minutes, and when
-//! another gateway takes over, everything is written again, so that objects that somebody changed or deleted come back. `exports` writes what
-//! `conditions` says of the ServiceExports.
+//! Only the leading gateway writes. `plan` computes the desired objects, and this file applies the differences. Every
+//! ten minutes, and when the leader changes, all objects are rewritten, which repairs those that were edited or
+//! deleted. `conditions` computes the status of ServiceExports, and `exports` writes it.
 
 mod conditions;
 mod exports;
@@ -30,9 +30,9 @@ use super::{Backoff, GATHER, InPod, LeaderInputs};
 
 /// How often everything is written again.
 const AGAIN_EVERY: Duration = Duration::from_secs(600);
-/// How often to look for the definition of ServiceImports, which may come at any time. Calls work without it.
+/// The interval for discovering the ServiceImport CRD, which may be installed at any time. Calls work without it.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
-/// Requests to the API server at the same time.
+/// The most concurrent requests to the API server.
 const WRITES_AT_ONCE: usize = 16;
 /// How long a service's address stays after its last export: a client that still calls it must not reach another service.
 const ADDRESS_REST: Duration = Duration::from_secs(600);
@@ -40,17 +40,17 @@ const ADDRESS_REST: Duration = Duration::from_secs(600);
 /// The objects that were written, and those to delete.
 #[derive(Default)]
 struct Written {
-    /// `None` for what was found and not written since.
+    /// The state last written to each object; `None` if the object was listed and has not been written since.
     objects: BTreeMap<Place, Option<Wanted>>,
-    /// Addresses of services that nobody exports any more, with the time of their end.
+    /// The Services of services that are not exported any more, each with the time at which to delete it.
     resting: BTreeMap<Place, Instant>,
     assigned: Assigned,
-    /// ServiceImports, if the cluster has them.
+    /// The API resource of ServiceImports, if the cluster serves it.
     imports: Option<ApiResource>,
 }
 
 impl Written {
-    /// Takes over what the cluster has.
+    /// Replaces the known objects with those listed in the cluster.
     fn found(&mut self, objects: BTreeMap<Place, Option<Wanted>>) {
         self.resting.retain(|place, _| objects.contains_key(place));
         self.objects = objects;
@@ -94,10 +94,10 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
 }
 
 impl InPod {
-    /// Writes for as long as this gateway leads.
+    /// Reconciles the imported services' objects for as long as this gateway leads.
     pub(super) async fn write_imports(&self, mut inputs: LeaderInputs) {
         let (mut siblings, mut written, mut again) = (self.ready_siblings.clone(), Written::default(), Instant::now());
-        // `done` holds the inputs of the last complete write. Most changes of the catalog concern endpoints.
+        // `done` holds the inputs of the last complete write, to skip catalog changes that only concern endpoints.
         let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Backoff::default());
         loop {
             let registry = inputs.registry.borrow_and_update().clone();
@@ -192,7 +192,7 @@ impl InPod {
         let (mut gone, mut changed) = written.differences(wanted, Instant::now());
         gone.retain(|_| may_delete);
         let imports = written.imports.clone();
-        // The gateways' slices go first: a stopping gateway must leave them soon.
+        // The gateways' slices are written first, so that a terminating gateway is removed from them quickly.
         changed.sort_by_key(|(place, _)| (place.kind, place.namespace.as_str()) != (Kind::EndpointSlice, NAMESPACE));
         let mut failure = None;
         let deletions = gone.into_iter().map(async |place| {

@@ -13,9 +13,9 @@ use super::LastFailure;
 
 /// The Service for connections from other clusters.
 pub const SERVICE: &str = "isthmus-eastwest";
-/// How often to look for a first address.
+/// The polling interval until the first address is known.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to look for another one. Clouds keep answers about their load balancers for a minute.
+/// The polling interval afterwards. Clouds' DNS records for load balancers are cached for a minute.
 const NEXT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A Service's external address.
@@ -57,7 +57,7 @@ async fn find(services: &Api<Service>, node: IpAddr, known: Option<SocketAddr>) 
         Outside::Host(host, port) => {
             let found = tokio::net::lookup_host((host.as_str(), port)).await;
             let found: Vec<SocketAddr> = found.map_err(|error| format!("{host}: {error}"))?.collect();
-            // DNS gives the addresses in any order.
+            // DNS returns the addresses in any order, so keep the current one while it is listed.
             let kept = known.filter(|known| found.contains(known));
             kept.or(found.first().copied()).ok_or_else(|| format!("{host} has no address"))
         }

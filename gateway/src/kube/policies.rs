@@ -1,4 +1,4 @@
-//! A condition on objects of Istio and on policies: whether the gateways and sidecars follow them.
+//! Writes a status condition on Istio objects and on policies, which says whether gateways and sidecars apply them.
 
 use std::time::Duration;
 
@@ -29,11 +29,11 @@ const KINDS: [(Kind, &str, &str); 12] = [
     (Kind::Telemetry, "telemetry.istio.io", "Telemetry"),
     (Kind::WasmPlugin, "extensions.istio.io", "WasmPlugin"),
 ];
-/// Entries in a policy's status, as the Gateway API has it.
+/// The Gateway API's limit for the entries of `status.ancestors`.
 const ANCESTORS_MAX: usize = 16;
-/// How often to look whether certificates of Gateways, programs of plug-ins and keys of token issuers can be used.
+/// The interval for rechecking Gateways' certificates, plug-ins' programs and token issuers' keys.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// The condition of Istio's objects, which have others of Istio.
+/// The condition type for Istio's objects. It has a prefix, because Istio writes conditions on them too.
 const ACCEPTED: &str = "isthmus.dev/Accepted";
 
 impl InPod {
@@ -84,7 +84,7 @@ impl InPod {
     }
 }
 
-/// Why a certificate of an Istio Gateway cannot be used, if there is such a one.
+/// Returns the reason that a certificate of an Istio Gateway cannot be used, if any.
 fn certificate(catalog: &LocalCatalog, name: &NamespacedName, unusable: &UnusableSecrets) -> Option<String> {
     let gateway = catalog.gateways.get(&of_istio(&name.namespace, &name.name))?;
     let mut secrets = gateway.listeners.iter().flat_map(|listener| &listener.secrets);
@@ -97,8 +97,8 @@ fn accepted(kind: &'static str, remark: Option<(Severity, String)>) -> Condition
     Condition { kind, is_true, reason: reason.into(), message: remark.map(|(_, reason)| reason).unwrap_or_default() }
 }
 
-/// The entries that a policy's status should have for the objects that it is about (GEP-713), if they differ from those that it has. Entries of
-/// other controllers stay, and Gateways of other software get none.
+/// Returns a policy's desired `status.ancestors` (GEP-713), or `None` if it is up to date. Entries of other controllers
+/// are kept, and their Gateways get no entry.
 fn ancestors(
     known: &Known,
     remark: Option<(Severity, String)>,
@@ -128,7 +128,7 @@ fn ancestors(
     (next != present).then_some(next)
 }
 
-/// The conditions that an object should have, if they differ from those that it has.
+/// Returns an object's desired conditions, or `None` if they are up to date.
 fn conditions(known: &Known, remark: Option<(Severity, String)>) -> Option<Vec<Value>> {
     let present = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let own = written(&[accepted(ACCEPTED, remark)], known.generation, present, &now());

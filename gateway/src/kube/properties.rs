@@ -1,4 +1,4 @@
-//! The cluster's name and its federation's as ClusterProperties, by which other software of the Multi-Cluster Services API knows them.
+//! Publishes the cluster's and the federation's names as ClusterProperties, for other Multi-Cluster Services software.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::{InPod, LastFailure, LeaderInputs};
 const GROUP: &str = "about.k8s.io";
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "ClusterProperty";
-/// How often to look whether they are still there. A cluster may also get the kind later.
+/// The interval for reapplying the properties. Their CRD may also be installed later.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl InPod {
@@ -26,7 +26,8 @@ impl InPod {
             let registry = inputs.registry.borrow().clone();
             let domain = registry.federation().map(|federation| federation.domain.to_string()).unwrap_or_default();
             if let Err(error) = self.write_each(inputs.cluster.as_str(), &domain).await {
-                // An administrator's own value stays: the names must not change while other software uses them.
+                // The apply is not forced, so an administrator's value stays: the names must not change while other
+                // software uses them.
                 let reason = cause(error);
                 if last.is_new(&reason) {
                     tracing::warn!(reason, "cannot write the cluster's name as a {KIND}");

@@ -1,6 +1,6 @@
-//! The status of routes: whether the gateways and sidecars follow them. Tools such as Argo CD wait for it.
+//! The status of routes: whether gateways and sidecars apply them. Tools such as Argo CD wait for it.
 //!
-//! A route's status has an entry for each of its parents and controllers. Entries of other controllers stay.
+//! A route's status has an entry for each pair of parent and controller. Entries of other controllers are kept.
 
 use isthmus_config::kube::CONTROLLER;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
@@ -14,14 +14,14 @@ use super::status::{Condition, Known, StatusWatch, now, problem, problems, writt
 use super::{InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
-/// Why a parent does not have the route: reason and message.
+/// The reason and message for a parent that does not accept the route.
 const WITHOUT_PORT: (&str, &str) =
     ("NotAllowedByListeners", "gateways have no ports for TCP: use a Service as the parent, or a TLSRoute");
 const CONFLICTED: (&str, &str) =
     ("Conflicted", "routes of another kind ask for the same, and have it: use one kind for a port or host");
 
 impl InPod {
-    /// Writes each status that is not as it should be, for as long as this gateway leads.
+    /// Reconciles the status of routes of this kind for as long as this gateway leads.
     pub(super) async fn report_routes(&self, kind: RouteKind, mut inputs: LeaderInputs) {
         let mut routes: StatusWatch<NamespacedName> =
             StatusWatch::start(&self.client, GROUP, &["v1", "v1beta1", "v1alpha3", "v1alpha2"], kind.text()).await;
@@ -41,7 +41,7 @@ impl InPod {
     }
 }
 
-/// The entries that the route should have, if they differ from those that it has.
+/// Returns the route's desired `status.parents`, or `None` if there is nothing to write.
 fn parents(
     name: &RouteName,
     known: &Known,
@@ -55,7 +55,7 @@ fn parents(
         references.filter(|parent| concerns_us(parent, &name.name.namespace, source, ingress)).collect();
     let conditions = if references.is_empty() { None } else { Some(conditions(name, registry, source)?) };
     let parents = source.catalog.routes.get(name).map(|route| route.parents.as_slice()).unwrap_or_default();
-    // Why a gateway does not have the route.
+    // The reason a Gateway does not accept the route.
     let refused = |reference: &Value| match ingress {
         _ if name.kind == RouteKind::Tcp => Some(WITHOUT_PORT),
         Some(own) if reference["name"] == own => {
@@ -64,7 +64,7 @@ fn parents(
         }
         _ => detached(name, &known.data, reference, &source.catalog.gateways).map(Detached::reason_and_message),
     };
-    // Parents that another kind of routes has are missing in the catalog.
+    // The catalog omits a route's parent if routes of another kind have claimed it.
     let is_disputed = |reference: &Value| {
         let is_here = |parent: &Parent| match parent {
             Parent::Gateway { .. } => reference["kind"].as_str().is_none_or(|kind| kind == "Gateway"),
@@ -110,7 +110,7 @@ fn parents(
     (next != present).then_some(next)
 }
 
-/// Whether a parent is a service, or a gateway of ours.
+/// Whether a parent is a service, or a Gateway that Isthmus serves.
 fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Option<&str>) -> bool {
     match (parent["group"].as_str().unwrap_or(GROUP), parent["kind"].as_str().unwrap_or("Gateway")) {
         ("", "Service") | ("multicluster.x-k8s.io", "ServiceImport") => true,
@@ -124,7 +124,7 @@ fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Optio
     }
 }
 
-/// Whether the route is in force, and whether its backends exist. `None` if it has not been read yet.
+/// Returns the conditions `Accepted` and `ResolvedRefs`. `None` if the catalog has not read the route yet.
 fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Option<[Condition; 2]> {
     let ObjectKey { kind, .. } = ObjectKey::of_route(name);
     let refused = problem(source, kind, &name.name, Severity::Error);

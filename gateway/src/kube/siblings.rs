@@ -1,4 +1,4 @@
-//! The cluster's other gateways, as their pods show them.
+//! Watches the pods of the cluster's other gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -18,7 +18,8 @@ use tokio::sync::watch;
 /// A gateway's address and whether it takes new connections.
 type Sibling = (SocketAddr, bool);
 
-/// Publishes where the others are, and which of them take new connections. While the API server does not answer, the last state stays.
+/// Publishes the other gateways' addresses, and those of the ready ones. While the API server does not answer, the last
+/// state stays.
 pub(super) async fn follow(
     client: Client,
     own: Label,

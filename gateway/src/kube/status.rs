@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Backoff, LeaderInputs};
 
-/// How often to look for the kind's definition.
+/// The interval for discovering the kind's CRD.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
 
 /// Delay between a change and the new status. The status depends on the catalog, whose own watch has to deliver the same change first.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// An object as its cluster has it.
+/// An object as last seen in the cluster.
 #[derive(Default)]
 pub(super) struct Known {
     pub(super) generation: i64,
@@ -41,7 +41,8 @@ pub(super) struct StatusWriter {
 }
 
 impl StatusWriter {
-    /// Replaces parts of an object's status. Nothing is written if the object has changed meanwhile: that change makes the status due again.
+    /// Merges `status` into an object's status. Writes nothing if the object has changed meanwhile: that change
+    /// triggers another write.
     pub(super) async fn write(&self, name: &NamespacedName, known: &Known, status: Value) -> Result<(), Error> {
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.client.clone(), name.namespace.as_str(), &self.resource);
@@ -67,7 +68,7 @@ pub(super) struct StatusWatch<K> {
 }
 
 impl<K: Ord + TryFrom<String>> StatusWatch<K> {
-    /// Follows the latest of `versions` that the cluster serves, as soon as it serves one.
+    /// Watches the kind in the first of `versions` that the cluster serves. Waits until it serves one.
     pub(super) async fn start(client: &Client, group: &str, versions: &[&str], kind: &str) -> Self {
         let resource = loop {
             if let Some(resource) = served(client, group, versions, kind).await {
@@ -156,7 +157,7 @@ pub(super) struct Condition {
     pub(super) message: String,
 }
 
-/// The conditions as they are written. Those that are in `known` with the same status keep their time; it is `now` for others.
+/// Serializes conditions. Those in `known` with the same status keep their `lastTransitionTime`; others get `now`.
 pub(super) fn written(conditions: &[Condition], generation: i64, known: &[Value], now: &str) -> Vec<Value> {
     let timed = conditions.iter().map(|Condition { kind, is_true, reason, message }| {
         let status = if *is_true { "True" } else { "False" };

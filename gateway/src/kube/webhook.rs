@@ -1,7 +1,7 @@
-//! The webhook that puts sidecars into new pods, and its certificate.
+//! The sidecar injection webhook, and its certificate.
 //!
-//! Every gateway serves it. The gateway that leads makes the certificate, which all of them read from a Secret, and tells the API server to
-//! trust it. Before a new one is used, the API server trusts both.
+//! Every gateway serves the webhook, with the certificate in a Secret. The leading gateway creates the certificate and
+//! puts it in the webhook's `caBundle`. Before a new certificate is used, the bundle has both the old and the new one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,7 +45,7 @@ use crate::http_server::serve_connection;
 const HOST: &str = "isthmus-webhook.isthmus-system.svc";
 /// The Secret with its certificate.
 const SECRET: &str = "isthmus-webhook";
-/// The Secret's entries. The former certificate is trusted as long as a gateway may show it.
+/// The Secret's keys. The former certificate stays trusted, because a gateway may still present it.
 const CERTIFICATE: &str = "certificate";
 const FORMER: &str = "former-certificate";
 const KEY: &str = "key";
@@ -53,15 +53,15 @@ const KEY: &str = "key";
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The age at which the certificate is renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(60 * 24 * 3600);
-/// How often to look for what is not there yet, and for another certificate.
+/// The polling intervals: until there is a certificate, and afterwards for a renewed one.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most concurrent connections. Above that, the client with the most loses one: only the API server should connect.
 const CONNECTIONS_MAX: usize = 64;
-/// How often to look for new networks of Services, which administrators seldom add.
+/// The interval for polling the ServiceCIDRs, which administrators seldom add.
 const SERVICE_CIDRS_INTERVAL: Duration = Duration::from_secs(600);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// The API server takes no larger object.
+/// The largest object that the API server accepts.
 pub const POD_BYTES_MAX: usize = 3 << 20;
 /// Why a gateway adds no sidecars yet.
 pub(crate) const NOT_JOINED: &str = "this gateway has not joined its federation yet";
@@ -75,7 +75,7 @@ pub struct Injector {
     pub pod: InPod,
     /// The cluster's trust domain.
     pub domain: TrustDomain,
-    /// The registry, which has the root that this gateway shows to sidecars.
+    /// The registry, which has the root of this gateway's certificate.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The status of this gateway's replica.
     pub status: watch::Receiver<RegistryStatus>,
@@ -133,7 +133,7 @@ impl Injector {
         if pod["metadata"]["labels"][INJECT_LABEL] == "disabled" {
             return Ok(WithSidecar { pod, warning });
         }
-        // With pull secrets of its own, a new pod would not get those of its service account.
+        // Add no pull secrets: a pod with its own does not inherit those of its service account.
         let sidecars = Sidecars { pull_secrets: Value::Null, ..self.sidecars().ok_or(NOT_JOINED)? };
         match sidecars.inject(&pod) {
             Injection::Done => {}
@@ -194,12 +194,12 @@ impl InPod {
         let data: BTreeMap<String, ByteString> = entries.collect();
         let metadata = ObjectMeta { name: Some(SECRET.to_owned()), ..ObjectMeta::default() };
         let next = Secret { metadata, data: Some(data), ..Secret::default() };
-        // Created anew, because its age counts.
+        // The Secret is recreated, because its creation time is the certificate's age.
         secrets.delete_opt(SECRET, &kube::api::DeleteParams::default()).await.map_err(cause)?;
         secrets.create(&PostParams::default(), &next).await.map(drop).map_err(cause)
     }
 
-    /// Has the API server trust these certificates.
+    /// Sets the webhook's `caBundle` to these certificates.
     async fn trust(&self, certificates: [Option<Vec<u8>>; 2]) -> Result<(), String> {
         let bundle: String = certificates.iter().flatten().map(|certificate| certificate_pem(certificate)).collect();
         let bundle = Some(ByteString(bundle.into_bytes()));

@@ -1,5 +1,5 @@
 "use strict";
-// Builds each page out of the admin API's JSON. Texts are only ever set as text.
+// Builds each page from the admin API's JSON. Strings are inserted only as text, never as HTML.
 
 const REFRESH_MS = 2000;
 const SVG = "http://www.w3.org/2000/svg";
@@ -7,7 +7,7 @@ const SVG_TAGS = new Set(["svg", "g", "rect", "path", "text", "title", "marker",
 const SIGNS = { good: "✓", notice: "!", bad: "✗" };
 let turn = 0;
 
-// An element with attributes and children. Strings become texts.
+// Creates an element with attributes and children. Strings become text nodes.
 function h(tag, attributes, ...children) {
   const inSvg = SVG_TAGS.has(tag) || attributes?.svg;
   const element = inSvg ? document.createElementNS(SVG, tag) : document.createElement(tag);
@@ -19,7 +19,7 @@ function h(tag, attributes, ...children) {
   return element;
 }
 
-// Makes `old` what `next` is, without touching what is the same: focus, selection and scroll positions stay.
+// Updates `old` to match `next`. Unchanged nodes are not touched, so focus, selection and scroll positions stay.
 function patch(old, next) {
   if (old.nodeType !== next.nodeType || old.nodeName !== next.nodeName) return old.replaceWith(next);
   if (old.nodeType === Node.TEXT_NODE) {
@@ -48,7 +48,7 @@ const clock = (at) => new Date(at).toLocaleTimeString([], { hour12: false });
 const day = (at) => (at ? new Date(at).toISOString().slice(0, 16).replace("T", " ") : "–");
 const serviceLink = (name) => (name?.includes("/") && !/\s/.test(name) ? h("a", { href: `#/service/${encodeURI(name)}` }, name) : name);
 
-// What may take several lines in a table.
+// A table cell whose text may wrap.
 const prose = (text) => h("span", { class: "prose" }, text);
 
 function sign(severity) {
@@ -60,7 +60,7 @@ function copy(command) {
   return h("button", { type: "button", "data-copy": command, title: command }, `copy: ${command}`);
 }
 
-// A table. A column is its heading, how to get its cell, and whether that is a number.
+// Creates a table. Each column is [heading, function that returns a row's cell, whether the cells are numbers].
 function table(caption, columns, rows, empty) {
   if (rows.length === 0) return h("p", null, empty);
   const kind = (isNumber) => (isNumber ? "number" : undefined);
@@ -70,7 +70,7 @@ function table(caption, columns, rows, empty) {
     h("table", { "aria-label": caption }, h("thead", null, h("tr", null, head)), h("tbody", null, rows.map(line))));
 }
 
-// Calls of the last 15 minutes as an area.
+// Draws a history of calls as an area chart.
 function curve(history, label, isWide) {
   const [width, height, most] = [450, 50, Math.max(1, ...history)];
   const points = history.map((count, step) => `L${(step * width) / Math.max(1, history.length - 1)} ${height - (count / most) * (height - 3)}`);
@@ -122,7 +122,7 @@ function map(clusters, links) {
 async function overview() {
   const page = await ask("/v1/overview");
   const { severity, text, command } = page.verdict;
-  // A gateway's own sidecars can tell why a call fails.
+  // `isthmus explain` works only for callers with a sidecar in this gateway's cluster.
   const next = ({ source, source_cluster: from, service }) =>
     from === page.cluster && source.includes("/") && !source.startsWith("isthmus-system/") ? `isthmus explain ${source} ${service}` : `isthmus top ${service}`;
   return ["Overview", h("h1", { class: "unseen" }, "Overview"),
@@ -194,7 +194,7 @@ async function service(parameters, [namespace, name]) {
     ], destinations, "It has none.")];
 }
 
-// Places that a graph's nodes got stay theirs while the page is open.
+// The positions of the graph's nodes, which stay fixed while the page is open.
 const kept = new Map();
 function placed(nodes) {
   const taken = new Set(nodes.filter((node) => kept.has(node.id)).map((node) => kept.get(node.id).join()));
@@ -306,7 +306,7 @@ async function show() {
     if (current !== turn) return;
     freshness.textContent = `${clock(Date.now())}: no answer (${error.message}). What is shown may be old; it is tried again.`;
   }
-  // Prometheus has nothing new every two seconds.
+  // Histories from Prometheus change slowly, so they are refreshed less often.
   setTimeout(() => current === turn && show(), query?.includes("hours=") ? 15 * REFRESH_MS : REFRESH_MS);
 }
 
@@ -330,6 +330,6 @@ addEventListener("hashchange", () => {
   show();
   document.getElementById("main").focus({ preventScroll: true });
 });
-// Without an answer, the page itself says so.
+// Errors are ignored here, because show() reports an unreachable gateway.
 ask("/v1/status").then(({ federation, cluster }) => document.getElementById("federation").append(`${federation} · ${cluster}`), () => {});
 show();

@@ -1,7 +1,7 @@
-//! `isthmus ca rotate`: walks a change of root through its phases, and goes on where an earlier run stopped.
+//! `isthmus ca rotate`: drives a root rotation through its phases, and resumes an interrupted one.
 //!
-//! Nothing is kept here: every step follows from what the federation has agreed, so that any number of runs, one after
-//! the other or at once, are one rotation.
+//! The command keeps no state: each step follows from the registry, so any number of runs, sequential or concurrent,
+//! drive the same rotation.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ Examples:
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);
 /// The wait for unreachable clusters: long enough for a gateway to restart.
 const DOWN_PATIENCE: Duration = Duration::from_secs(15);
-/// How long clusters that answer may take for their part.
+/// The default time that reachable clusters get to finish a phase.
 const WAIT_DEFAULT: Duration = Duration::from_secs(180);
 /// The interval for repeating an unchanged progress message.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// For a rotation to the root that these flags name.
+    /// Returns the arguments for a rotation to the root that `next` names.
     pub(super) fn to(next: RootArgs) -> Self {
         Self { fence: Vec::new(), wait: WAIT_DEFAULT, next, undo: false }
     }
@@ -82,7 +82,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
             false => "there was no rotation to give up\n".to_owned(),
         });
     }
-    // A new root's key is made, or opened, where it may be kept.
+    // Only a gateway that may keep a root's key generates or unseals the new one.
     let asker =
         &Asker { client: asker.client.at_voter().await?, output: asker.output, namespace: asker.namespace.clone() };
     let request = RotationRequest { next: next_root(asker, &args.next).await? };
@@ -131,7 +131,7 @@ fn read<T: DeserializeOwned>(answer: Value) -> Result<T, CliError> {
     serde_json::from_value(answer).map_err(|error| unreadable(&error))
 }
 
-/// The wait for a registry that accepts no writes, during an election or without a quorum.
+/// The retry deadline for a registry that accepts no writes, during an election or without a quorum.
 struct Patience {
     until: Instant,
 }
@@ -141,7 +141,7 @@ impl Patience {
         Self { until: Instant::now() + patience }
     }
 
-    /// Waits a little, or gives up with `error`.
+    /// Sleeps before a retry, or returns `error` after the deadline.
     async fn endure(&mut self, error: CliError) -> Result<(), CliError> {
         if Instant::now() >= self.until {
             return Err(error);
@@ -161,7 +161,7 @@ enum Next {
     Wait,
     /// These clusters did not finish in time.
     Blocked(Vec<ClusterName>),
-    /// The root is offline, and has not signed for these in the time that was given.
+    /// The offline root did not sign these clusters' requests in time.
     Unsigned(Vec<ClusterName>),
     /// The new root is not among the roots: the rotation was aborted.
     GivenUp,
@@ -171,7 +171,7 @@ fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patienc
     let Some(rotation) = ca.rotation.as_ref().filter(|rotation| rotation.root == *root) else {
         return match ca.roots.iter().any(|known| known.key == *root) {
             true => Next::Done,
-            // This gateway may not have heard of the beginning yet.
+            // This gateway's replica may not have applied the rotation's start yet.
             false if waited < DOWN_PATIENCE => Next::Wait,
             false => Next::GivenUp,
         };

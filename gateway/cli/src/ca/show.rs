@@ -15,7 +15,7 @@ Examples:
   isthmus ca show
   isthmus ca show -o json | jq -r '.rotation.clusters[] | select(.done | not) | .name'";
 
-/// Digits of a key's digest that people see: enough to tell any two roots apart.
+/// The displayed digits of a key's digest: enough to distinguish any two roots.
 const KEY_DIGITS: usize = 16;
 
 pub(super) fn short(key: &Digest) -> String {

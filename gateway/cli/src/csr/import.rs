@@ -33,7 +33,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         return Err(failed(&args.file, message));
     }
     let (mut taken, mut refused) = (Vec::new(), 0);
-    // One at a time, so that one bad entry keeps no other gateway waiting.
+    // Each entry is posted separately, so that a bad one does not block other gateways' certificates.
     for signed in &entries {
         match asker.client.post("/v1/ca/certificates", signed).await {
             Ok(answer) => taken.push(typed::<CaIssued>(answer)?),

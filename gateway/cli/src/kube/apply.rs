@@ -20,9 +20,9 @@ pub(super) const INSTALL: &str = "isthmus-install";
 /// The ConfigMap's keys for the object list and for the operator's settings.
 const OBJECTS: &str = "objects";
 const SETTINGS: &str = "settings";
-/// The last release whose gateways became ready.
+/// The ConfigMap's key for the last release whose gateways became ready.
 const READY: &str = "ready";
-/// The release of the Multi-Cluster Services API that a definition is of.
+/// The label with a CRD's release of the Multi-Cluster Services API.
 const RELEASE_LABEL: &str = "multicluster.x-k8s.io/release-version";
 
 /// The identity of an object.
@@ -54,7 +54,7 @@ impl Applier {
         Self { client, kinds: BTreeMap::new() }
     }
 
-    /// The namespace, whose pods need no privilege, and definitions that the cluster lacks or has from an older release.
+    /// Applies the namespace, with restricted Pod Security, and the CRDs that are missing or of an older release.
     pub(super) async fn prepare(&mut self) -> Result<(), CliError> {
         let labels = json!({ "pod-security.kubernetes.io/enforce": "restricted" });
         let metadata = json!({ "name": NAMESPACE, "labels": labels });
@@ -63,7 +63,8 @@ impl Applier {
             let object = read(definition.clone())?;
             let known = self.api(&reference(&object)).await?.get_metadata_opt(&object.name_any()).await;
             let known = known.map_err(|error| failed("cannot look for resource definitions", &error))?;
-            // Other software may have installed the definition. Without the label, its release is unknown.
+            // Other software may have installed the CRD. Without the label, its release is unknown, so it is left
+            // alone.
             let release = |labels: &BTreeMap<String, String>| labels.get(RELEASE_LABEL).and_then(|text| release(text));
             if known
                 .is_none_or(|known| release(known.labels()).is_some_and(|known| Some(known) < release(object.labels())))
@@ -84,7 +85,7 @@ impl Applier {
         Ok(self.entry(READY).await?.and_then(|release| serde_json::from_str(&release).ok()))
     }
 
-    /// Applies a release. `ready`: the last one whose gateways became ready.
+    /// Applies a release, and records `ready` as the last release whose gateways became ready.
     pub(super) async fn apply_release(&mut self, release: &Release, ready: Option<&Release>) -> Result<(), CliError> {
         let mut applied = BTreeSet::new();
         for document in documents(&release.rendered)? {
@@ -129,7 +130,7 @@ impl Applier {
         Ok(map.and_then(|map| map.data?.remove(name)))
     }
 
-    /// Writes one object, and says what that changed.
+    /// Applies one object, and prints the changes.
     pub(super) async fn apply(&mut self, object: Value) -> Result<Reference, CliError> {
         let (reference, before, after) = self.write(object).await?;
         let what = format!("{} {}", reference.kind, reference.name);
@@ -212,13 +213,13 @@ fn reference(object: &DynamicObject) -> Reference {
     }
 }
 
-/// `v0.5.0` as numbers that can be compared.
+/// Parses `v0.5.0` into comparable numbers.
 fn release(text: &str) -> Option<Vec<u32>> {
     text.strip_prefix('v')?.split('.').map(|part| part.parse().ok()).collect()
 }
 
-/// Returns the object without its status and server-maintained metadata: an empty list that the API server drops makes
-/// a new version each time.
+/// Returns the object without its status and server-maintained metadata, for comparison. Each apply of an empty list,
+/// which the API server drops, changes the resource version.
 fn content(mut object: DynamicObject) -> Value {
     let metadata = &mut object.metadata;
     (metadata.resource_version, metadata.managed_fields, metadata.generation) = (None, None, None);

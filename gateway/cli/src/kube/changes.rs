@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-/// Lines for one object. The first ones say what the change is about.
+/// The most lines for one object. The first ones suffice to show what changed.
 const LINES_MAX: usize = 20;
-/// Characters of one value.
+/// The most characters shown of one value.
 const VALUE_CHARS_MAX: usize = 80;
 
 /// One line for each field that differs: `spec.replicas: 2 → 3`.
@@ -30,7 +30,7 @@ fn compare(path: &str, before: &Value, after: &Value, lines: &mut Vec<String>) {
                 compare(&format!("{path}[{at}]"), before, after, lines);
             }
         }
-        // The gateways' configuration is JSON in a text.
+        // The gateways' configuration is JSON inside a string.
         _ => match (parsed(before), parsed(after)) {
             (Some(before), Some(after)) => compare_fields(path, &before, &after, lines),
             _ => lines.push(format!("{path}: {} → {}", shown(before), shown(after))),

@@ -1,12 +1,12 @@
-//! The Helm chart, which is part of the binary, and what it renders to.
+//! The Helm chart, embedded in the binary, and a renderer for it.
 //!
-//! Templates use three things only: `{{ .Values.a.b | toJson }}`, once or twice `toJson`; the same for a file, as in
-//! `{{ .Files.Get "F" | fromYaml | toJson }}`; and whole lines `{{- if .Values.a.b }}`, also with `not`, and `{{- end }}`. JSON is YAML,
-//! so that this gives what Helm gives.
+//! The templates use only three constructs: `{{ .Values.a.b | toJson }}`, with one or two `toJson`; a file, as in `{{
+//! .Files.Get "F" | fromYaml | toJson }}`; and the whole lines `{{- if .Values.a.b }}`, also with `not`, and `{{- end
+//! }}`. JSON is valid YAML, so the result equals Helm's.
 
 use serde_json::Value;
 
-/// The definitions that Helm installs before the templates.
+/// The CRDs, which Helm installs before the templates.
 pub(super) const CRDS: &str = concat!(
     include_str!("../../../../deploy/chart/crds/serviceexports.yaml"),
     "---\n",
@@ -47,7 +47,7 @@ pub(super) fn render(values: &Value) -> Result<String, UnknownTemplate> {
 
 fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemplate> {
     let mut text = String::with_capacity(template.len());
-    // Whether the lines of each `if` that is open are wanted.
+    // The condition's value for each open `if`.
     let mut open: Vec<bool> = Vec::new();
     for line in template.lines() {
         let unknown = || UnknownTemplate(line.to_owned());
@@ -90,7 +90,7 @@ fn find<'a>(values: &'a Value, path: &str) -> Option<&'a Value> {
     path.strip_prefix(".Values.")?.split('.').try_fold(values, |value, name| value.get(name))
 }
 
-/// As Go's templates see it.
+/// Whether Go templates treat the value as true.
 fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -102,7 +102,7 @@ fn is_true(value: &Value) -> bool {
     }
 }
 
-/// JSON as Go writes it, which keeps it harmless within HTML. It matters where JSON is text within JSON.
+/// Formats JSON as Go does, with HTML escapes. The difference matters when JSON is nested in a JSON string.
 fn to_json(value: &Value) -> String {
     let escapes =
         [('<', "\\u003c"), ('>', "\\u003e"), ('&', "\\u0026"), ('\u{2028}', "\\u2028"), ('\u{2029}', "\\u2029")];

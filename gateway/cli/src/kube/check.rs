@@ -79,7 +79,7 @@ fn warning(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
 pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
     let findings = match &args.file {
         Some(path) => {
-            // Any name of a cluster does: policies call the own one `cluster.local`.
+            // The trust domain is arbitrary: policies refer to the local cluster as `cluster.local`.
             let trust_domain = "own.example.mesh".parse().ok();
             let options = ReadOptions { has_gateways: true, trust_domain, ..ReadOptions::default() };
             let checked = isthmus_sources::check(path, &options);
@@ -252,7 +252,7 @@ impl Installation {
         match created {
             Ok(pod) if is_injected(&pod) => None,
             Ok(_) => Some(broken("new pods get no sidecar: the webhook was not asked", self.install())),
-            // Or pod security forbids every sidecar there.
+            // The user lacks the permission, or Pod Security forbids sidecars in this namespace.
             Err(kube::Error::Api(status)) if status.is_forbidden() => {
                 Some(warning(format!("cannot try whether new pods get a sidecar: {}", status.message), ""))
             }
@@ -261,14 +261,14 @@ impl Installation {
     }
 }
 
-/// Another controller of the Multi-Cluster Services API.
+/// Detects another controller of the Multi-Cluster Services API.
 async fn other_importer(client: &Client) -> Option<Finding> {
     let group = discovery::group(client, MCS_GROUP).await.ok()?;
     let (resource, _) = group.recommended_kind("ServiceImport")?;
     let imports: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
     let imports = imports.list_metadata(&ListParams::default()).await.ok()?.items;
     let writers = imports.iter().flat_map(ResourceExt::managed_fields).filter_map(|fields| fields.manager.as_ref());
-    // People may annotate them.
+    // kubectl is no controller: users may annotate ServiceImports.
     let other = writers.into_iter().find(|writer| *writer != MANAGER && !writer.starts_with("kubectl"))?;
     let what = format!("{other:?} writes ServiceImports too: each undoes what the other one writes");
     Some(warning(what, "remove one of the two controllers of the Multi-Cluster Services API"))

@@ -30,7 +30,7 @@ pub(crate) async fn run(gateway: &AdminClient, args: &Args) -> Result<(), CliErr
     let file = args.file.as_ref().or(args.bare.as_ref()).expect("the parser requires one of them");
     let named = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", file.display()));
     let text = read(file).map_err(|error| named(&error))?;
-    // As kubectl reads them: `defaultMode: 0400`.
+    // Octal numbers are parsed as in kubectl: `defaultMode: 0400`.
     let options = serde_saphyr::options! { legacy_octal_numbers: true };
     let objects = serde_saphyr::from_multiple_with_options::<Value>(&text, options).map_err(|error| named(&error))?;
     let mut items = Vec::new();

@@ -46,7 +46,7 @@ const ISTIO_LABEL: &str = "inject.istioLabel";
 const KIALI_MARK: &str = "inject.kialiMark";
 /// The lifetime of the join token.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// How often to ask a gateway that is not ready for an answer.
+/// The retry interval for requests to a gateway that is not ready.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
@@ -141,7 +141,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     }
     let release = Release { rendered: rendered(&values, false)?, settings: to_keep };
     put_into_effect(&mut applier, &client, &release, args.timeout).await?;
-    // The gateways are members. Left alone, the token would be tried by one that loses its volume.
+    // The gateways have joined. If the token stayed, a gateway that lost its volume would try to use it again.
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     let deleted = secrets.delete_opt(JOIN_SECRET, &DeleteParams::default()).await;
     deleted.map_err(|error| failed(format_args!("cannot delete Secret {JOIN_SECRET}"), &error))?;
@@ -205,7 +205,7 @@ async fn put_into_effect(
     let Some(former) = former.filter(|former| former != release) else { return Err(error) };
     notify(format_args!("{error}\ngoing back to the last version and settings that worked"));
     applier.apply_release(&former, Some(&former)).await?;
-    // A StatefulSet waits for its broken pod for ever.
+    // A StatefulSet does not replace an unready pod: the rollout would wait for ever.
     progress::delete_unready(client).await?;
     progress::wait(client, Instant::now() + timeout).await?;
     Err(CliError::Failed(
@@ -234,7 +234,7 @@ fn settings(args: &Args) -> Result<Settings, CliError> {
     Ok(settings)
 }
 
-/// The chart's objects; for a reader also what [`Applier::prepare`] creates.
+/// Renders the chart's objects. `with_definitions` adds the CRDs, which [`Applier::prepare`] otherwise creates.
 fn rendered(values: &Value, with_definitions: bool) -> Result<String, CliError> {
     let objects = chart::render(values).map_err(|error| CliError::Failed(error.to_string()))?;
     Ok(if with_definitions { format!("{}---\n{objects}", chart::CRDS) } else { objects })
@@ -274,7 +274,7 @@ async fn has_istio(client: &Client) -> Result<bool, CliError> {
     Ok(webhooks.items.iter().any(|webhook| webhook.name_any().starts_with("istio-")))
 }
 
-/// Whether a gateway runs already, which needs no token.
+/// Whether a gateway is already ready. Then the cluster needs no join token.
 async fn is_running(client: &Client) -> Result<bool, CliError> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), NAMESPACE);
     let set = sets.get_opt(progress::GATEWAYS).await.map_err(|error| failed("cannot look for gateways", &error))?;
@@ -289,7 +289,7 @@ async fn has_token(client: &Client) -> Result<bool, CliError> {
     Ok(secret.is_some())
 }
 
-/// A token for one gateway of the cluster. It waits for the address that the token names.
+/// Creates a join token for one gateway of `cluster`. Retries while `via` lacks the address to put in the token.
 async fn create_token(via: &AdminClient, cluster: &str, deadline: Instant) -> Result<String, CliError> {
     let cluster = cluster.parse().map_err(|error| CliError::Failed(format!("config.cluster: {error}")))?;
     let grant = Grant::Join(Invitation { cluster: Some(cluster), region: None, from: None, uses: 1 });

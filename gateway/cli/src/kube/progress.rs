@@ -1,4 +1,4 @@
-//! Waits for the gateways' pods, and says what they wait for.
+//! Waits for the gateways' pods, and prints why they are not ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliEr
     let mut reported: BTreeMap<String, String> = BTreeMap::new();
     loop {
         let is_late = Instant::now() > deadline;
-        // A request may fail once: the deadline decides.
+        // A failed request is retried until the deadline.
         let unread = match sets.get(GATEWAYS).await {
             Ok(set) if is_complete(&set) => return Ok(()),
             Ok(_) => None,

@@ -1,4 +1,5 @@
-//! The chart's values: the defaults, the operator's files, and the arguments of `isthmus install`, each over the one before.
+//! The chart's values, in rising precedence: the defaults, the operator's files, and the arguments of `isthmus
+//! install`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ const BACKUPS: &str = "/backups";
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Values {
-    /// Checked as a configuration.
+    /// The gateways' configuration, which [`GatewayConfig::parse`] validates.
     config: Map<String, Value>,
     image: String,
     image_pull_policy: PullPolicy,
@@ -27,7 +28,7 @@ struct Values {
     storage: Storage,
     inject: Inject,
     webhook: Webhook,
-    /// Checked by the API server, like the next two.
+    /// The API server validates this field and the next two.
     resources: Map<String, Value>,
     node_selector: BTreeMap<String, String>,
     tolerations: Vec<Map<String, Value>>,
@@ -98,7 +99,7 @@ struct Storage {
 pub(super) struct Settings(Value);
 
 impl Settings {
-    /// The fields of `files`.
+    /// Reads and merges `files`; later files take precedence.
     pub(super) fn load(files: &[PathBuf]) -> Result<Self, CliError> {
         let mut settings = Self(Value::Object(Map::new()));
         for file in files {
@@ -123,7 +124,7 @@ impl Settings {
         self
     }
 
-    /// As [`former`](Self::former) takes them.
+    /// Serializes the settings for [`former`](Self::former).
     pub(super) fn to_json(&self) -> String {
         self.0.to_string()
     }
@@ -160,7 +161,7 @@ impl Settings {
         self.get("config")?.get(name)?.as_str()
     }
 
-    /// The values, if Helm and the gateways would take them.
+    /// Merges the settings over the chart's defaults, and validates the result as Helm and the gateways would.
     pub(super) fn checked(mut self) -> Result<Value, CliError> {
         prune(&mut self.0);
         let mut values: Value = serde_saphyr::from_str(chart::VALUES).map_err(|error| bad("values.yaml", &error))?;
@@ -187,7 +188,7 @@ fn bad(place: impl std::fmt::Display, error: &dyn std::error::Error) -> CliError
     CliError::Failed(format!("{place}: {error}"))
 }
 
-/// Puts the fields of `over` into `values`.
+/// Merges `over` into `values`, recursively.
 fn merge(values: &mut Value, over: Value) {
     match (values, over) {
         (Value::Object(values), Value::Object(over)) => {

@@ -30,14 +30,14 @@ Examples:
   # Also the namespace, and the resource definitions that it created and nobody uses
   isthmus uninstall --context us-west --purge";
 
-/// The time for which the gateways' Lease is held. Helm deletes them as soon as this command ends.
+/// The time for which this command holds the gateways' Lease. Helm deletes the gateways as soon as the command ends.
 const LEASE_SECONDS: u32 = 60;
-/// The leading gateway renews its Lease within this time, and so learns that it has lost it.
+/// The time within which the leading gateway tries to renew its Lease, and notices that it has lost it.
 const LEASE_NOTICED_AFTER: Duration = Duration::from_secs(8);
 /// How long the gateways' pods may take to end.
 const END_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The names of the gateways' volumes: that of the template in the StatefulSet, and that of the pod.
+/// The name prefix of the gateways' PersistentVolumeClaims: the claim template's name, then the StatefulSet's.
 const CLAIM_PREFIX: &str = "data-isthmus-";
 const DEFINITIONS: [&str; 2] = ["serviceexports.multicluster.x-k8s.io", "serviceimports.multicluster.x-k8s.io"];
 
@@ -70,7 +70,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         left => left?,
     };
     if has_left {
-        // Gateways do not return to a membership that has ended. The volumes go when the pods have.
+        // An ended membership cannot be resumed. Kubernetes deletes the volumes once the pods are gone.
         delete_membership(&client).await?;
     }
     // Without gateways, the webhook would block the creation of pods.
@@ -85,16 +85,16 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     Ok(())
 }
 
-/// Undoes what the gateways wrote while they run.
+/// Removes the objects and DNS entries that the gateways wrote, while the gateways still run.
 async fn take_back(client: &Client) -> Result<(), CliError> {
     take_lease(client).await?;
     sleep(LEASE_NOTICED_AFTER).await;
-    // The gateway that led may have renewed it once, for a shorter time.
+    // The former leader may have renewed the Lease once more, with a shorter duration.
     take_lease(client).await?;
     restore(client).await
 }
 
-/// Keeps the gateways from writing. Without a Lease, none has written yet.
+/// Takes the Lease, which stops the gateways from writing. If there is no Lease, no gateway has written yet.
 async fn take_lease(client: &Client) -> Result<(), CliError> {
     let leases: Api<Lease> = Api::namespaced(client.clone(), NAMESPACE);
     let spec = json!({ "holderIdentity": "uninstall", "leaseDurationSeconds": LEASE_SECONDS, "renewTime": MicroTime(Timestamp::now()) });
@@ -108,7 +108,7 @@ async fn take_lease(client: &Client) -> Result<(), CliError> {
 async fn restore(client: &Client) -> Result<(), CliError> {
     let restored = ClusterDns::new(client.clone()).restore().await;
     restored.map_err(|reason| CliError::Failed(format!("cannot restore the cluster's DNS configuration: {reason}")))?;
-    // 404 also without the Gateway API.
+    // A cluster without the Gateway API also answers 404, which `delete_opt` ignores.
     let classes: Api<DynamicObject> = Api::all_with(client.clone(), &gateway_class());
     let deleted = classes.delete_opt(INGRESS, &DeleteParams::default()).await;
     deleted.map_err(|error| failed(format_args!("cannot delete GatewayClass {INGRESS}"), &error))?;
@@ -129,7 +129,7 @@ async fn check_sidecars(client: &Client, force: bool) -> Result<(), CliError> {
     }
 }
 
-/// Ends the cluster's membership, unless it is the last one, or none of its gateways runs. Says whether it did.
+/// Ends the cluster's membership, unless it is the last member or no gateway runs. Returns whether it left.
 async fn leave(context: Option<&str>) -> Result<bool, CliError> {
     let context = context.map(str::to_owned).or_else(super::current_context).unwrap_or_default();
     let asker = Asker::of(AdminClient::new(AdminAddress::Context(context, None)));
@@ -151,7 +151,7 @@ async fn leave(context: Option<&str>) -> Result<bool, CliError> {
     Ok(true)
 }
 
-/// Deletes the gateways' volumes, and the record of who founded the federation.
+/// Deletes the gateways' volumes, and the ConfigMap with the founder's key.
 async fn delete_membership(client: &Client) -> Result<(), CliError> {
     let to_error = |error: Error| failed("cannot delete the gateways' volumes", &error);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
@@ -188,14 +188,14 @@ async fn end_gateways(client: &Client) -> Result<(), CliError> {
             ));
         }
         for pod in running {
-            // Nobody is served any more: no need to wait for clients.
+            // The gateways serve no clients any more, so they need no time to drain.
             pods.delete_opt(&pod.name_any(), &DeleteParams::default().grace_period(1)).await.map_err(to_error)?;
         }
         sleep(LOOK_INTERVAL).await;
     }
 }
 
-/// Deletes what the gateways wrote: ServiceImports, the Services and slices behind them, and the cluster's name.
+/// Deletes the gateways' objects: ServiceImports, their Services and EndpointSlices, and ClusterProperties.
 async fn delete_owned(client: &Client) -> Result<(), CliError> {
     let kinds = [
         ("multicluster.x-k8s.io", "v1beta1", "ServiceImport"),
@@ -233,7 +233,7 @@ async fn purge(client: &Client) -> Result<(), CliError> {
         let to_error = |error: Error| failed(format_args!("cannot delete {name}"), &error);
         let Some(definition) = definitions.get_opt(name).await.map_err(to_error)? else { continue };
         let mut writers = definition.managed_fields().iter().filter_map(|fields| fields.manager.as_deref());
-        // The API server notes that it serves it.
+        // The API server is always a field manager, because it writes the CRD's status.
         if !writers.all(|writer| [INSTALL, "kube-apiserver"].contains(&writer)) {
             notify(format_args!("kept CustomResourceDefinition {name}, which other software created"));
             continue;

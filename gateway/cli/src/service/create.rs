@@ -1,5 +1,4 @@
-//! `isthmus service create` and `delete`: a service in a few lines, written where the gateway on this machine reads its
-//! manifests.
+//! `isthmus service create` and `delete`: write and remove a short manifest in the local gateway's manifest directory.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -99,7 +98,7 @@ fn named(namespace: &Namespace, name: &str) -> Result<ServiceName, CliError> {
     Namespace(namespace.0.clone().or_else(default)).qualify(name)
 }
 
-/// The file of a service, by the gateway's configuration.
+/// Returns the path of a service's manifest, in the directory that the gateway's configuration names.
 fn file_of(config: &Value, service: &ServiceName) -> Result<PathBuf, CliError> {
     let Some(manifests) = config["manifests"].as_str().map(PathBuf::from).filter(|manifests| manifests.is_dir()) else {
         let text =
@@ -118,7 +117,7 @@ pub(super) async fn create(asker: &Asker, args: Args) -> Result<(), CliError> {
         control.ok_or_else(|| CliError::Failed("the gateway does not say its address: give --at".to_owned()))?.ip();
     let text = args.manifest(&service, own)?;
     let failed = |error| CliError::Failed(format!("cannot write {}: {error}", file.display()));
-    // The gateway never sees half of it.
+    // Write a draft and rename it, so that the gateway never reads a partial file.
     let draft = file.with_extension("draft");
     // The gateway runs as another user.
     let readable = fs::Permissions::from_mode(0o644);
@@ -146,7 +145,7 @@ pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
     tell_of(asker, &service, &file, &format!("{service} is withdrawn"))
 }
 
-/// Reads a manifest as the gateway at `own` would, which keeps the last good state of an invalid one.
+/// Validates a manifest as the gateway at `own` would. The gateway would keep an invalid one's last good state.
 fn check(file: &Path, own: IpAddr) -> Result<(), CliError> {
     let rules = ReadOptions { allow_loopback: own.is_loopback(), ..ReadOptions::default() };
     let checked = isthmus_sources::check(file, &rules).map_err(|error| CliError::Failed(error.to_string()))?;
@@ -154,7 +153,7 @@ fn check(file: &Path, own: IpAddr) -> Result<(), CliError> {
     wrong.map_or(Ok(()), |problem| Err(CliError::Usage(problem.reason)))
 }
 
-/// The address of a service that the gateway cannot listen on, because another program has its port.
+/// Returns the service's virtual address if the gateway cannot bind it because another program has the port.
 async fn taken_address(asker: &Asker, service: &Service) -> Result<Option<SocketAddr>, CliError> {
     sleep(BOUND_WITHIN).await;
     let status: Status = read(asker, "/v1/status").await?;

@@ -25,7 +25,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The route that answers.
+    /// Returns the admin API's path for the service's endpoints.
     pub(super) fn path(&self, namespace: &Namespace) -> Result<String, CliError> {
         let ServiceName { namespace, name } =
             ServiceName::from_host(&self.service).map_or_else(|| namespace.qualify(&self.service), Ok)?;

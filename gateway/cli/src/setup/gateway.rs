@@ -57,7 +57,7 @@ struct Gateway {
     vip_range: IpNet,
     founds: bool,
     dns: SocketAddr,
-    /// The servers for other names.
+    /// The DNS servers for names outside the federation.
     upstreams: Vec<IpAddr>,
 }
 
@@ -143,7 +143,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The federation and the cluster, by the command line or by the token.
+/// Returns the federation and the cluster, from the arguments or the token.
 fn membership(args: &Args, token: Option<&BearerToken>) -> Result<(FederationDomain, ClusterName), CliError> {
     let federation = token.map(|token| token.federation.clone()).or_else(|| args.federation.clone());
     let cluster = args.cluster.clone().or_else(|| token.and_then(|token| token.cluster.clone()));
@@ -151,7 +151,7 @@ fn membership(args: &Args, token: Option<&BearerToken>) -> Result<(FederationDom
     Ok((federation.ok_or_else(|| missing("--federation"))?, cluster.ok_or_else(|| missing("--cluster"))?))
 }
 
-/// Whether no other program has this UDP port. Only root may be able to tell more.
+/// Whether this UDP port is free. Other errors count as free: binding the port may need root.
 fn is_free(address: IpAddr, port: u16) -> bool {
     !UdpSocket::bind((address, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }

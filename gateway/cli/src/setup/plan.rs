@@ -21,15 +21,15 @@ enum Change {
     Write {
         path: PathBuf,
         text: String,
-        /// The only user beside root who may read it, if it is a secret.
+        /// For a secret, the only user besides root who may read the file.
         reader: Option<&'static str>,
     },
     Create(PathBuf),
     Remove(PathBuf),
-    /// Removes a directory unless there is something in it.
+    /// Removes a directory if it is empty.
     RemoveEmpty(PathBuf),
     Run(Vec<String>),
-    /// The same for a command that may fail.
+    /// Runs a command and ignores its failure.
     Try(Vec<String>),
 }
 
@@ -57,7 +57,7 @@ impl Plan {
         self.0.push(Change::RemoveEmpty(path.into()));
     }
 
-    /// Runs a command that may fail, because what it ends may be gone.
+    /// Runs a command and ignores its failure: the unit that it stops may not exist.
     pub(super) fn try_to_run<'a>(&mut self, words: impl IntoIterator<Item = &'a str>) {
         self.0.push(Change::Try(words.into_iter().map(str::to_owned).collect()));
     }
@@ -114,7 +114,7 @@ impl Change {
     }
 }
 
-/// Writes in place: /etc/resolv.conf can be a mount.
+/// Writes a file in place, without a rename, because /etc/resolv.conf can be a mount point.
 fn write(path: &Path, text: &str, reader: Option<&str>) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
@@ -140,7 +140,7 @@ fn write_secret(path: &Path, text: &str, group: u32) -> io::Result<()> {
     fs::rename(draft, path)
 }
 
-/// The number of a user's group.
+/// Returns the id of a user's primary group.
 fn group(user: &str) -> io::Result<u32> {
     let output = Command::new("id").args(["-g", user]).output()?;
     let number = String::from_utf8_lossy(&output.stdout).trim().parse();

@@ -30,7 +30,7 @@ Examples:
 const UNIT: &str = "isthmus-sidecar@.service";
 /// The lifetime of a token that is created here, for the first start.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
-/// How long a gateway may take to answer a question.
+/// The timeout for a DNS query to a gateway.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
@@ -53,7 +53,8 @@ pub(super) fn unit(name: &str) -> String {
     UNIT.replace('@', &format!("@{name}"))
 }
 
-/// The sidecar's configuration. Redirected connections arrive on loopback. Plaintext clients are let in, as they were before.
+/// Returns the sidecar's configuration. Redirected connections arrive on loopback. Inbound mode is permissive, so
+/// existing plaintext clients keep working.
 fn config(workload: &WorkloadName, address: IpAddr, vip_range: IpNet) -> String {
     let name = &workload.service_account;
     let loopback = if vip_range.addr().is_ipv6() { "[::1]" } else { "127.0.0.1" };
@@ -70,7 +71,7 @@ fn title(workload: &WorkloadName) -> String {
     format!("# The sidecar of {workload}.\n")
 }
 
-/// The rules exist as long as the sidecar runs, also if it crashes.
+/// Returns the unit's drop-in, which adds the redirection rules and removes them when the sidecar stops or crashes.
 fn drop_in(program: &Path, ports: &[u16], vip_range: IpNet) -> String {
     let (program, ports) = (program.display(), ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
     format!(
@@ -98,7 +99,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let token = match &args.token {
         Some(token) => token.read("--token")?,
         None if args.common.dry_run => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
-        // A sidecar that has its certificate by another token would not know it any more.
+        // Keep the existing token: with another one, the sidecar would not recognize its stored certificate.
         None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
         None => own_token(asker, &workload).await?,
     };
@@ -161,7 +162,7 @@ async fn own_token(asker: &Asker, workload: &WorkloadName) -> Result<BearerToken
 
 /// Returns the address at which a gateway answers DNS queries.
 fn dns_of(gateway: IpAddr) -> Option<SocketAddr> {
-    // For the SOA record of clusterset.local.
+    // A query for the SOA record of clusterset.local.
     const QUERY: &[u8] = b"\x49\x73\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x0aclusterset\x05local\x00\x00\x06\x00\x01";
     let answers = |address: &SocketAddr| {
         let socket = UdpSocket::bind(if gateway.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;

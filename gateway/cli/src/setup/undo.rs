@@ -9,7 +9,7 @@ use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, reso
 use crate::{CliError, notify};
 
 const GATEWAY_DATA: &str = "/var/lib/isthmus";
-/// With a directory for each sidecar.
+/// The parent of the sidecars' state directories.
 const SIDECAR_DATA: &str = "/var/lib/isthmus-sidecar";
 
 #[derive(Debug, clap::Args)]
@@ -62,7 +62,7 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
         remove(&mut plan, own_units);
         plan.run(["systemctl", "daemon-reload"]);
     }
-    // An operator's own gateway keeps its data.
+    // A gateway that `setup` did not configure keeps its data.
     if removes_data && (is_marked(&config) || !config.exists()) {
         remove(&mut plan, [GATEWAY_DATA.into()]);
     }

@@ -1,4 +1,4 @@
-//! The users, programs and units that packages bring, for machines that have none.
+//! Creates the users and systemd units that the packages provide, on machines without the packages.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ const PLUGINS: Package =
     Package { program: "isthmus-wasm", units: &[unit!("isthmus-wasm.socket"), unit!("isthmus-wasm@.service")] };
 
 impl Package {
-    /// Adds the users and the units that are missing, also for plug-ins if their program is there. Returns the package's program.
+    /// Plans the missing users and units, including those for plug-ins if `isthmus-wasm` is installed. Returns the path
+    /// of the package's program.
     pub(super) fn prepare(&self, plan: &mut Plan) -> Result<PathBuf, CliError> {
         let program = self.find().ok_or_else(|| {
             CliError::Failed(format!("there is no {} beside this program or in /usr/bin: install it", self.program))
@@ -49,7 +50,7 @@ impl Package {
         Path::new("/usr/bin").join(self.program)
     }
 
-    /// Its program, beside this one or where packages put it.
+    /// Finds the package's program, beside this executable or in /usr/bin.
     fn find(&self) -> Option<PathBuf> {
         let beside = std::env::current_exe().ok().map(|own| own.with_file_name(self.program));
         beside.into_iter().chain([self.packaged_program()]).find(|path| path.is_file())
@@ -81,7 +82,7 @@ impl Package {
     }
 }
 
-/// The program, or a directory above it, if another user than root could replace it.
+/// Returns the program or the first of its parent directories that a user other than root could replace.
 fn open_to_others(program: &Path) -> Option<PathBuf> {
     let is_open = |path: &Path| {
         let Ok(metadata) = path.metadata() else { return true };

@@ -1,7 +1,7 @@
-//! The change to a CoreDNS configuration that makes the cluster's pods find services of the federation. Pure.
+//! The change to a CoreDNS configuration that lets the cluster's pods resolve the federation's names. Pure.
 //!
-//! A server block forwards `clusterset.local` to the gateways. It stands before everything else, between two marker lines, so that taking it
-//! out leaves the file byte for byte as it was.
+//! A server block forwards `clusterset.local` to the gateways. It comes first, between two marker lines, so that
+//! removing it restores the file byte for byte.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ pub const ZONE: &str = "clusterset.local";
 const BEGIN: &str = "# BEGIN isthmus: services of other clusters. `isthmus uninstall` removes this block.\n";
 const END: &str = "# END isthmus\n";
 
-/// Why the file is left alone.
+/// The reason the file cannot be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsuitable {
     #[error("another server block has the zone {ZONE}: remove it, if no other software needs it")]
@@ -26,7 +26,7 @@ pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String
     format!("{ZONE}{port} {{\n    errors\n{listen}    forward . {gateways}\n}}\n")
 }
 
-/// The file with the block in it, whatever block of ours it had.
+/// Returns the file with the gateways' block, which replaces any earlier one.
 pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Unsuitable> {
     let rest = without_zone(corefile);
     check_others(&rest)?;
@@ -42,21 +42,21 @@ pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Unsu
     Ok(format!("{BEGIN}{}{END}{rest}", server_block(&port, &listen, gateways)))
 }
 
-/// Whether other blocks leave the zone to us: CoreDNS does not start with two blocks for one.
+/// Checks that no other server block has the zone: CoreDNS does not start with two blocks for one zone.
 pub(super) fn check_others(corefile: &str) -> Result<(), Unsuitable> {
     let mut names = self::servers(corefile).into_iter().flat_map(|server| server.names);
     let is_taken = names.any(|name| zone(name).eq_ignore_ascii_case(ZONE));
     if is_taken { Err(Unsuitable::ZoneIsTaken) } else { Ok(()) }
 }
 
-/// The file without our block.
+/// Returns the file without the gateways' block.
 pub(super) fn without_zone(corefile: &str) -> String {
     let Some((before, block)) = corefile.split_once(BEGIN) else { return corefile.to_owned() };
     let Some((_, after)) = block.split_once(END) else { return corefile.to_owned() };
     format!("{before}{after}")
 }
 
-/// Whether the file takes in server blocks from `coredns-custom`, as those of AKS and k3s do.
+/// Whether the file imports server blocks from `coredns-custom`, as in AKS and k3s.
 pub(super) fn has_custom_servers(corefile: &str) -> bool {
     let mut lines = corefile.lines().map(str::trim);
     lines.any(|line| line.strip_prefix("import ").is_some_and(|path| path.trim().ends_with("custom/*.server")))
@@ -67,7 +67,7 @@ pub(super) fn has_custom_servers(corefile: &str) -> bool {
 struct Server<'a> {
     /// The words before the opening brace: zones with their schemes and ports.
     names: Vec<&'a str>,
-    /// The addresses at which it listens, if not at all. Caches on the nodes have some.
+    /// The addresses of its `bind` directives, which node-local caches use. Empty means all addresses.
     bind: Vec<&'a str>,
 }
 
@@ -169,7 +169,7 @@ example.org {
         for taken in ["clusterset.local:53 {\n  forward . 10.1.1.1\n}", "a.org, ClusterSet.local. {\n}"] {
             assert_eq!(with_zone(&format!("{USUAL}{taken}"), GATEWAYS), Err(Unsuitable::ZoneIsTaken), "{taken}");
         }
-        // Not a block of its own, as some MCS controllers have it.
+        // Some MCS controllers add the zone to the `kubernetes` plugin, and not as a server block.
         let inside = USUAL.replace("cluster.local in-addr", "cluster.local clusterset.local in-addr");
         assert!(with_zone(&inside, GATEWAYS).is_ok());
         assert_eq!(with_zone("example.org {\n}\n", GATEWAYS), Err(Unsuitable::NoRoot));

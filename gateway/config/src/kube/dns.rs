@@ -15,15 +15,15 @@ use super::{NAMESPACE, cause, stub_domains};
 const DNS_SERVICE: &str = "isthmus-dns";
 /// The namespace of the cluster's DNS.
 const DNS_NAMESPACE: &str = "kube-system";
-/// The names that CoreDNS's configuration has: usually, and in RKE2.
+/// The names of CoreDNS's ConfigMap: the usual one, and that of RKE2.
 const MAPS: [&str; 2] = ["coredns", "rke2-coredns-rke2-coredns"];
 const COREFILE: &str = "Corefile";
-/// Further server blocks, in AKS and k3s.
+/// The ConfigMap with additional server blocks, in AKS and k3s.
 const CUSTOM_MAP: &str = "coredns-custom";
 const CUSTOM_KEY: &str = "isthmus.server";
-/// Caches on the nodes, which pods ask instead of CoreDNS: as Kubernetes and as Kubespray name their configuration.
+/// The ConfigMaps of node-local caches, which pods query instead of CoreDNS: the names in Kubernetes and in Kubespray.
 const NODE_CACHE_MAPS: [&str; 2] = ["node-local-dns", "nodelocaldns"];
-/// The configuration of kube-dns, as GKE has it. Its cache on the nodes reads it too.
+/// The ConfigMap of kube-dns, as in GKE. GKE's node-local cache reads it too.
 const KUBE_DNS_MAP: &str = "kube-dns";
 const STUB_DOMAINS: &str = "stubDomains";
 
@@ -96,7 +96,8 @@ impl ClusterDns {
         Ok(configured)
     }
 
-    /// The entries that forward the zone to `gateways`, or why one cannot be written. None if the cluster has another DNS server.
+    /// Returns each entry that forwards the zone to `gateways`, or why it cannot be written. Empty if the cluster has
+    /// neither CoreDNS nor kube-dns.
     async fn changes(&self, gateways: IpAddr) -> Result<Vec<Result<Change, String>>, String> {
         for name in MAPS {
             if let Some(map) = self.map(name).await? {
@@ -126,7 +127,7 @@ impl ClusterDns {
         }
         check_others(&corefile).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
         let map = self.map(CUSTOM_MAP).await?;
-        // Other entries are parts of the root zone's block.
+        // Keys without the suffix `.server` are fragments of the root zone's block.
         let is_server = |key: &str| key.ends_with(".server") && key != CUSTOM_KEY;
         for (key, servers) in map.iter().flat_map(|map| map.data.iter().flatten()) {
             if is_server(key) {
@@ -146,7 +147,8 @@ impl ClusterDns {
     }
 
     /// Returns the steps an operator must take so that the cluster's DNS forwards the federation's names. `None` if the
-    /// configuration already does, though the server may not have read it.
+    /// configuration already does, though the server may not have read it. `gateways_do` is the setting
+    /// `dns.configure`.
     ///
     /// # Errors
     /// When the configuration cannot be read or changed.
@@ -156,7 +158,8 @@ impl ClusterDns {
         if !changes.is_empty() && changes.iter().all(Change::is_made) {
             return Ok(None);
         }
-        // If the gateways changed it, and took that back, kube-dns is not what answers the pods.
+        // If the gateways configure DNS and the entry is missing, they reverted it: pods do not use kube-dns, so a
+        // patch would not help.
         let of_kube_dns = changes.iter().find(|change| change.key == STUB_DOMAINS && !gateways_do);
         let Some(Change { value, .. }) = of_kube_dns else {
             return Ok(Some(format!("forward {ZONE} to {address} in the cluster's DNS server")));
@@ -174,10 +177,10 @@ impl ClusterDns {
         address.ok_or_else(|| format!("Service {DNS_SERVICE} has no address"))
     }
 
-    /// Takes the change back, wherever it is.
+    /// Removes the gateways' entries from all ConfigMaps.
     ///
     /// # Errors
-    /// Why the configuration could not be read or written.
+    /// When the configuration cannot be read or written.
     pub async fn restore(&self) -> Result<(), String> {
         for name in MAPS.into_iter().chain(NODE_CACHE_MAPS) {
             let map = self.map(name).await?;
@@ -187,7 +190,7 @@ impl ClusterDns {
         }
         let map = self.map(KUBE_DNS_MAP).await?;
         if let Some(restored) = entry(map.as_ref(), STUB_DOMAINS).map(|domains| stub_domains::without_zone(domains)) {
-            // The entry may not have existed before.
+            // Remove an empty `stubDomains`, which may not have existed before the change.
             self.set(KUBE_DNS_MAP, map, STUB_DOMAINS, (restored != "{}").then_some(restored)).await?;
         }
         self.set(CUSTOM_MAP, self.map(CUSTOM_MAP).await?, CUSTOM_KEY, None).await.map(drop)

@@ -1,8 +1,8 @@
-//! The change to the configuration of kube-dns that makes the cluster's pods find services of the federation. Pure.
+//! The change to the configuration of kube-dns that lets the cluster's pods resolve the federation's names. Pure.
 //!
-//! Stub domains are a JSON object from zones to servers. The change is made in its text, so that the rest stays as its author wrote it, and a
-//! policy of the API server (`deploy/chart/templates/access.yaml`) can tell what a gateway changed. The space before the colon marks the entry:
-//! other software for the same zone has none there.
+//! Stub domains are a JSON object from zones to servers. The change edits the text, so that the rest keeps its
+//! formatting, and an admission policy (`deploy/chart/templates/access.yaml`) can check what a gateway changed. The
+//! space before the colon marks the gateways' entry: other software writes none there.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use super::corefile::ZONE;
 const BEGIN: &str = r#""clusterset.local" :[""#;
 const END: &str = r#""]"#;
 
-/// Why the text is left alone.
+/// The reason the text cannot be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsuitable {
     #[error("stubDomains has another server for {ZONE}: remove it, if no other software needs it")]
@@ -23,14 +23,14 @@ pub(super) enum Unsuitable {
     NotJson,
 }
 
-/// The stub domains with the zone in them, whatever address it had.
+/// Returns the stub domains with the gateways' entry, which replaces any earlier one.
 pub(super) fn with_zone(domains: &str, gateways: IpAddr) -> Result<String, Unsuitable> {
     if let Some((before, after)) = split(domains) {
         return Ok(format!("{before}{BEGIN}{gateways}{END}{after}"));
     }
     let known: Map<String, Value> = serde_json::from_str(domains).map_err(|_| Unsuitable::NotJson)?;
     match known.get(ZONE) {
-        // An operator did it.
+        // An operator already added the same entry.
         Some(servers) if *servers == json!([gateways]) => return Ok(domains.to_owned()),
         Some(_) => return Err(Unsuitable::ZoneIsTaken),
         None => {}

@@ -17,7 +17,7 @@ pub(super) enum Exported {
     ExternalName,
 }
 
-/// The status of an export of `cluster`. Conditions that it has already keep their time.
+/// Returns the conditions of an export of `cluster`. Those in `known` with an unchanged status keep their time.
 pub(super) fn status(
     exported: Exported,
     offers: Option<&Offers>,
@@ -60,7 +60,7 @@ fn conflict(offers: &Offers) -> Option<(String, String)> {
         .then(|| (reasons.join(","), format!("not as in {oldest}, whose export is the oldest and counts: {messages}")))
 }
 
-/// A subject's reason in the API, and its name in Kubernetes.
+/// Returns a conflict's condition reason, and the name of the conflicting field in Kubernetes.
 fn named(subject: Subject) -> (&'static str, &'static str) {
     match subject {
         Subject::Ports => ("PortConflict", "ports"),

@@ -18,18 +18,18 @@ use crate::kube::{InPod, LeaderInputs};
 /// The time for which the reason that an export has no service is cached.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
 
-/// Exports without a service, since when that is known, and why.
+/// The exports without a service, each with the time of the lookup and its result.
 type Absent = BTreeMap<ServiceName, (Instant, Exported)>;
 
 impl InPod {
-    /// Writes each status that is not as it should be, for as long as this gateway leads.
+    /// Reconciles the ServiceExports' status for as long as this gateway leads.
     pub(in crate::kube) async fn report_exports(&self, mut inputs: LeaderInputs) {
         let (group, versions) = ("multicluster.x-k8s.io", ["v1beta1", "v1alpha1"]);
         let mut exports = StatusWatch::start(&self.client, group, &versions, "ServiceExport").await;
         let mut absent = Absent::new();
         while exports.is_due(&mut inputs).await {
             let result = self.report(&inputs, &exports.objects, &exports.writer.resource, &mut absent).await;
-            // An alias may be created for an export that has no Service.
+            // Check again later: an ExternalName Service may be created for an export that has no Service.
             let again = absent.values().map(|(at, _)| *at + ABSENT_FOR).min();
             exports.done(result, again);
         }
@@ -80,7 +80,7 @@ impl InPod {
             });
             let params = PatchParams::apply(MANAGER).force();
             match api.patch_status(name.name.as_str(), &params, &Patch::Apply(patch)).await {
-                // Deleted meanwhile.
+                // The export was deleted meanwhile.
                 Err(Error::Api(answer)) if answer.is_not_found() => {}
                 Err(error) => failure = failure.or(Some(error)),
                 Ok(_) => {}

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 /// The label of everything that gateways write. Its value is [`MANAGER`].
 pub(crate) const OWNER_LABEL: &str = "app.kubernetes.io/managed-by";
-/// Keeps the cluster's own controller away from a slice.
+/// The label that stops the cluster's EndpointSlice controller from managing a slice.
 const SLICE_OWNER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,7 +109,7 @@ pub(super) fn gateway_slice(
     })
 }
 
-/// For how long a client stays at one gateway or instance.
+/// Sets the session affinity, which keeps a client at one gateway or instance.
 fn add_affinity(spec: &mut Value, settings: &ServiceSettings) {
     let affinity = settings.affinity_secs;
     spec["sessionAffinity"] = json!(if affinity.is_some() { "ClientIP" } else { "None" });
@@ -176,10 +176,11 @@ fn described_port(port: &ServicePort) -> Value {
     described
 }
 
-/// `ready`: a remark, or the reason why nobody can call the service.
+/// Returns a ServiceImport's status. `ready` is the message of `Ready=True`, or the reason and message of
+/// `Ready=False`.
 pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>) -> Value {
     let clusters = offers.iter().map(|(cluster, _)| json!({ "cluster": cluster }));
-    // Every gateway writes the same time.
+    // The time comes from the registry, so every gateway writes the same value.
     let since = offers.oldest().map_or(UnixMillis(0), |oldest| oldest.since);
     let (status, reason, message) = match &ready {
         Ok(remark) => ("True", "Ready", remark.as_str()),
@@ -195,7 +196,7 @@ pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>
     json!({ "clusters": clusters.collect::<Vec<_>>(), "conditions": [condition] })
 }
 
-/// The ports of a slice, whose numbers `number` gives.
+/// Returns a slice's ports. `number` maps each service port to the slice's port.
 pub(super) fn slice_ports(ports: &[ServicePort], number: impl Fn(u16) -> u16) -> Vec<Value> {
     // Only a single port may lack a name.
     let unnamed = |port: u16| if ports.len() > 1 { port_name(port) } else { String::new() };
@@ -226,7 +227,7 @@ pub(super) fn mcs_slice(
                 SLICE_OWNER_LABEL: MANAGER,
                 "multicluster.kubernetes.io/service-name": name.name,
                 "multicluster.kubernetes.io/source-cluster": cluster,
-                // Makes kube-proxy pass over it.
+                // This label makes kube-proxy ignore the slice.
                 "service.kubernetes.io/headless": "",
             },
         },

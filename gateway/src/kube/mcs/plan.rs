@@ -1,16 +1,17 @@
-//! Which objects a cluster has for services of the federation. Pure.
+//! Computes the objects that a cluster should have for the federation's services. Pure.
 //!
 //! | object | namespace | purpose |
 //! | --- | --- | --- |
 //! | Service `i-…`, without selector | the gateways' | its ClusterIP is the service's clusterset address |
-//! | EndpointSlice `i-…` | the gateways' | the cluster sends what comes there to the gateways, at a port that identifies the service |
-//! | ServiceImport | the service's | announces it to people and other software (KEP-1645) |
-//! | EndpointSlices `isthmus-…` | the service's | the same, one for each cluster that exports it |
+//! | EndpointSlice `i-…` | the gateways' | sends that address's traffic to the gateways, at a port that identifies the service |
+//! | ServiceImport | the service's | announces the service to people and other software (KEP-1645) |
+//! | EndpointSlices `isthmus-…` | the service's | announce its endpoints, one slice for each exporting cluster |
 //!
-//! A headless service has only the latter two, and its slices have the addresses of its instances.
+//! A headless service has only the last two, and its slices have the addresses of its instances.
 //!
-//! A ClusterIP in the gateways' own namespace needs no rights in others, and adds no variables to their pods. The slice is not left to the
-//! cluster's endpoint controller, which writes about 20 slices a second for everybody: a gateway that restarts changes one for every service.
+//! A ClusterIP in the gateways' own namespace needs no permissions in other namespaces, and adds no environment
+//! variables to the pods there. The gateways write the slice themselves, because the cluster's endpoint controller
+//! writes only about 20 slices a second in total, and a gateway's restart changes one slice for every service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,7 +28,7 @@ use serde_json::{Value, json};
 
 use super::objects::{Family, gateway_slice, import_status, mcs_slice, service, service_import, slice_ports};
 
-/// The gateways' ports for services: below those that Linux gives to connections.
+/// The gateways' ports for services, below Linux's ephemeral port range.
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;
 
 /// An object's kind, namespace and name.
@@ -49,7 +50,7 @@ pub(super) enum Kind {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Wanted {
     pub(super) object: Value,
-    /// For its status subresource.
+    /// The value of its status subresource.
     pub(super) status: Option<Value>,
 }
 
@@ -61,8 +62,8 @@ pub(super) struct Assigned {
 }
 
 impl Assigned {
-    /// Takes over what the cluster has, and forgets services that nobody exports any more. If two leaders gave one port to two services, the
-    /// second one gets another.
+    /// Adopts the ports that the cluster's Services have, and forgets services that are not exported any more. If two
+    /// leaders gave one port to two services, the second service gets another.
     fn learn(&mut self, imports: &Imports, exports: &Exports) {
         self.ports.retain(|(service, _), _| exports.contains_key(service) && !imports.services.contains_key(service));
         let mut taken: BTreeSet<u16> = self.ports.values().copied().collect();
@@ -97,7 +98,7 @@ impl Assigned {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Headless {
     pub(super) instances: BTreeMap<ClusterName, Vec<NamedInstance>>,
-    /// How many others have an address that the own cluster uses too.
+    /// The number of instances that are omitted because this cluster uses their address too.
     pub(super) hidden: usize,
 }
 
@@ -165,7 +166,7 @@ fn add_service(
     }
     let service = service(name, &derived, &numbered, imported);
     add(objects, Kind::Service, NAMESPACE, derived.clone(), service);
-    // Its address has to be known for the others.
+    // The other objects need the Service's ClusterIP, so they wait until it is assigned.
     let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else { return };
     for family in Family::of_all(gateways) {
         let slice_name = format!("{derived}-{}", family.short());
@@ -186,7 +187,7 @@ fn add_service(
     }
 }
 
-/// The objects of a service whose name stands for its instances.
+/// Adds the objects of a headless service.
 fn add_headless(
     objects: &mut BTreeMap<Place, Wanted>,
     name: &ServiceName,
@@ -206,7 +207,7 @@ fn add_headless(
             let of_family: Vec<&NamedInstance> =
                 instances.iter().filter(|instance| Family::of(&instance.address) == *family).collect();
             let Some(first) = of_family.first() else { continue };
-            // A slice has the same ports for all.
+            // All endpoints of a slice share its ports, so the first instance's are used.
             let ports = slice_ports(&imported.ports, |port| first.ports.get(&port).copied().unwrap_or(port));
             let slice_name = format!("isthmus-{}", short_hash(&format!("{name} {cluster} {}", family.short())));
             let endpoints = of_family.iter().map(|instance| {

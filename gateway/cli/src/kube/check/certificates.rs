@@ -1,4 +1,4 @@
-//! Certificates that end soon although somebody should have renewed them.
+//! Finds certificates that expire soon and should have been renewed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -20,10 +20,10 @@ use super::{Finding, broken, warning};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Holders of a root's key in the registry sign within seconds. A request that waits this long needs an operator.
 const SIGNED_WITHIN: Duration = Duration::from_secs(60 * 60);
-/// A public certificate that ends so soon is not renewed automatically: ACME clients do that 30 days before its end.
+/// A public certificate this close to expiry is not being renewed automatically: ACME clients renew 30 days ahead.
 const PUBLIC_LEFT_MIN: Duration = DAY.saturating_mul(14);
 
-/// The root of trust and the gateways' certificates. `command` completes the name of a subcommand.
+/// Checks the root's and the gateways' certificates. `command` turns a subcommand into a full command line.
 pub(super) fn of_federation(
     ca: &Ca,
     requests: &CaRequests,
@@ -45,7 +45,7 @@ pub(super) fn of_federation(
     findings
 }
 
-/// The certificates that Gateways show to clients from outside. Secrets that the user may not read are left out.
+/// Checks the certificates that Gateways present to external clients. Skips Secrets that the user may not read.
 pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<Finding> {
     let resource = GroupVersionKind::gvk("gateway.networking.k8s.io", "v1", "Gateway");
     let gateways: Api<DynamicObject> = Api::all_with(client.clone(), &ApiResource::from_gvk(&resource));
@@ -65,7 +65,7 @@ pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<Findin
     findings
 }
 
-/// The Secrets with certificates that a Gateway of ours names.
+/// Returns the Secrets in a Gateway's `certificateRefs`, if the Gateway has the class of Isthmus.
 fn secrets(gateway: &DynamicObject) -> Vec<(String, String)> {
     if gateway.data["spec"]["gatewayClassName"] != INGRESS {
         return Vec::new();

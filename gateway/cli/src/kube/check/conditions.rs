@@ -1,4 +1,4 @@
-//! Objects whose status says that they are not in force, or in conflict.
+//! Finds objects whose status conditions report a failure or a conflict.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ const KINDS: [(&str, &str); 19] = [
 /// The most findings for one kind. Further ones appear once these are fixed.
 const FINDINGS_MAX: usize = 10;
 
-/// Conditions that are not met. Kinds that the user may not list are left out.
+/// Returns a finding for each failing condition. Skips kinds that the user may not list.
 pub(super) async fn not_met(client: &Client) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (group, kind) in KINDS {
@@ -52,7 +52,7 @@ pub(super) async fn not_met(client: &Client) -> Vec<Finding> {
     findings
 }
 
-/// The conditions of ours that are not met.
+/// Returns an object's failing conditions, without those of other controllers' Gateways, parents and ancestors.
 fn troubles(kind: &str, object: &Value) -> Vec<String> {
     // Istio's Gateways have no class.
     if kind == "Gateway" && object["spec"].get("gatewayClassName").is_some_and(|class| class != INGRESS) {
@@ -79,7 +79,7 @@ fn troubles(kind: &str, object: &Value) -> Vec<String> {
     troubles
 }
 
-/// A condition that is not as it should be, and why.
+/// Returns `Type=Status` and the cause of a failing condition.
 fn trouble(condition: &Value) -> Option<(String, String)> {
     let text = |field: &str| condition[field].as_str().unwrap_or_default();
     let is_bad = if text("type") == "Conflict" { "True" } else { "False" };

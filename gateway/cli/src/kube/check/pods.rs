@@ -1,4 +1,4 @@
-//! Pods: whether they have the sidecar that they should have, and who still calls them in plaintext.
+//! Checks that pods have the right sidecar, and finds the clients that still call them in plaintext.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,7 +39,7 @@ impl Installation {
         format!("kubectl --context {} -n {namespace} rollout restart deployment,statefulset,daemonset", self.context)
     }
 
-    /// Pods whose sidecars are not those that new pods get, or not alone.
+    /// Finds pods with an outdated sidecar, or with another mesh's sidecar too.
     async fn sidecars(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
@@ -77,7 +77,7 @@ impl Installation {
         Ok(outdated.chain(doubled).collect())
     }
 
-    /// Workloads with a sidecar that were called in plaintext lately.
+    /// Finds workloads with a sidecar that were called in plaintext within the last hour.
     async fn plaintext(&self) -> Result<Vec<Finding>, kube::Error> {
         let gateways: Api<Pod> = Api::namespaced(self.client.clone(), NAMESPACE);
         let gateways = gateways.list_metadata(&running().labels(GATEWAY_PODS)).await?;
@@ -108,7 +108,7 @@ impl Installation {
         Ok(findings)
     }
 
-    /// The pod at an address, or the address.
+    /// Returns the name of the pod at `address`, or else the address itself.
     async fn name_of(&self, address: IpAddr) -> String {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let there = ListParams::default().fields(&format!("status.podIP={address},status.phase=Running"));
@@ -119,7 +119,7 @@ impl Installation {
         }
     }
 
-    /// Namespaces that ask for sidecars and do not get them.
+    /// Finds namespaces that are labelled for injection but have pods without a sidecar, or forbid the redirection.
     async fn without_sidecar(&self) -> Result<Vec<Finding>, kube::Error> {
         let mut findings = Vec::new();
         for namespace in self.labelled_namespaces().await? {
@@ -143,7 +143,7 @@ impl Installation {
     /// The namespaces whose new pods get a sidecar.
     async fn labelled_namespaces(&self) -> Result<Vec<PartialObjectMeta<Namespace>>, kube::Error> {
         let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
-        // Without the right to read it, only namespaces with the own label are checked.
+        // If the user may not read the webhook, only namespaces with the Isthmus label are checked.
         let webhooks = webhooks.get_opt(WEBHOOK).await.ok().flatten().and_then(|configuration| configuration.webhooks);
         let minds_istio = webhooks.unwrap_or_default().iter().any(|webhook| webhook.name == ISTIO_WEBHOOK);
         let istio = format!("{ISTIO_LABEL}=enabled,!{INJECT_LABEL}");

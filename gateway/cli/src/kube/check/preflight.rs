@@ -19,9 +19,10 @@ use super::{Finding, MCS_GROUP, broken, other_importer, warning};
 const MINOR_VERSION_MIN: u32 = 33;
 /// The versions of ServiceExports and ServiceImports that gateways read and write.
 const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
-/// OpenShift's rules for pods. They refuse the gateways' user, and the redirection of the sidecars.
+/// The API group of OpenShift's security context constraints, which refuse the gateways' user and the sidecars'
+/// redirection.
 const OPENSHIFT_GROUP: &str = "security.openshift.io";
-/// Marks the StorageClass of volumes that name none.
+/// The annotation that marks the default StorageClass.
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// Resources that need special permission to create: API group and resource.
 const CREATED: [(&str, &str); 5] = [
@@ -41,7 +42,7 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     findings.extend(openshift(client).await?);
     findings.extend(rights(client).await?);
     findings.extend(clock(client).await?);
-    // An installation does not need the right to read these.
+    // Read errors are ignored: an installation does not need permission to read these resources.
     findings.extend(storage(client).await.unwrap_or_default());
     findings.extend(other_mesh(client).await.unwrap_or_default());
     findings.extend(other_importer(client).await);
@@ -53,7 +54,7 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     Ok(findings)
 }
 
-/// The minor version in `1.33` or `v1.33.4+k3s1`. `None` if it is not of Kubernetes 1.
+/// Parses the minor version of `1.33` or `v1.33.4+k3s1`. `None` if the major version is not 1.
 fn minor(version: &str) -> Option<u32> {
     let minor = version.trim_start_matches('v').strip_prefix("1.")?;
     minor.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
@@ -124,7 +125,7 @@ async fn storage(client: &Client) -> Result<Option<Finding>, kube::Error> {
     Ok((!classes.iter().any(is_default)).then(|| warning(what, remedy)))
 }
 
-/// Definitions of the Multi-Cluster Services API that other software has brought, in versions that gateways do not know.
+/// Detects CRDs of the Multi-Cluster Services API that are served only in versions which gateways do not support.
 async fn definitions(client: &Client) -> Option<Finding> {
     let group = discovery::group(client, MCS_GROUP).await.ok()?;
     let versions: Vec<&str> = group.versions().collect();
@@ -133,7 +134,7 @@ async fn definitions(client: &Client) -> Option<Finding> {
     (!versions.iter().any(|version| MCS_VERSIONS.contains(version))).then(|| broken(what, remedy))
 }
 
-/// Meshes whose sidecars a pod cannot have together with ours.
+/// Detects the injection webhook of Istio or Linkerd. A pod cannot have sidecars of two meshes.
 async fn other_mesh(client: &Client) -> Result<Option<Finding>, kube::Error> {
     let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone());
     let webhooks = webhooks.list_metadata(&ListParams::default()).await?.items;

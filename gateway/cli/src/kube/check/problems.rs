@@ -5,7 +5,7 @@ use isthmus_api::{Problem, Problems};
 use super::{Finding, warning};
 use crate::table::printable;
 
-/// Problems that are listed one by one.
+/// The most problems that are listed individually.
 const LISTED_MAX: usize = 10;
 
 /// Returns a finding for each problem of the registry, a cluster or a sidecar. Problems of objects are also in their
@@ -13,7 +13,8 @@ const LISTED_MAX: usize = 10;
 pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
     let serious = problems.iter().filter(|problem| problem.severity != "notice");
     let (objects, others): (Vec<&Problem>, Vec<_>) = serious.partition(|problem| problem.object.is_some());
-    // No errors: some are reported for a minute after they have passed, such as an API server that restarted.
+    // These are only warnings: some problems, such as an API server's restart, are reported for a minute after they
+    // end.
     let finding = |problem: &Problem| {
         let about = problem.about.as_deref().unwrap_or("services");
         warning(printable(&format!("{about}: {}", problem.reason)), "")
