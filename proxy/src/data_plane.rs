@@ -28,13 +28,13 @@ use crate::upstream::balance::Balancer;
 use crate::upstream::over_tls::TlsApplications;
 use crate::upstream::{application, session};
 
-/// Copies of requests under way, each with up to 64 KiB of body. Beyond it, requests are not copied.
+/// The maximum of mirrored requests in flight, each with up to 64 KiB of body. Further requests are not mirrored.
 const COPIES_MAX: usize = 256;
 
-/// Services that are remembered for having been called without an instance.
+/// The maximum size of [`EmptyServices`].
 const EMPTY_SERVICES_MAX: usize = 256;
 
-/// Services that somebody called although no cluster has an instance, for the operator. Clones share them.
+/// Services that were called although no cluster has an instance, to warn the operator. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub struct EmptyServices(Arc<Mutex<BTreeSet<ServiceName>>>);
 
@@ -75,13 +75,13 @@ struct Shared {
     clients: ClientLimits,
     balancer: Balancer,
     observer: Observer,
-    /// Requests begun by clients of this side.
+    /// The number of requests handled on the caller's side.
     calls: AtomicU64,
     empty_services: EmptyServices,
     sessions: session::Pool,
     applications: application::Pool,
     tls_applications: TlsApplications,
-    /// Room for copies of requests.
+    /// Permits for mirrored requests.
     copies: Arc<Semaphore>,
     limiter: RateLimiter,
     federated_limits: FederatedLimits,
@@ -164,7 +164,7 @@ impl DataPlane {
         lacking.map_or_else(|| error.into(), |lacking| format!("this workload's own sidecar has {lacking}"))
     }
 
-    /// Reports a client that calls the workload in plaintext.
+    /// Reports to the gateway that `client` calls the workload in plaintext.
     pub(crate) fn note_plaintext(&self, client: IpAddr) {
         if let Some(agent) = &self.0.agent {
             agent.plaintext.note(client);
@@ -177,7 +177,7 @@ impl DataPlane {
         &self.0.empty_services
     }
 
-    /// The error for a call of a service without instances, which is recorded.
+    /// Records a call of a service without instances, and returns the error message for it.
     pub(crate) fn no_instance(&self, service: &Service) -> String {
         self.0.empty_services.note(service);
         match service.preference {
@@ -192,7 +192,7 @@ impl DataPlane {
         self.0.view.borrow().clone()
     }
 
-    /// Receives every later view.
+    /// Subscribes to changes of the view.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<View>> {
         self.0.view.clone()
@@ -216,7 +216,7 @@ impl DataPlane {
         &self.0.metrics.plugins
     }
 
-    /// Counts requests and connections by workload.
+    /// The observer, which counts requests and connections by workload.
     pub(crate) fn observer(&self) -> &Observer {
         &self.0.observer
     }
@@ -246,7 +246,7 @@ impl DataPlane {
         self.0.calls.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Resolves when no client of this side has begun a request for `pause`.
+    /// Resolves when no request has begun on the caller's side for `pause`.
     pub(crate) async fn no_more_calls(&self, pause: Duration) {
         let mut before = None;
         while before != Some(self.0.calls.load(Ordering::Relaxed)) {
@@ -284,21 +284,21 @@ impl DataPlane {
         self.0.copies.clone().try_acquire_owned().ok()
     }
 
-    /// The service at `host`:`port`; asks the gateway and waits when the view is partial. Returns
-    /// [`Lookup::NotRequested`] only without an answer within [`ANSWER_WITHIN`].
+    /// Looks up the service at `host`:`port`. If a partial view lacks it, asks the gateway and waits. Returns
+    /// [`Lookup::NotRequested`] only if no answer comes within [`ANSWER_WITHIN`].
     pub async fn find_host(&self, host: &str, port: u16) -> Lookup {
-        // Only a name without a dot depends on the caller.
+        // Only a name without a dot depends on the caller's namespace.
         let own = if host.contains('.') { None } else { self.identity().id() };
         let namespace = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
         self.find(ANSWER_WITHIN, |view| view.find_host(host, port, namespace)).await
     }
 
-    /// As [`find_host`](Self::find_host), by name.
+    /// Looks up a service by name, like [`find_host`](Self::find_host).
     pub async fn find_service(&self, service: &ServiceName, port: u16) -> Lookup {
         self.find(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
-    /// As [`find_host`](Self::find_host), by address, waiting at most `patience`.
+    /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `patience`.
     pub async fn find_address(&self, address: SocketAddr, patience: Duration) -> Lookup {
         self.find(patience, |view| view.find_address(address)).await
     }

@@ -7,7 +7,7 @@
 //! | virtual address of a service | address | the address | written anew |
 //! | ingress | address | the backend of a route | written anew |
 //! | inbound port of a sidecar | SPIFFE ID | server name and `:authority` | passed on, with `X-Forwarded-Client-Cert` |
-//! | the same in plaintext | address | original port | written anew |
+//! | inbound port, in plaintext | address | original port | written anew |
 //! | east-west port, for instances without a sidecar | SPIFFE ID | server name and `:authority` | as inbound |
 //!
 //! The `X-Forwarded-*` fields from a proxy that the operator trusts are kept.
@@ -55,7 +55,7 @@ impl BoundListener {
         Ok(Self { accepting, plane, role, trusted_proxies: Vec::new(), port, ready: None })
     }
 
-    /// Counts its connections against `limit`, together with those of other listeners.
+    /// Counts this listener's connections against `limit`, which other listeners share.
     #[must_use]
     pub fn sharing(self, limit: ConnectionLimit) -> Self {
         Self { accepting: self.accepting.sharing(limit), ..self }
@@ -67,7 +67,7 @@ impl BoundListener {
         Self { trusted_proxies, ..self }
     }
 
-    /// For clients that call another port, which leads here.
+    /// Sets the port that clients call, where it differs from the bound one.
     #[must_use]
     pub fn called_at(self, port: u16) -> Self {
         Self { port, ..self }
@@ -88,7 +88,7 @@ impl BoundListener {
         self.accepting.local_addr()
     }
 
-    /// Serves until `shutdown`, then lets requests under way finish.
+    /// Serves until `shutdown`, then lets requests in flight finish.
     pub async fn serve(self, shutdown: CancellationToken) {
         let Self { mut accepting, plane, role, trusted_proxies, port, ready } = self;
         let metrics = plane.metrics().clone();

@@ -1,4 +1,4 @@
-//! The path of every connection and request, stage by stage. Read this file first, then one file a stage.
+//! The path of every connection and request, stage by stage. Read this file first; each stage has a file of its own.
 //!
 //! ```text
 //!  connection   accept ─▶ identify ─▶ classify ─┬─ bytes: resolve ─▶ authorize ─▶ tunnel
@@ -7,8 +7,9 @@
 //!                                        └── a CONNECT's content, once           any error ─▶ respond ─▶ observe
 //! ```
 //!
-//! The caller's side resolves a service, follows its routes and forwards to an upstream. The landing side authorizes the caller and forwards
-//! to the application. [`listeners`](crate::listeners) make the connections.
+//! The caller's side (outbound) resolves a service, follows its routes and forwards to an upstream. The landing side
+//! (inbound) authorizes the caller and forwards to the application. [`listeners`](crate::listeners) accept the
+//! connections.
 
 mod affinity;
 mod authenticate;
@@ -72,7 +73,7 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -
     let mut underway = Underway { exchange: Exchange::new(request), record };
     let read = read::read(&connection, &mut underway.exchange, &mut underway.record);
     Box::pin(async move {
-        // The timer is that of the stream's task, which with HTTP/2 begins here.
+        // The idle timer belongs to the stream's task. With HTTP/2, that task only begins here.
         let idle = IdleTimer::current();
         if let Err(error) = read {
             return underway.finish(&connection, idle.as_ref(), Err(error));
@@ -177,13 +178,13 @@ async fn call(
     };
     let head = MatchedHead::new(&exchange.request, [port; 2], routes.compare_paths())?;
     let matched = {
-        // HTTP/1.0 may have none.
+        // An HTTP/1.0 request may have no `Host`.
         let written = || exchange.authority(Scheme::Http).map(|authority| authority.host);
         let host = || written().unwrap_or_else(|_| called.service.name.host());
         let called = Called { scheme: Scheme::Http, host: &host, port };
         apply(connection, routes.find(&head), &exchange.request, &head, &called)?
     };
-    // The client's version on a port declared as HTTP/1 says nothing about another port.
+    // A client uses HTTP/1 on a port declared so. Its version then says nothing about the port of the rule's backend.
     exchange.prefers_http2 &= called.port.protocol != AppProtocol::Http || is_grpc(exchange.request.headers());
     let port = CalledPort { extent: called.extent, port };
     follow(connection, matched, port, Some(&called), exchange, record).await
@@ -286,7 +287,7 @@ async fn follow(
     Ok(response)
 }
 
-/// The landing side: a request for the application here.
+/// The landing side (inbound): authorizes a request and forwards it to the local application.
 async fn land(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
@@ -339,7 +340,7 @@ async fn land(
     Ok(response)
 }
 
-/// Whether the request may go to the application here.
+/// Authorizes a request on the landing side, and returns the application's endpoints.
 fn authorize_landing(
     connection: &Connection,
     exchange: &Exchange,
@@ -361,7 +362,7 @@ fn authorize_landing(
     }
 }
 
-/// A target with another path, and the query that it has.
+/// Replaces the path of `target`, and keeps its query.
 fn with_path(path: &str, target: &Uri) -> Result<Uri, Error> {
     let path = match target.query() {
         Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
@@ -371,7 +372,7 @@ fn with_path(path: &str, target: &Uri) -> Result<Uri, Error> {
     with_path_and_query(path, target.clone()).map_err(Error::bad_request)
 }
 
-/// A target with another path and query, at the authority that it has.
+/// Replaces the path and query of `target`, and keeps its authority.
 fn with_path_and_query(path: PathAndQuery, target: Uri) -> Result<Uri, http::uri::InvalidUriParts> {
     let mut parts = target.into_parts();
     parts.path_and_query = Some(path);

@@ -1,5 +1,5 @@
-//! The counters of rate limits. Gateways and sidecars count the requests that they let through themselves, and
-//! [`federated`] ones together.
+//! The counters of rate limits. Each gateway and sidecar counts a local limit on its own; all of them share a
+//! [`federated`] limit.
 
 pub(crate) mod federated;
 
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use http::HeaderMap;
 use isthmus_model::rules::http::RateLimit;
 
-/// The maximum number of counters. Beyond it, the namespace with the most loses some to others, and its new values
-/// share one counter per limit.
+/// The maximum number of counters. When the table is full, the namespace with the most counters has them evicted for
+/// other namespaces, and its own new keys share one counter per limit.
 const COUNTS_MAX: usize = 16_384;
 /// How often to look for expired counters while the table is full.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) struct RateLimiter {
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// By the namespace of their limits.
+    /// The counters, by the namespace of their limit and then by key.
     periods: HashMap<String, HashMap<u64, Period>>,
     swept: Option<Instant>,
 }
@@ -48,7 +48,7 @@ struct Period {
 impl RateLimiter {
     /// Returns the key of a request's counter. `None` if the request lacks a header that is part of the key.
     pub(crate) fn key(&self, limit: &RateLimit, headers: &HeaderMap, client: Option<IpAddr>) -> Option<u64> {
-        // Data planes have to agree about the keys that they share.
+        // A federated limit needs the same key in every data plane, so its hasher is not seeded.
         let mut hasher = if limit.federated { DefaultHasher::new() } else { self.keys.build_hasher() };
         identity(limit).hash(&mut hasher);
         for name in &limit.per_headers {
@@ -58,8 +58,10 @@ impl RateLimiter {
         Some(hasher.finish())
     }
 
+    /// Counts a request against each of the limits.
+    ///
     /// # Errors
-    /// How long it takes until all limits let a request through again.
+    /// The time until all limits admit a request again. A refused request counts against none.
     pub(crate) fn take(&self, keys: &[(u64, &RateLimit)], now: Instant) -> Result<(), Duration> {
         let shared = |limit: &RateLimit| self.keys.hash_one(identity(limit));
         self.counts.lock().unwrap_or_else(PoisonError::into_inner).take(keys, shared, now)
@@ -67,7 +69,8 @@ impl RateLimiter {
 }
 
 impl Counts {
-    /// `shared` returns the fallback key for the values of a limit that do not fit in the table.
+    /// Counts a request. `shared` returns a limit's fallback key, which is used when the table has no room for a new
+    /// one.
     fn take(
         &mut self,
         keys: &[(u64, &RateLimit)],
@@ -104,7 +107,8 @@ impl Counts {
         self.periods.values().map(HashMap::len).sum()
     }
 
-    /// Keeps the shares of a `SharedLimit` request by request: that type divides a whole list at once.
+    /// Whether the table has room for `key`, if need be after an eviction from the largest namespace. This gives the
+    /// fair shares of a `SharedLimit` one request at a time; that type divides a whole list at once.
     fn has_place(&mut self, namespace: &str, key: u64, now: Instant) -> bool {
         if self.get(namespace, key).is_some() || self.len() < COUNTS_MAX {
             return true;

@@ -37,10 +37,10 @@ use crate::pipeline::tunnel::{self, Serving};
 use crate::pipeline::{Connection, Scope, plaintext, run};
 use crate::upstream::private::PrivateUpstream;
 
-/// Time limit of a handshake after the listener was told to stop. The client may have sent requests already. Once the handshake is complete,
-/// the session can end in order, which tells the client that none of them was read.
+/// The timeout of a handshake once the listener drains. The client may have sent requests already. A completed
+/// handshake allows a graceful close, which shows the client that none of them was read.
 const LAST_HANDSHAKE_WITHIN: Duration = Duration::from_secs(1);
-/// How long a load balancer's header may take. It is sent with the connection.
+/// The timeout for a load balancer's PROXY header, or a ClientHello. Both are sent right after connecting.
 const HEADER_WITHIN: Duration = Duration::from_secs(5);
 
 impl Listener {
@@ -111,14 +111,15 @@ impl Listener {
                 {
                     return self.plaintext(plane, workload, original, accepted);
                 }
-                // The peer's handshake fails, so that it retries elsewhere.
+                // Until the sidecar is ready, the connection is closed: the peer's handshake fails, and it retries
+                // elsewhere.
                 if is_ready { Box::pin(self.peer(plane, workload, accepted)) } else { Box::pin(std::future::ready(())) }
             }
             Role::Ingress { .. } => Box::pin(self.public(plane, accepted)),
         }
     }
 
-    /// A connection that was on its way to `original`.
+    /// Serves an outbound connection that was redirected here from `original`.
     async fn redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
         match plane.find_address(original, self.role.answer_within(original.ip())).await {
             Lookup::Service(service, port) => {
@@ -152,8 +153,9 @@ impl Listener {
         }
     }
 
-    /// A connection of a workload that may call listed external hosts only. Requests, and TLS sessions by their ClientHello, go to an address of the
-    /// host that they name. A connection that names none has to be on its way to an address of a listed host.
+    /// Serves a connection of a workload with the outbound policy `registry_only`. Requests and TLS connections go to
+    /// an address of the host that their authority or SNI names. Without a name, `original` must be an address of a
+    /// listed host. Connections to an endpoint of a known service pass through.
     async fn listed(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
         let Some(external) = &self.external else { return };
         let Accepted { mut stream, peer, life, permit } = accepted;
@@ -165,7 +167,7 @@ impl Listener {
         };
         let inside = view.services.values().any(is_here).then_some(original);
         if let Some(address) = inside.or_else(|| external.fixed_address(&view, original)) {
-            // Connections outlive views.
+            // A long connection must not keep this view in memory.
             drop(view);
             self.passthrough.forward(plane.observer(), Called::Passthrough, flow, &[address], stream).await;
             return drop(permit);
@@ -217,7 +219,7 @@ impl Listener {
         drop(connection);
     }
 
-    /// A connection for one port of one service.
+    /// Serves a connection for one port of one service.
     fn for_service(
         self: Arc<Self>,
         plane: DataPlane,
@@ -255,7 +257,7 @@ impl Listener {
         Box::pin(plaintext::serve(connection, target, Box::new(stream)))
     }
 
-    /// A peer's connection.
+    /// Serves another data plane's connection: the TLS handshake, then the session.
     async fn peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: Accepted) {
         let Some(tls) = self.tls.clone() else { return };
         let Accepted { stream, peer, life, permit } = accepted;
@@ -273,7 +275,7 @@ impl Listener {
         Box::pin(self.session(tls, plane, site, life, permit, peer)).await;
     }
 
-    /// The session of a peer whose handshake is done.
+    /// Serves a peer's HTTP/2 session after the TLS handshake.
     async fn session<S>(
         self: Arc<Self>,
         mut tls: TlsStream<S>,
@@ -334,7 +336,7 @@ impl Listener {
         h2::server::serve(Box::new(tls), PeerKind::Many, ends, Arc::new(handle)).await;
     }
 
-    /// A connection from outside.
+    /// Serves an external client's connection at the ingress.
     async fn public(self: Arc<Self>, plane: DataPlane, accepted: Accepted) {
         let Role::Ingress { load_balancers, .. } = &self.role else { return };
         let Accepted { mut stream, peer, life, mut permit } = accepted;
@@ -342,7 +344,7 @@ impl Listener {
         let mut preface = Preface::new(&mut stream, HEADER_WITHIN);
         let client = load_balancers.client(&mut preface, peer, &mut permit, &drain, &metrics).await;
         let Some(client) = client else { return };
-        // Most gateways open all of them, and need not look first.
+        // The ClientHello is read first only if a route passes TLS through. Most gateways terminate all TLS.
         let routes = plane.view().routes.clone();
         let server_name = if self.tls.is_some() && routes.pass_connections() {
             let Some(named) = permit.pend().unless_cut(preface.server_name(), &drain, &metrics).await else { return };
@@ -378,8 +380,9 @@ impl Listener {
     }
 }
 
-/// Serves a session that a gateway terminates, for instances without a sidecar. The handshake is done: mutual TLS with ALPN `h2`, for an SNI
-/// of a service of this cluster; `peer` is who connected. Limits are the caller's.
+/// Serves a session that a gateway terminates, for instances without a sidecar. `tls` has completed its handshake:
+/// mutual TLS with ALPN `h2`, and an SNI that names a service of this cluster. `peer` is the remote address. The caller
+/// of this function enforces connection limits.
 pub async fn serve_terminated<S>(tls: TlsStream<S>, plane: DataPlane, peer: SocketAddr, shutdown: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -392,7 +395,8 @@ where
     tasks.finish().await;
 }
 
-/// Serves a plaintext connection that was on its way to `original`, where the application of `workload` listens, and was admitted.
+/// Serves an accepted plaintext connection that was redirected from `original`, where the application of `workload`
+/// listens.
 pub async fn serve_plaintext(plane: DataPlane, workload: Workload, original: SocketAddr, accepted: Accepted) {
     let listener = Arc::new(Listener::new(&plane, Role::Inbound(workload), Vec::new(), original.port()));
     set_user_timeout(&accepted.stream, UNREAD_PEER_MAX);

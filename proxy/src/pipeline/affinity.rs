@@ -46,7 +46,7 @@ impl Client {
         }
     }
 
-    /// Gives the client its cookie.
+    /// Adds `Set-Cookie` to the response, if the client needs a cookie.
     pub(super) fn set_cookie(self, response: &mut Response<Body>) {
         if let Some(cookie) = self.cookie {
             response.headers_mut().append(SET_COOKIE, *cookie);

@@ -13,10 +13,10 @@ use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 use super::respond::Error;
 use crate::http::fields::reads_alike;
 
-/// Tokens of one request: each takes up to a millisecond to check.
+/// The maximum number of tokens in one request. Each takes up to a millisecond to verify.
 const TOKENS_MAX: usize = 4;
 
-/// A token of a request, and where it was.
+/// A token, with its location in the request.
 struct Found<'a> {
     text: String,
     place: &'a TokenPlace,
@@ -26,7 +26,7 @@ struct Found<'a> {
 /// rules specify, and removes the tokens that they do not forward.
 pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> Result<Option<Token>, Error> {
     for rule in rules {
-        // The application trusts these headers.
+        // The application trusts these headers, so the client's own values are removed.
         let written = rule.claim_headers.iter().map(|claim| &claim.header).chain(&rule.payload_header);
         for name in written {
             let headers = request.headers_mut();
@@ -41,7 +41,7 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
         let (rule, token) = verify(rules, &found.text)?;
         valid.push((found, rule, token));
     }
-    // Policies judge the first token, and its claims replace those of the others.
+    // In reverse, so that the first token's claims overwrite the others': that is the token that policies evaluate.
     for (found, rule, token) in valid.iter().rev() {
         if !rule.forwards {
             take_out(request, found)?;
@@ -55,7 +55,7 @@ fn refused(reason: impl std::fmt::Display) -> Error {
     Error::new(StatusCode::UNAUTHORIZED, format!("the request's token is not valid: {reason}"))
 }
 
-/// The tokens at the places of all rules, each once.
+/// Collects the tokens at the locations that the rules name, without duplicates.
 fn tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<Found<'a>>, Error> {
     let mut all: Vec<Found<'a>> = Vec::new();
     for place in rules.iter().flat_map(|rule| &rule.places) {
@@ -125,7 +125,7 @@ pub(super) fn parameters<'a>(target: &'a Uri, name: &'a str) -> impl Iterator<It
 /// Returns the rule that accepts a token, and the token's claims.
 fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token), Error> {
     let header = decode_header(text).map_err(refused)?;
-    // Before any signature is checked: only keys of its issuer can have signed it.
+    // The issuer is read unverified, to select the keys that can have signed the token.
     let issuer = insecure_decode_claims::<Claim>(text).map(Token::from).map_err(refused)?;
     let issuer = issuer.texts(&["iss".to_owned()]);
     let mut last = "no RequestAuthentication names its issuer".to_owned();
@@ -174,7 +174,7 @@ fn check(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonweb
     decode::<Claim>(text, &decoding, &validation).map(|token| token.claims)
 }
 
-/// Takes a token out of the request. Cookies stay: others of the same header belong to the application.
+/// Removes a token from the request. A cookie stays, because its header also has the application's cookies.
 fn take_out<T>(request: &mut Request<T>, found: &Found<'_>) -> Result<(), Error> {
     match found.place {
         TokenPlace::Header(name, _) => drop(request.headers_mut().remove(name.as_str())),

@@ -1,6 +1,6 @@
-//! Whether a call may reach the application, and where that listens. The landing side asks for each request, by the present view: first
-//! whether the caller may call the service here at all, then by the access policies for where it lands. At the ingress, policies for the
-//! Gateways apply.
+//! Authorizes a call to the application, and finds the application's address. The landing side checks each request
+//! against the current view: first whether the caller may use the service at all, then the access policies of the
+//! destination workload. At the ingress, the policies of the Gateways apply.
 
 pub(super) mod ext_authz;
 mod judged_request;
@@ -39,22 +39,22 @@ pub enum Inbound {
     /// Peers of the federation, over mutual TLS.
     #[default]
     Strict,
-    /// Also plaintext connections that were redirected on their way to the application: while clients are being brought into the mesh. The
-    /// redirection tells the port, and distinguishes them from peers without a look at their first bytes.
+    /// Also plaintext connections to the application's ports, while clients migrate into the mesh. They are redirected
+    /// here; the original destination gives their port, and distinguishes them from peers.
     Permissive,
 }
 
 /// The workload of a sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload {
-    /// The address by which the cluster's endpoints know it.
+    /// The workload's address in the cluster's endpoints.
     pub address: IpAddr,
     /// The address to connect to the application at: `address`, or a loopback address if it listens only there. It then
     /// sees its callers as loopback too.
     pub application: IpAddr,
     /// Which callers it admits.
     pub inbound: Inbound,
-    /// The sidecar's own ports. Nobody reaches them through the sidecar.
+    /// The sidecar's own ports, which cannot be reached through the sidecar.
     pub own_ports: [u16; 3],
 }
 
@@ -65,8 +65,8 @@ impl Workload {
         Self { address, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
     }
 
-    /// Whether a plaintext client may come to `port`. If the application listens on another address than it is called at, ports that
-    /// are no service's would be opened to the network.
+    /// Whether plaintext clients may reach `port`. If the application listens on loopback only, the port must be a
+    /// service's (`is_known`); otherwise the sidecar would expose private ports to the network.
     pub(crate) fn takes_plaintext(&self, port: u16, is_known: bool) -> bool {
         !self.own_ports.contains(&port) && (is_known || self.application == self.address)
     }
@@ -77,11 +77,11 @@ impl Workload {
 pub enum LandingSite {
     /// The sidecar's workload.
     Workload(Workload),
-    /// At any ready instance of the own cluster that has no sidecar.
+    /// Any ready instance of the own cluster that has no sidecar.
     Gateway,
 }
 
-/// An application that is called in plaintext, past the mesh.
+/// An application that a client outside the mesh calls in plaintext.
 pub(crate) struct PlaintextApplication {
     /// The services that are known to be on the port.
     pub(crate) services: Vec<ServiceName>,
@@ -100,7 +100,7 @@ pub(super) struct LocalEndpoints {
     pub(super) protocol: AppProtocol,
     /// The TLS settings, if the application speaks TLS, as one without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
-    /// Further requirements of its policies.
+    /// The policies' remaining requirements: the normalized path, external checks and auditing.
     pub(super) permitted: Permitted,
 }
 
@@ -152,7 +152,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// The port where the application takes a request that lands here, as far as the view knows it.
+/// Returns a function that finds the application's port for an inbound request; by default the called port.
 pub(super) fn application_port<'a>(
     connection: &'a Connection,
     request: &Request<Received>,
@@ -170,7 +170,7 @@ pub(super) fn application_port<'a>(
     }
 }
 
-/// Checks the tokens of a request that lands here, before policies ask for them.
+/// Validates the JWTs of an inbound request, before access policies evaluate their claims.
 pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> Result<(), Error> {
     if exchange.is_connect {
         return Ok(());
@@ -180,15 +180,15 @@ pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> 
     Ok(())
 }
 
-/// Whether there are rules for the tokens of a connection's requests.
+/// Whether JWT rules apply to a connection's requests.
 pub(super) fn checks_tokens(connection: &Connection) -> bool {
     with_token_rules(connection, |_| ()).is_some()
 }
 
-/// Calls `apply` with the rules for the tokens of a connection's requests, if there are any.
+/// Calls `apply` with the JWT rules for a connection's requests, if there are any.
 fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) -> T) -> Option<T> {
     let view = connection.plane.view();
-    // A service that the workload has just left has its own rules for a moment.
+    // The rules of a service that the workload has just left still apply for a moment.
     let last = match &connection.scope {
         Scope::Session(session, LandingSite::Workload(_)) => connection.listener.departures.last_view(&session.service),
         _ => None,
@@ -225,7 +225,7 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
     (!rules.is_empty()).then(|| apply(&rules))
 }
 
-/// Checks the token of a request from outside, for the `gateways` that take its route.
+/// Validates the JWTs of an external request, by the rules for the `gateways` that its route is attached to.
 pub(super) fn check_token_at_ingress(
     connection: &Connection,
     gateways: &[NamespacedName],
@@ -237,7 +237,7 @@ pub(super) fn check_token_at_ingress(
     Ok(())
 }
 
-/// Authorizes a request from outside by the policies for the `gateways` that take its route.
+/// Authorizes an external request by the policies for the `gateways` that its route is attached to.
 pub(super) fn at_ingress(
     connection: &Connection,
     server_name: Option<&str>,
@@ -260,7 +260,7 @@ pub(super) fn at_ingress(
     Ok(judge(view.access_rules_for(PolicyTarget::Ingress(gateways)), &request)?)
 }
 
-/// Judges a connection from outside whose TLS is not opened here, as [`at_ingress`] does with requests.
+/// Authorizes an external connection whose TLS is passed through, as [`at_ingress`] does for requests.
 pub(super) fn connection_at_ingress(
     connection: &Connection,
     server_name: &str,
@@ -319,7 +319,7 @@ pub(super) fn of_session(
         (Err(error), LandingSite::Workload(workload)) if !is_at(&view, service, workload.address) => {
             match connection.listener.departures.last_view(service) {
                 Some(last) => call.authorize_late(&last, &view, workload)?,
-                // A caller of the own cluster knows other instances, and one of another cluster its gateways.
+                // A caller in another cluster needs a new session; one in this cluster picks another instance.
                 None if peer.trust_domain.cluster != view.site.cluster => {
                     return Err(Error { delivery: DeliveryStatus::SessionOver, ..error });
                 }
@@ -329,7 +329,7 @@ pub(super) fn of_session(
         (authorized, _) => authorized?,
     };
     if exchange.is_connect && endpoints.protocol.is_http() {
-        // The application trusts the caller headers of requests, because they are written here.
+        // Bytes in a tunnel could forge the caller headers, which the application trusts.
         let reason = format!("port {} of {service} speaks HTTP: it takes requests, and no CONNECT", called.port);
         return Err(Error::denied(reason));
     }
@@ -349,14 +349,14 @@ struct Call<'a> {
     peer: &'a SpiffeId,
     caller: Caller<'a>,
     service: &'a ServiceName,
-    /// Which instances are meant; `None` for all.
+    /// The instances that the session's SNI selects; `None` for all.
     selection: Option<&'a Selection>,
     port: u16,
-    /// `None` for bytes.
+    /// The request's HTTP attributes; `None` for opaque bytes.
     http: Option<&'a dyn HttpRequest>,
     /// The own workload.
     own: Option<&'a WorkloadName>,
-    /// Spreads a gateway's requests over instances.
+    /// A random number that spreads a gateway's requests over instances.
     random: u64,
 }
 
@@ -385,7 +385,7 @@ impl Call<'_> {
     /// by the current policies too.
     fn authorize_late(&self, last: &View, view: &View, workload: Workload) -> Result<LocalEndpoints, Error> {
         if last.plugins.keys().any(|name| !view.plugins.contains_key(name)) {
-            // One of them may have protected the service.
+            // A plug-in that was removed since may have protected the service.
             return Err(membership::Denial::NotHere(self.service.clone()).into());
         }
         let found = self.authorize(last, LandingSite::Workload(workload))?;
@@ -393,7 +393,7 @@ impl Call<'_> {
         Ok(LocalEndpoints { permitted: found.permitted.and(now), ..found })
     }
 
-    /// Judges it by the policies for the workload at `address` whose application listens on `app_port`.
+    /// Evaluates the access policies of the workload at `address`, whose application listens on `app_port`.
     fn judge(
         &self,
         view: &View,
@@ -415,17 +415,17 @@ impl Call<'_> {
         judge(view.access_rules_for(PolicyTarget::Workload(workload, address)), &request)
     }
 
-    /// The instances without a sidecar that may be called. Policies may select some of them only: a path that is judged for one of
-    /// them is passed on in that form to all.
+    /// Returns the instances without a sidecar that the caller may use. Policies may apply to only some of them: if one
+    /// normalizes the path, all instances get the normalized path.
     fn instances(&self, view: &View) -> Result<(Vec<SocketAddr>, Permitted), Error> {
         let Self { peer, service, port, random, .. } = *self;
         let found = may_call(view, peer, service)?;
-        // The session may have come here because a sidecar that was meant takes no work.
+        // Widened, because the gateway may have terminated the session when its selected sidecar was not ready.
         let selected = self.selection.map(|selection| found.selected(&view.site.cluster, &selection.widened()));
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
         let is_bare = |endpoint: &Endpoint| endpoint.accepts_traffic() && endpoint.sidecar_port.is_none();
         let bare = || endpoints.iter().filter(|endpoint| is_bare(endpoint));
-        // A failed probe is only a hint: if no instance answers, the silent ones are tried.
+        // A failed probe is only a hint: if it failed for all instances, all are tried.
         let some_answer = bare().any(|endpoint| endpoint.answers(port));
         let bare = bare().filter(|endpoint| !some_answer || endpoint.answers(port));
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);

@@ -39,7 +39,7 @@ impl Changes {
             Some((change, writable(&header.key)?, HeaderValue::from_bytes(&value).ok()?))
         });
         let mut put: Vec<_> = put.collect();
-        // As Envoy does it after external authorization.
+        // Appends are applied last, as in Envoy's `ext_authz`.
         put.sort_by_key(|(change, ..)| matches!(change, Change::Append));
         Self { remove: Vec::new(), put }
     }
@@ -54,7 +54,7 @@ impl Changes {
         self
     }
 
-    /// The headers of a response that has none yet, which may have the same name.
+    /// Returns the changes as the headers of a new response. Names may repeat.
     pub(super) fn into_headers(self) -> Vec<(HeaderName, HeaderValue)> {
         self.put.into_iter().map(|(_, name, value)| (name, value)).collect()
     }
@@ -78,7 +78,7 @@ impl Changes {
     }
 }
 
-/// The name, if others may write it.
+/// Parses a header name, if external services may write that header.
 pub(super) fn writable(name: &str) -> Option<HeaderName> {
     valid::writable(name).ok()?.parse().ok()
 }

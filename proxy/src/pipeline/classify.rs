@@ -1,8 +1,9 @@
-//! Which protocol a connection speaks, where the port does not declare it.
+//! Protocol detection, for ports that declare no protocol.
 //!
-//! HTTP/2 begins with its preface, HTTP/1 with a request line. Everything else is bytes, which pass unread. A server may be the first to
-//! speak, so that the client alone is waited for only briefly. The first bytes of either side decide, however late they come. If they
-//! stay unclear, they are bytes too, and the [`guard`] makes sure that they hide no request.
+//! HTTP/2 begins with its preface, HTTP/1 with a request line. Everything else is opaque bytes, which pass unparsed. A
+//! server may speak first, so the wait for the client alone is brief. The first bytes of either side decide, however
+//! late they come. If they stay ambiguous, they count as opaque too, and the [`guard`] makes sure that they hide no
+//! request.
 //!
 //! Each connection is classified by itself, because clients of one port may speak different protocols.
 
@@ -19,13 +20,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::http::server::{HEAD_BYTES_MAX, Protocol};
 use crate::net::copy::IDLE_MAX;
 
-/// How long to wait for the client before the connection to the server is opened, because the server may speak first. A client that
-/// has something to say says it with its first packet.
+/// How long to wait for the client before connecting to the server, which may speak first. A client that speaks first
+/// does so with its first packet.
 pub const CLIENT_FIRST_WITHIN: Duration = Duration::from_millis(100);
-/// A connection that is unclear so long after its first byte is bytes (the same as Linkerd's default).
+/// The detection timeout from the first byte, after which a connection counts as opaque. This is Linkerd's default.
 pub const DETECT_WITHIN: Duration = Duration::from_secs(10);
-/// How long a client may pause within its first line. Longer than a lost packet takes to be sent again (RFC 6298 §2.4: a second at
-/// most, Linux: 200 ms), and short enough for protocols that begin with a word and wait for an answer.
+/// How long a client may pause within its first line. This covers a retransmission at Linux's minimum timeout of 200 ms
+/// (RFC 6298 §2.4 recommends a second), and is short enough for protocols that send a word and wait for an answer.
 pub const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The longest registered method has 17 letters (`UPDATEREDIRECTREF`).
 const METHOD_BYTES_MAX: usize = 24;
@@ -33,10 +34,10 @@ const METHOD_BYTES_MAX: usize = 24;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The bytes after the length in the header of a SETTINGS frame without flags (RFC 9113 §4.1).
 const SETTINGS: [u8; 6] = [4, 0, 0, 0, 0, 0];
-/// Bytes that are read at a time.
+/// The buffer space reserved for each read.
 const READ_BYTES: usize = 1_024;
 
-/// The protocol that begins with `read`. `None` as long as more has to come.
+/// Detects the protocol that begins with `read`. `None` if more bytes are needed.
 #[must_use]
 pub fn protocol(read: &[u8]) -> Option<Protocol> {
     FirstLine::default().scan(read)
@@ -82,7 +83,7 @@ impl FirstLine {
     }
 }
 
-/// Whether a line ends with a version of HTTP/1, behind a method and a target.
+/// Whether a line has a method, a target and an HTTP/1 version.
 fn is_request_line(line: &[u8]) -> bool {
     let mut words = line.trim_ascii_end().rsplitn(2, |byte| *byte == b' ');
     let version = words.next().and_then(|last| last.strip_prefix(b"HTTP/1."));
@@ -90,12 +91,12 @@ fn is_request_line(line: &[u8]) -> bool {
     version.is_some_and(|minor| matches!(minor, [b'0'..=b'9'])) && target.is_some()
 }
 
-/// RFC 9110 §5.6.2.
+/// Whether `byte` is a token character (RFC 9110 §5.6.2).
 fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Whether `read` begins with the preface of HTTP/2. `None` as long as more has to come.
+/// Whether `read` begins with the HTTP/2 preface. `None` if more bytes are needed.
 fn is_http2(read: &[u8]) -> Option<bool> {
     let compared = read.len().min(PREFACE.len());
     if read[..compared] != PREFACE[..compared] {
@@ -104,7 +105,7 @@ fn is_http2(read: &[u8]) -> Option<bool> {
     (compared == PREFACE.len()).then_some(true)
 }
 
-/// Whether a server that spoke first speaks HTTP/2. `None` as long as more has to come.
+/// Whether a server's first bytes begin an HTTP/2 SETTINGS frame. `None` if more bytes are needed.
 fn is_http2_server(said: &[u8]) -> Option<bool> {
     // Settings have six bytes each, and are few: only the last byte of the length is not zero.
     let known = |index: usize, byte: u8| match index {
@@ -119,7 +120,7 @@ fn is_http2_server(said: &[u8]) -> Option<bool> {
     (said.len() >= head).then_some(true)
 }
 
-/// Finds out what a connection speaks.
+/// Detects a connection's protocol.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
     read: BytesMut,
@@ -144,23 +145,24 @@ impl Detector {
         matches!(self.protocol, Some(Protocol::Http1 | Protocol::Http2))
     }
 
-    /// Whether the client has said nothing.
+    /// Whether the client has sent nothing yet.
     pub(crate) fn is_silent(&self) -> bool {
         self.read.is_empty()
     }
 
-    /// Reads from the client alone, for [`CLIENT_FIRST_WITHIN`].
+    /// Reads from the client alone, for at most [`CLIENT_FIRST_WITHIN`].
     ///
     /// # Errors
-    /// Of the client's connection.
+    /// When reading from the client fails.
     pub(crate) async fn client_first<C: AsyncRead + Unpin>(&mut self, client: &mut C) -> io::Result<()> {
         self.client(client, CLIENT_FIRST_WITHIN).await
     }
 
-    /// Reads from a client alone whose bytes may not go to the server.
+    /// Reads from the client alone, for at most [`DETECT_WITHIN`]. Used where no connection to the server may be opened
+    /// yet.
     ///
     /// # Errors
-    /// Of the client's connection.
+    /// When reading from the client fails.
     pub(crate) async fn client_only<C: AsyncRead + Unpin>(&mut self, client: &mut C) -> io::Result<()> {
         self.client(client, DETECT_WITHIN).await
     }
@@ -180,7 +182,7 @@ impl Detector {
     /// Reads from a client that speaks HTTP, until its version is known.
     ///
     /// # Errors
-    /// Of the client's connection; that it ended, or took longer than `within`.
+    /// When reading fails, the connection ends, or `within` passes.
     pub(crate) async fn http<C: AsyncRead + Unpin>(&mut self, client: &mut C, within: Duration) -> io::Result<()> {
         let reading = async {
             loop {
@@ -198,10 +200,10 @@ impl Detector {
         Ok(())
     }
 
-    /// Reads from both, until it is clear what they speak, or the client pauses within its first line.
+    /// Reads from client and server until the protocol is clear, or the client pauses within its first line.
     ///
     /// # Errors
-    /// Of the client's connection.
+    /// When reading from the client fails.
     pub(crate) async fn both<C, S>(&mut self, client: &mut C, server: &mut S) -> io::Result<()>
     where
         C: AsyncRead + Unpin,
@@ -225,7 +227,7 @@ impl Detector {
                     self.client_spoke(count?);
                     pause_end = Instant::now() + PAUSE_MAX;
                 }
-                // An error shows again when the server's bytes are wanted.
+                // A server's error is not returned here: it recurs when the bytes are copied.
                 count = server.read_buf(&mut self.said), if server_may_decide => match is_http2_server(&self.said) {
                     _ if !matches!(count, Ok(1..)) => self.protocol = Some(Protocol::Bytes),
                     Some(true) => server_may_decide = false,

@@ -35,7 +35,7 @@ pub(crate) enum Scope {
     Authority,
     /// One port of one service, whatever authority a request has.
     Port(ServiceName, u16, Extent),
-    /// The routes for clients from outside, by the TLS server name that the client asked for.
+    /// The ingress routes, with the SNI that the client sent.
     Routes(Option<String>),
     /// The service for which a data plane opened the session.
     Session(Arc<PeerSession>, LandingSite),
@@ -62,7 +62,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// The connection that a CONNECT opens within this one.
+    /// Creates the inner connection of a CONNECT tunnel on this one.
     pub(super) fn within(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
         Self {
             plane: self.plane.clone(),
@@ -84,14 +84,15 @@ impl Connection {
         matches!(self.scope, Scope::Authority | Scope::Port(..) | Scope::Routes(_))
     }
 
-    /// Reports the client, which calls the workload in plaintext.
+    /// Reports to the gateway that this client calls the workload in plaintext.
     pub(super) fn note_plaintext(&self) {
         if let Some(client) = self.peer.address() {
             self.plane.note_plaintext(client);
         }
     }
 
-    /// The result of `waiting`. `None` if the connection has to make room for newer ones before, or its listener drains.
+    /// Awaits `waiting` while the connection counts as pending. `None` if newer connections displace it, or its
+    /// listener drains.
     pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         match &self.permit {
             Some(permit) => permit.pend().wait(waiting, &self.life.drain, self.plane.metrics()).await,
@@ -99,8 +100,8 @@ impl Connection {
         }
     }
 
-    /// The result of `detecting`, which lasts while both sides are silent. The connection is pending only at first: a client may open
-    /// connections long before it uses them.
+    /// Awaits `detecting`, which lasts while both sides are silent. The connection counts as pending only for
+    /// [`DETECT_WITHIN`], because a client may open connections long before it uses them.
     pub(super) async fn while_detecting<T>(&self, detecting: impl Future<Output = T>) -> Option<T> {
         let mut detecting = pin!(detecting);
         match self.while_pending(timeout(DETECT_WITHIN, detecting.as_mut())).await? {
@@ -109,8 +110,9 @@ impl Connection {
         }
     }
 
-    /// Whether plug-ins, token rules or routes apply to this connection's requests for `port`: the service's at the caller's side, the
-    /// application's at the landing side. Access policies judge opaque bytes themselves.
+    /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`. That is the service's port
+    /// on the caller's side, and the application's on the landing side. Access policies are left out, because they also
+    /// apply to opaque bytes.
     pub(super) fn judges(&self, port: u16) -> bool {
         let has_rules = match &self.scope {
             Scope::Port(name, ..) => {
@@ -126,7 +128,7 @@ impl Connection {
         self.serve_negotiated(None, stream)
     }
 
-    /// Serves a client that agreed on a version with TLS, and must speak it (RFC 7301 §3.2).
+    /// Serves an HTTP client. If ALPN `negotiated` a version, the client must speak it (RFC 7301 §3.2).
     pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
         Box::pin(async move {
             let mut detector = Detector::default();

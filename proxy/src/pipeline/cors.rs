@@ -21,13 +21,13 @@ pub(super) fn permit(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers:
     if !write_origin(cors, origin, headers) {
         return;
     }
-    // With credentials, `*` is taken literally.
+    // With credentials, browsers take `*` literally, so the header names are listed instead.
     let names = headers.keys().map(HeaderName::as_str).collect::<Vec<_>>().join(", ");
     let names = HeaderValue::try_from(names).ok().filter(|_| cors.credentials);
     write_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, &cors.exposed, names.as_ref());
 }
 
-/// The response to a browser that asks whether it may send a request.
+/// Returns the response to a CORS preflight; `None` if the request is not one.
 pub(super) fn preflight<T>(cors: &Cors, request: &Request<T>) -> Option<Response<Body>> {
     let asked = request.headers();
     let method = asked.get(ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
@@ -36,7 +36,7 @@ pub(super) fn preflight<T>(cors: &Cors, request: &Request<T>) -> Option<Response
     let headers = response.headers_mut();
     if write_origin(cors, Some(origin), headers) {
         write_list(headers, ACCESS_CONTROL_ALLOW_METHODS, &cors.methods, Some(method));
-        // `*` would not mean `Authorization`.
+        // The requested headers are echoed, because `*` does not cover `Authorization`.
         write_list(headers, ACCESS_CONTROL_ALLOW_HEADERS, &cors.headers, asked.get(ACCESS_CONTROL_REQUEST_HEADERS));
         write_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, &cors.exposed, None);
         headers.insert(ACCESS_CONTROL_MAX_AGE, cors.max_age.into());
@@ -44,7 +44,7 @@ pub(super) fn preflight<T>(cors: &Cors, request: &Request<T>) -> Option<Response
     Some(response)
 }
 
-/// Returns whether the origin is permitted.
+/// Writes the headers that allow `origin`. Returns whether it is allowed.
 fn write_origin(cors: &Cors, origin: Option<&HeaderValue>, headers: &mut HeaderMap) -> bool {
     let is_all = |origin: &TextMatch| matches!(origin, TextMatch::Exact(all) if all == "*");
     let permits_all = cors.origins.iter().any(is_all);
@@ -52,7 +52,7 @@ fn write_origin(cors: &Cors, origin: Option<&HeaderValue>, headers: &mut HeaderM
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
         return true;
     }
-    // Also without an origin, or a cache would give the response to a page that has one.
+    // `Vary` is set even without an `Origin`, or a cache would reuse this response for cross-origin requests.
     headers.append(VARY, HeaderValue::from_static("Origin"));
     let Some(origin) = origin else { return false };
     let text = origin.to_str().unwrap_or_default();

@@ -29,22 +29,22 @@ use crate::http::Body;
 
 /// How long requests for a service are served after the workload left it. Its callers know within a fraction of that.
 const SERVED_FOR: Duration = Duration::from_secs(2);
-/// How long a caller may be ahead of this sidecar's view, which does not have its workload as ready yet.
+/// How long a caller's view may be ahead of this sidecar's, in which the workload is not ready yet.
 const READY_WITHIN: Duration = Duration::from_secs(2);
 /// The maximum number of remembered services that the workload has left. The oldest are forgotten first.
 const LEFT_MAX: usize = 64;
-/// The host of a request by which a gateway ends the sessions that come through it. No session is for such a service, so that sidecars that do
-/// not know it refuse the request.
+/// The authority of a gateway's shutdown notice, which ends the sessions that pass through that gateway. It names no
+/// service, so sidecars of earlier versions refuse the request.
 const HOST: &str = "retire.isthmus";
-/// How long a sidecar may take to answer that.
+/// The timeout for a sidecar's response to a shutdown notice.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// The state that sessions from other clusters depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Presence {
-    /// The services that the workload takes work for.
+    /// The services in which the workload is ready.
     services: BTreeSet<ServiceName>,
-    /// How often each gateway has said that it stops, by the address that it connects from.
+    /// The number of shutdown notices from each gateway, by its source address.
     stopped: BTreeMap<IpAddr, u32>,
 }
 
@@ -52,7 +52,7 @@ struct Presence {
 #[derive(Debug)]
 struct Left {
     service: ServiceName,
-    /// The last view with the workload there.
+    /// The last view that had the workload in the service.
     view: Arc<View>,
     at: Instant,
 }
@@ -62,12 +62,12 @@ struct Left {
 pub(crate) struct Departures {
     presence: watch::Sender<Presence>,
     left: Mutex<Vec<Left>>,
-    /// Whether `left` has to be looked at: each request asks.
+    /// Whether `left` has entries. Every request checks this, which saves taking the lock.
     has_left: AtomicBool,
 }
 
 impl Departures {
-    /// Follows the services that have an instance at `address`. Never returns.
+    /// Tracks the services that have an instance at `address`. Never returns.
     pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>, address: IpAddr) {
         let mut last = views.borrow_and_update().clone();
         let all = last.services.values().filter(|service| accepts_traffic(service, address));
@@ -125,7 +125,7 @@ impl Departures {
         left
     }
 
-    /// The last view with the workload in a service that it has just left. `None` if requests for it belong elsewhere by now.
+    /// Returns the last view that had the workload in `service`, if it left within [`SERVED_FOR`].
     pub(crate) fn last_view(&self, service: &ServiceName) -> Option<Arc<View>> {
         if !self.has_left.load(Ordering::Acquire) {
             return None;
@@ -135,14 +135,14 @@ impl Departures {
         left.iter().rev().find(|left| left.service == *service).map(|left| left.view.clone())
     }
 
-    /// Resolves when the session of a peer in another cluster should end: its service was left, or the gateway at `source`, through which it
-    /// comes, stops. `selection`: which instances it is for.
+    /// Resolves when a session from another cluster should end: the workload is no longer ready in `service`, or the
+    /// gateway at `source`, which passes the session through, shuts down. `selection` is from the session's SNI.
     pub(crate) async fn ended(&self, service: &ServiceName, selection: Option<&Selection>, source: IpAddr) {
         let mut presence = self.presence.subscribe();
         let stops = |presence: &Presence| presence.stopped.get(&source).copied().unwrap_or(0);
         let before = presence.borrow_and_update().stopped.get(&source).copied().unwrap_or(0);
         let is_present = |presence: &Presence| presence.services.contains(service);
-        // Members of a database find each other before they are ready.
+        // A session for a named instance ignores readiness: members of a database connect before they are ready.
         let names_instance = matches!(selection, Some(Selection::Instance(_)));
         if !names_instance {
             let arriving = presence.wait_for(|presence| is_present(presence) || stops(presence) != before);
@@ -154,7 +154,7 @@ impl Departures {
         }
     }
 
-    /// Whether a request is the notice of a gateway that it stops, which counts for the sessions from its own address.
+    /// Records a gateway's shutdown notice, which ends the sessions from `source`. Returns whether `request` is one.
     pub(crate) fn take_notice<B>(
         &self,
         request: &Request<B>,
@@ -175,12 +175,13 @@ fn is_at(service: &Service, address: IpAddr) -> bool {
     service.endpoints.iter().any(|endpoint| endpoint.address == address)
 }
 
-/// Whether the instance is ready, by whichever of its addresses the cluster calls it.
+/// Whether the instance at `address` is ready, even if that is a secondary address.
 fn accepts_traffic(service: &Service, address: IpAddr) -> bool {
     service.endpoints.iter().any(|endpoint| endpoint.address == address && endpoint.ready)
 }
 
-/// Resolves soon if a session was opened for another instance: its gateway did not know that one yet.
+/// Resolves after [`READY_WITHIN`] if the session's SNI selects another instance, which the gateway did not know yet
+/// when it routed the session. Never resolves otherwise.
 pub(crate) async fn belongs_elsewhere(
     plane: &DataPlane,
     service: &ServiceName,
@@ -192,7 +193,7 @@ pub(crate) async fn belongs_elsewhere(
     let is_elsewhere = {
         let view = plane.view();
         let service = view.services.get(service);
-        // One of several addresses of this instance may be meant.
+        // The selection may name another address of this same instance.
         let is_own = |endpoint: &Endpoint| endpoint.address == address && !endpoint.secondary;
         service.is_some_and(|service| {
             let meant = service.selected(&view.site.cluster, selection);
@@ -206,14 +207,15 @@ pub(crate) async fn belongs_elsewhere(
 }
 
 impl DataPlane {
-    /// Has a sidecar of the own cluster end the sessions that come to it through this gateway. One of an earlier version refuses.
+    /// Sends a shutdown notice to a sidecar of the own cluster, which then ends the sessions that pass through this
+    /// gateway. Sidecars of earlier versions refuse the notice.
     pub async fn retire_sessions(&self, sidecar: std::net::SocketAddr) {
         let view = self.view();
         let endpoint = view.at(sidecar.ip()).find_map(|service| {
             let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == sidecar.ip());
             Some((there.find(|endpoint| endpoint.sidecar_port == Some(sidecar.port()))?.clone(), service.name.clone()))
         });
-        // The sidecar of an instance that has left all services has ended them by itself.
+        // A sidecar whose workload has left all services has already ended its sessions.
         let Some((endpoint, service)) = endpoint else { return };
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
         let notifying = async {
@@ -246,7 +248,7 @@ mod tests {
         "shop/reviews".parse().expect("valid")
     }
 
-    /// `ready`: `None` if the workload is not in the service.
+    /// Builds a view with one service. `ready` is `None` if the workload is not in it.
     fn view(ready: Option<bool>) -> Arc<View> {
         let site = Site {
             federation: "acme.mesh".parse().expect("valid"),
@@ -269,7 +271,7 @@ mod tests {
         Arc::new(View::empty(site, Coverage::Complete).with([service]))
     }
 
-    /// A workload whose service changes as the sender says.
+    /// Starts a [`Departures`] that tracks the views from the returned sender.
     fn followed(ready: Option<bool>) -> (Arc<Departures>, watch::Sender<Arc<View>>) {
         let (publish, views) = watch::channel(view(ready));
         let departures = Arc::new(Departures::default());

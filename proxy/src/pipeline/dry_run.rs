@@ -1,7 +1,7 @@
 //! Dry runs: tests whether a call would work, without sending the application a request. The landing side answers after
 //! applying its policies and connecting to the application by TCP. A diagnosis must have no side effects.
 //!
-//! Between data planes, a dry run uses a host that no session is for. Sidecars of earlier versions therefore refuse it
+//! Between data planes, a dry run uses a host that names no service. Sidecars of earlier versions therefore refuse it
 //! before it reaches their application.
 
 use std::sync::Arc;
@@ -35,13 +35,13 @@ use crate::http::replay::Replay;
 use crate::http::{Body, Received, reply};
 use crate::upstream::application::CONNECT_WITHIN;
 
-/// Services that an operator is shown at most.
+/// The maximum number of services listed in a result.
 const KNOWN_MAX: usize = 1_000;
 /// The host of a dry run between data planes.
 const DRY_RUN_HOST: &str = "probe.isthmus";
 /// The timeout of a dry run.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long the machine's resolver may take. Some ask a silent server for longer than anybody waits for a diagnosis.
+/// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
 /// The status for a call that depends on external authorization. A dry run does not ask that service.
 const DEPENDS: StatusCode = StatusCode::ACCEPTED;
@@ -60,13 +60,13 @@ impl DataPlane {
                 let resolves = needs_names && !dry_run.is_local && !dry_run.wants_view;
                 let resolving = async { if resolves { unresolved(&dry_run.service).await } else { String::new() } };
                 let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run)), resolving);
-                // The stream that asked may have ended.
+                // The control stream that asked for the dry run may have ended.
                 let _ = answers.try_send(DryRunResult { unresolved, ..dry_run_result });
             }
         }
     }
 
-    /// The services that this data plane knows, with what keeps requests from their destinations.
+    /// Lists the services in this data plane's view, with the readiness and ejections of their destinations.
     fn known_services(&self) -> Vec<KnownService> {
         let (view, ejected) = (self.view(), self.balancer().ejections(std::time::Instant::now()));
         let ejected_for = |service: &Service, is_meant: &dyn Fn(&UpstreamKey) -> bool| {
@@ -107,7 +107,7 @@ impl DataPlane {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
             Err(error) => {
                 dry_run_result.set_cause(match error.flag {
-                    // As released versions refuse a host that their session is not for.
+                    // Earlier versions refuse a dry run because its host is not the session's service.
                     _ if error.reason.contains(DRY_RUN_HOST) => Cause::Unsupported,
                     DENIED => Cause::Policy,
                     "NR" | "NC" => Cause::Route,
@@ -124,7 +124,7 @@ impl DataPlane {
         dry_run_result
     }
 
-    /// Returns the status that a request gets. Notes in `dry_run_result` where its route leads.
+    /// Sends a dry run and returns its status. Records the route's backend in `dry_run_result`.
     async fn send_dry_run(
         &self,
         dry_run: &DryRun,
@@ -135,7 +135,7 @@ impl DataPlane {
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
         let mut head = head(&name, port, dry_run)?;
         let found = service(self, self.find_service(&name, port).await, &|| name.host(), port)?;
-        // A name of the own cluster means its instances.
+        // A cluster-local name reaches only local instances.
         let is_local = dry_run.is_local || !found.service.federated;
         let found = if is_local { found.within(Extent::Cluster) } else { found };
         let Some((destination, depends)) = self.follow_route(&found, &mut head).await? else {
@@ -183,7 +183,7 @@ impl DataPlane {
     }
 }
 
-/// Why the machine's resolver does not find a service's name. Empty if it does.
+/// Returns why the system's resolver does not find a service's name, or an empty string if it does.
 async fn unresolved(service: &str) -> String {
     let Ok(service) = service.parse::<ServiceName>() else { return String::new() };
     match timeout(RESOLVE_WITHIN, lookup_host((service.host(), 0))).await {
@@ -218,7 +218,7 @@ pub(super) fn authority(service: &uri::Authority) -> Result<uri::Authority, http
 /// Whether an incoming request is a dry run. If so, restores the service's authority.
 pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
     let (Scope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else { return Ok(false) };
-    // Every request comes by here, and taking an authority apart costs more than this.
+    // A prefix check, because this runs for every request and parsing the authority costs more.
     if !authority.as_str().starts_with(DRY_RUN_HOST) {
         return Ok(false);
     }

@@ -1,4 +1,4 @@
-//! A request from outside, by the rules of the ingress.
+//! The ingress stages: routes and authorizes an external request.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ pub(super) async fn enter(
     let ports = [listener.port(), scheme.default_port()];
     let head = MatchedHead::new(&exchange.request, ports, routes.compare_paths(scheme, &called.host))?;
     let found = routes.find(scheme, &called.host, &head);
-    // Tokens and services change headers, by which another rule may match.
+    // JWT rules and external authorizers change headers, so another rule may match now.
     if judged.is_some_and(|judged| found.is_some_and(|(_, gateways)| gateways != judged)) {
         return Err(Error::denied(OTHER_GATEWAY));
     }
@@ -90,7 +90,7 @@ pub(super) async fn enter(
     Ok(response)
 }
 
-/// The rule for a request from outside, and the Gateways that take its route.
+/// Finds the rule for an external request, and the Gateways that its route is attached to.
 fn route_at_ingress<'r>(
     connection: &Connection,
     host: &str,
@@ -103,8 +103,8 @@ fn route_at_ingress<'r>(
     routes.find(scheme, host, &head).ok_or_else(route::no_match)
 }
 
-/// Authorizes an external request by the policies of the Gateways that take its route, and returns those Gateways. CORS
-/// preflights carry no credentials, so the route answers them. `is_first`: the token has not been checked yet.
+/// Authorizes an external request by the policies of its route's Gateways, and returns those Gateways. CORS preflights
+/// carry no credentials, so the route answers them. `is_first`: the token has not been checked yet.
 async fn admit<'r>(
     connection: &Connection,
     server_name: Option<&str>,

@@ -24,14 +24,14 @@ use crate::observe::flow::grpc_status;
 use crate::observe::trace::text_of;
 
 const B3: HeaderName = HeaderName::from_static("b3");
-/// How long a collector may take.
+/// The timeout of one export request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// The longest answer.
+/// The maximum size of the collector's response body, in bytes.
 const ANSWER_LEN_MAX: usize = 64 * 1024;
 /// The pause after a failure, doubled with each further one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How long the last spans may take when the process ends.
+/// The timeout for flushing the remaining spans at shutdown.
 const LAST_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a collector did not take spans.
@@ -49,7 +49,7 @@ impl<E: ToString> From<E> for Refusal {
 }
 
 impl DataPlane {
-    /// Sends spans to the collector until `ended`, and then the last ones.
+    /// Sends spans to the collector until `ended`, and then flushes the remaining ones.
     pub async fn export_spans(&self, ended: impl Future<Output = ()>) {
         let spans = self.telemetry().spans();
         let (mut batch, mut pause) = (Vec::new(), PAUSE_MIN);
@@ -111,7 +111,7 @@ async fn export(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
     let host = format!("{}:{}", collector.host, collector.port);
     head.headers_mut().insert(HOST, HeaderValue::try_from(host)?);
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    // The collector's own sidecar is not to trace this request: its span would have to be sent, too.
+    // `b3: 0` stops the collector's sidecar from tracing this request, which would cause another export.
     head.headers_mut().insert(B3, HeaderValue::from_static("0"));
     if collector.is_grpc {
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
@@ -123,7 +123,7 @@ async fn export(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
 fn message(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
     let [app, namespace, version, cluster] = plane.observer().resource().unwrap_or_default();
     let region = plane.view().site.locality.region.clone();
-    // As Istio names services by default, and Kiali looks for them.
+    // Istio's default service name, which Kiali searches for.
     let name = format!("{app}.{namespace}");
     let attributes = [
         ("service.name", name.as_str()),
@@ -174,7 +174,7 @@ async fn answer(
         }
     };
     let (head, body) = response.into_parts();
-    // The connection can be used again only after the whole body.
+    // The connection can be reused only after the whole body is read.
     let body = Limited::new(body, ANSWER_LEN_MAX).collect().await?;
     if head.status != StatusCode::OK {
         let reason = format!("it answered {}", head.status);

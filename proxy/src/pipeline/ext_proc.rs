@@ -1,7 +1,8 @@
-//! Sends requests and responses to services that may change them (Envoy's `ext_proc`): one stream of gRPC for each request, in which each
-//! message has an answer.
+//! External processing (Envoy's `ext_proc`): sends requests and responses to services that may change them. Each
+//! request has one gRPC stream per service, on which every message is answered.
 //!
-//! As with external authorization, nothing that data planes vouch for can be changed, nor the path: policies and routes have judged it.
+//! As with external authorization, a service cannot change the headers that data planes vouch for, or the path:
+//! policies and routes have already been applied to these.
 
 use std::pin::Pin;
 
@@ -39,9 +40,9 @@ use crate::http::upgrade::original_method;
 use crate::http::{Body, Received, grpc};
 
 const GRPC_STATUS: &str = "grpc-status";
-/// The longest body that a service gets.
+/// The maximum size of a body that is sent to a service, in bytes.
 const BODY_MAX: usize = 1024 * 1024;
-/// The longest answer: a body of that length, which may have grown a little, and headers.
+/// The maximum size of a service's answer: a body of [`BODY_MAX`], plus room for growth and headers.
 const ANSWER_MAX: usize = BODY_MAX + 128 * 1024;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send>>;
@@ -49,7 +50,7 @@ type Opening = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send
 /// The services that have seen a request, and will see its response.
 pub(super) struct Processing(Vec<Stream>);
 
-/// A request at one service.
+/// One request's gRPC stream to one service.
 struct Stream {
     processor: Processor,
     outbox: mpsc::Sender<Bytes>,
@@ -57,7 +58,7 @@ struct Stream {
     opening: Option<Opening>,
     body: Body,
     input: BytesMut,
-    /// Whether the service has ended the stream, and wants to see nothing more.
+    /// Whether the service has ended the stream with status OK, so that later messages pass unchanged.
     is_over: bool,
 }
 
@@ -109,7 +110,7 @@ impl Processing {
 enum Fault {
     /// The service failed to answer.
     Failed(String),
-    /// The message cannot be sent.
+    /// The body cannot be sent to the service. `fail_open` does not apply.
     Refused(Error),
 }
 
@@ -138,7 +139,7 @@ impl Stream {
         let (plane, port) = (connection.plane.clone(), processor.port);
         let backend = Backend::new(processor.service.clone(), port, 1);
         let opening: Opening = Box::pin(async move {
-            // The service may process only the response.
+            // The deadline starts at the first poll, because a service may process only the response.
             let deadline = Instant::now() + within;
             let request = OwnRequest { head, body, is_http2: true, client: None, deadline };
             request.send(&plane, &backend, CalledPort { extent: Extent::Clusterset, port }).await
@@ -147,14 +148,14 @@ impl Stream {
         Ok(Self { processor, outbox, opening: Some(opening), body, input, is_over: false })
     }
 
-    /// Goes on without the service, if requests may pass without it.
+    /// Handles a service's failure: returns an error unless the processor is `fail_open`.
     fn failed(&self, reason: &str) -> Result<(), Error> {
         let Processor { service, fail_open, .. } = &self.processor;
         tracing::debug!(%service, reason, passes = fail_open, "a service did not process a request");
         if *fail_open {
             return Ok(());
         }
-        // As in Envoy.
+        // The status is 500, as in Envoy.
         Err(Error::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             format!("{service}, which processes this request, failed: {reason}"),
@@ -341,7 +342,7 @@ fn changed_body(change: &CommonResponse) -> Option<Vec<u8>> {
     }
 }
 
-/// The body that comes with the answer to headers, in place of the message's own.
+/// Returns the replacement body, if the answer to a headers message is `CONTINUE_AND_REPLACE`.
 fn replacement(change: &CommonResponse) -> Option<Vec<u8>> {
     (change.status() == ResponseStatus::ContinueAndReplace).then(|| changed_body(change).unwrap_or_default())
 }

@@ -32,7 +32,7 @@ use crate::metrics::Direction;
 use crate::plugins::Running;
 use crate::plugins::link::{Link, Properties};
 
-/// The plug-ins that a request has passed, and those that it still has to.
+/// The plug-ins that a request has passed, and those still ahead of it.
 pub(super) struct Extensions {
     passed: Vec<Session>,
     ahead: VecDeque<Arc<Running>>,
@@ -40,7 +40,7 @@ pub(super) struct Extensions {
     has_other_target: bool,
 }
 
-/// A request at one plug-in. Ends there when this and both bodies are dropped.
+/// A request's stream at one plug-in. The stream ends when this and both bodies are dropped.
 struct Session {
     visit: Arc<Visit>,
     response: crate::plugins::link::Inbox,
@@ -69,7 +69,7 @@ impl Drop for Visit {
     }
 }
 
-/// Finds the plug-ins for a request, among those that there are.
+/// Selects the running plug-ins that match `is_meant` for a request. CONNECT requests get none.
 fn begin(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Running) -> bool) {
     let Some(running) = connection.plane.plugins().current().filter(|_| !exchange.is_connect) else { return };
     let ahead: VecDeque<_> = running.iter().filter(|running| is_meant(running)).cloned().collect();
@@ -101,7 +101,7 @@ pub(super) fn sees(connection: &Connection, port: u16) -> bool {
     running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
 }
 
-/// Selects the plug-ins at the ingress, for the Gateways that take the request's route.
+/// Selects the plug-ins at the ingress, for the Gateways that the request's route is attached to.
 pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchange, gateways: &[NamespacedName]) {
     let view = connection.plane.view();
     let about = view.plugins_for(PolicyTarget::Ingress(gateways));
@@ -111,7 +111,8 @@ pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchang
     });
 }
 
-/// Shows a request to the plug-ins of a phase and of those before. Gives their response, if they have one.
+/// Runs the request through the remaining plug-ins up to and including `phase`. Returns a plug-in's local response, if
+/// there is one.
 pub(super) async fn pass(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
@@ -186,7 +187,7 @@ impl Extensions {
         self.has_other_target
     }
 
-    /// Shows the response to the plug-ins that have seen the request.
+    /// Runs the response through the plug-ins that saw the request, in reverse order.
     pub(super) async fn respond(
         mut self,
         exchange: &Exchange,
@@ -219,14 +220,14 @@ impl Extensions {
     }
 }
 
-/// The error for a request that must not pass without a plug-in.
+/// Returns the error for a request whose plug-in failed and does not fail open.
 fn failed(running: &Running, reason: &str) -> Error {
     let name = &running.name;
     tracing::debug!(plugin = %name, reason, "a plug-in failed at a request");
     Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("the plug-in {name} failed: {reason}"))
 }
 
-/// A response that a plug-in gives, as the client can read it.
+/// Converts a plug-in's local response to HTTP, or to a gRPC status for gRPC clients.
 fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Error> {
     let Reply { status, headers, body, grpc_status, .. } = reply;
     if status == 0 {
@@ -247,7 +248,8 @@ fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Erro
 }
 
 impl Properties for Connection {
-    /// A property that plug-ins can ask for, by its names with zero bytes between them. Numbers and truth values are as in Envoy.
+    /// Returns a property for a plug-in. Zero bytes separate the segments of `path`. Integers and booleans are encoded
+    /// as in Envoy.
     fn property(&self, path: &[u8]) -> Option<Bytes> {
         let number = |number: i64| Some(Bytes::copy_from_slice(&number.to_le_bytes()));
         let text = |text: String| Some(Bytes::from(text));

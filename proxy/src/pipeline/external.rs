@@ -1,8 +1,9 @@
-//! External hosts that clients may call: those in the ServiceEntries that they follow. Clients of a gateway's forward proxy may call
-//! no others, and neither may workloads whose sidecar has the outbound policy `registry_only`.
+//! External hosts that clients may call: those of the ServiceEntries that apply to them. Clients of a gateway's forward
+//! proxy may call no others, and neither may workloads whose sidecar has the outbound policy `registry_only`.
 //!
-//! Requests go on without what the mesh says about callers; anything else is a CONNECT, whose bytes pass unread. Names are resolved by
-//! the system's resolver. Addresses that lead into this machine or its link are left out, whoever gave them.
+//! Requests are forwarded without the mesh's caller headers; other protocols use CONNECT, whose bytes pass unparsed.
+//! The system's resolver resolves names. Loopback, link-local and reserved addresses are left out, whether they come
+//! from DNS or from a ServiceEntry.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -22,7 +23,7 @@ use super::resolve::not_ours;
 use super::respond::Error;
 use crate::http::head::Authority;
 
-/// How long the resolver may take: its own attempts, twice.
+/// The timeout of a DNS lookup, meant to cover two attempts of the system's resolver.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(5);
 /// The maximum of concurrent lookups. Each takes a thread from the blocking pool, which also writes the registry's
 /// file.
@@ -31,10 +32,10 @@ const RESOLVING_MAX: usize = 64;
 const KEPT_FOR: Duration = Duration::from_secs(5);
 /// The maximum number of cached names.
 const KEPT_MAX: usize = 1_024;
-/// Addresses of a name that are tried.
+/// The maximum number of a name's addresses to try.
 const ADDRESSES_TRIED_MAX: usize = 4;
 
-/// Refusals that are logged. An application that is refused usually tries again.
+/// The maximum number of distinct refusals to log. Each is logged once, because refused applications usually retry.
 const REFUSALS_LOGGED_MAX: usize = 256;
 
 /// An external host that may be called.
@@ -64,7 +65,7 @@ pub(crate) struct ExternalResolver(Arc<State>);
 
 struct State {
     allow_loopback: bool,
-    /// Whether it is a sidecar's, whose workload speaks with the host itself.
+    /// Whether this is a sidecar's resolver. Its workload calls hosts directly, so non-HTTP ports need no CONNECT.
     is_sidecar: bool,
     /// The refusals already logged.
     logged: Mutex<HashSet<String>>,
@@ -72,7 +73,7 @@ struct State {
     kept: Mutex<HashMap<String, Resolved>>,
 }
 
-/// Addresses, and until when they are used.
+/// A cached lookup: its expiry time and its addresses.
 type Resolved = (Instant, Arc<[IpAddr]>);
 
 impl ExternalResolver {
@@ -124,13 +125,14 @@ impl ExternalResolver {
     pub(crate) fn fixed_address(&self, view: &View, original: SocketAddr) -> Option<SocketAddr> {
         let there = view.outside.entries().filter(|(_, entry)| entry.addresses.contains(&original.ip()));
         let ports = there.flat_map(|(_, entry)| &entry.ports).filter(|known| known.number == original.port());
-        // If requests to one of the hosts there go on over TLS, they have to be read to know for which host they are.
+        // If TLS is originated for a host at this address, the requests must be parsed to find their host.
         let first = ports.reduce(|one, other| if other.tls.is_some() { other } else { one })?;
         let passes = first.tls.is_none();
         self.permitted(SocketAddr::new(original.ip(), first.target)).filter(|_| passes)
     }
 
-    /// The same for an address that DNS gives for the name of a listed host. Names are resolved at once, so that none holds up the others.
+    /// Returns the destination of a connection to `original`, if DNS gives that address for a listed host. The names
+    /// are resolved concurrently, so that a slow one does not delay the others.
     pub(crate) async fn resolved_address(&self, view: &View, original: SocketAddr) -> Option<SocketAddr> {
         let mut searches = JoinSet::new();
         let entries = entries_on(view, original.port()).filter(|(entry, _)| entry.addresses.is_empty());
@@ -194,7 +196,7 @@ impl ExternalResolver {
         }
         let turn = self.0.resolving.clone().try_acquire_owned();
         let turn = turn.map_err(|_| "too many names are being resolved: try again".to_owned())?;
-        // With the root's dot, so that the resolver does not look below its search domains first.
+        // The trailing dot keeps the resolver from trying its search domains first.
         let name = format!("{host}.");
         let looking = spawn_blocking(move || {
             let found = (name.as_str(), 0).to_socket_addrs();

@@ -19,7 +19,7 @@ pub(super) struct Called<'a> {
     pub(super) port: u16,
 }
 
-/// The response, if the rule gives it itself.
+/// Returns the rule's direct response or redirect; `None` if the rule forwards.
 pub(super) fn respond(route: &RouteMatch<'_, '_>, called: &Called<'_>) -> Option<Result<Response<Body>, Error>> {
     let to = match &route.rule.action {
         Action::Forward(_) => return None,
@@ -80,7 +80,8 @@ fn with_query(route: &RouteMatch<'_, '_>, path: &str) -> String {
     }
 }
 
-/// Changes a request's headers and its host. If the backend has changes of its own, returns the headers without them, for copies.
+/// Changes a request's headers and its host. If the backend has changes of its own, returns the headers without those,
+/// for mirrored requests.
 pub(super) fn request(
     rule: &Rule,
     backend: Option<&BackendHeaders>,
@@ -96,7 +97,7 @@ pub(super) fn request(
     of_copies
 }
 
-/// Delays or aborts a request, as a rule says to test how clients deal with it.
+/// Injects a rule's fault: delays or aborts a share of the requests.
 pub(super) async fn inject(fault: &Fault, balancer: &Balancer) -> Result<(), Error> {
     let is_meant = |share: u32| balancer.random() % u64::from(WEIGHT_MAX) < u64::from(share);
     if let Some((delay, _)) = fault.delay.filter(|(_, share)| is_meant(*share)) {

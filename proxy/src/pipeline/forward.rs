@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | not delivered (no connection, refused stream, the landing side says so) | always, if the body is still whole |
 //! | delivered, and no response came (reset) | once, and only for idempotent methods |
-//! | delivered, and the peer gives no sign of life | the same, if there is a destination elsewhere; otherwise the request waits |
+//! | delivered, and the peer is unresponsive | as after a reset, if there is a destination elsewhere; otherwise the request waits |
 //! | a response came | if the route's `retry` lists its status |
 //!
 //! A `retry` that lists 502 or 504 also repeats requests of other methods that got no response, or took too long.
@@ -61,12 +61,12 @@ use crate::upstream::balance::outliers::Failure;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
-/// The sessions that one attempt may find closing: the usual number, and a new one.
+/// How many sessions one attempt tries, since all of the usual ones may be closing: those, and a new one.
 pub(super) const SESSIONS_PER_ATTEMPT: usize = SESSIONS_USUAL + 1;
 
-/// A request as it is sent, again if need be.
+/// An outgoing request, which can be resent.
 struct Outgoing<'a> {
-    /// With `Host`, and in this data plane's form if it asks for a protocol. Its body was taken out.
+    /// The head, with `Host` and without the body. An upgrade has the form of an extended CONNECT (RFC 8441).
     head: &'a Request<Received>,
     body: Replay,
     /// The receiver of interim responses.
@@ -76,11 +76,11 @@ struct Outgoing<'a> {
     private: Option<&'a PrivateUpstream>,
     /// The deadline for the response to begin.
     deadline: Option<Deadline>,
-    /// The same limit for each attempt.
+    /// The timeout for the response to begin in each attempt.
     attempt_timeout: Option<Duration>,
     /// The route's retry policy.
     retry: Option<&'a Retry>,
-    /// The client, if its requests stay with one instance.
+    /// The client's hash key for session affinity.
     client: Option<u64>,
     /// The address of an unauthenticated client.
     client_address: Option<IpAddr>,
@@ -88,14 +88,14 @@ struct Outgoing<'a> {
     is_sent: AtomicBool,
     /// Its trace, if that is sampled.
     trace: Option<&'a Trace>,
-    /// The span of a further attempt. 0: the one that `head` has.
+    /// The span ID of the current retry; 0 in the first attempt, whose span is in `head`.
     span: AtomicU64,
     /// The time, status and reason of the last failed attempt, if requests are traced.
     failure: Mutex<Option<(SystemTime, u16, String)>>,
 }
 
 impl<'a> Outgoing<'a> {
-    /// Without its body, which is returned. `host` is for a request that has none.
+    /// Creates the outgoing request, and returns the body separately. `host` supplies a missing `Host`.
     fn new(
         connection: &'a Connection,
         exchange: &'a mut Exchange,
@@ -105,7 +105,7 @@ impl<'a> Outgoing<'a> {
         let Exchange { request, is_private, prefers_http2, trace, .. } = exchange;
         let mut received = std::mem::replace(request.body_mut(), Received::ended());
         if *is_private {
-            // A request that is refused unread ends its connection, and with it the login.
+            // `100 Continue` at once: refusing an unread body would close the connection and lose its NTLM login.
             received.invite();
         }
         let extensions = request.extensions_mut();
@@ -140,23 +140,23 @@ impl<'a> Outgoing<'a> {
         (outgoing, received)
     }
 
-    /// Takes over the timeouts and retries of a rule, from now on.
+    /// Applies a rule's timeouts and retry policy. The timeout starts now.
     fn follow(&mut self, rule: Option<&'a Rule>) {
         let Some(rule) = rule else { return };
         self.deadline = rule.timeout.map(|timeout| Deadline::now() + timeout);
         (self.attempt_timeout, self.retry) = (rule.attempt_timeout, rule.retry.as_ref());
     }
 
-    /// Whether its route has it sent again after a status, whatever its method is.
+    /// Whether the route's retry policy lists `status`. Such a retry applies to every method.
     fn is_retried_after(&self, status: StatusCode) -> bool {
         self.retry.is_some_and(|retry| retry.codes.contains(&status.as_u16()))
     }
 
-    /// Reads as much of its body as is kept for another attempt.
+    /// Buffers the body, up to the limit for retries.
     async fn read(&mut self, received: Received) -> Result<(), BodyError> {
         let reading = Replay::prepare(received);
         self.body = match self.deadline {
-            // The client is the slow side.
+            // A timeout here is the client's fault.
             Some(deadline) => timeout_at(deadline, reading).await.unwrap_or(Err(BodyError::Idle))?,
             None => reading.await?,
         };
@@ -171,7 +171,7 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// The connections that it goes on, if the application speaks TLS.
+    /// Returns the TLS connection pool for the request, if the application speaks TLS.
     fn over_tls(&self, plane: &DataPlane, tls: Option<&Arc<ServerTls>>) -> Result<Option<Pool>, Error> {
         let Some(tls) = tls else { return Ok(None) };
         let host = self.head.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
@@ -194,7 +194,7 @@ impl<'a> Outgoing<'a> {
         self.deadline.is_some_and(|deadline| deadline <= Deadline::now())
     }
 
-    /// No response in time. A client that has not sent everything may be the cause.
+    /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
     fn overdue(&self) -> AttemptError {
         let fault = matches!(self.body, Replay::Whole(..)).then_some(Failure::Reset);
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Delivered } else { Delivery::NotDelivered };
@@ -202,7 +202,7 @@ impl<'a> Outgoing<'a> {
         AttemptError::Failed { delivery, status, fault, reason, cause: Cause::Connection }
     }
 
-    /// The request as an application gets it.
+    /// Builds the request for an application, and marks it as sent.
     fn request(&self) -> Request<Body> {
         self.is_sent.store(true, Ordering::Relaxed);
         let mut request = Request::new(self.body.lend().reporting(self.interims.clone()));
@@ -225,7 +225,7 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Notes that there is another attempt.
+    /// Records a retry in the trace and the metrics.
     fn begin_next(&self, plane: &DataPlane, service: &Service, other: &mut OtherEnd) {
         self.trace_next(plane, other);
         if !dry_run::is_dry_run(self.head) {
@@ -260,8 +260,8 @@ impl<'a> Outgoing<'a> {
         other.span = Some((next, SystemTime::now()));
     }
 
-    /// The request as another data plane gets it: under the service's `authority`, with the client's beside it if that is another one.
-    /// `peer` is what this data plane says about its workload.
+    /// Builds the request for another data plane, with the service's `authority`. The client's own authority goes in a
+    /// peer field if it differs. `peer` describes this data plane's workload.
     fn to_peer(
         &self,
         authority: &uri::Authority,
@@ -341,7 +341,7 @@ struct ServiceTarget<'a> {
     authority: &'a uri::Authority,
 }
 
-/// Sends a prepared request, again if need be, and returns the response.
+/// Sends a prepared request, with retries, and returns the response.
 async fn deliver(
     plane: &DataPlane,
     client: Option<IpAddr>,
@@ -364,7 +364,7 @@ async fn deliver(
     attempts.use_open(plane.sessions());
     let mut last: Option<(Delivery, StatusCode, String)> = None;
     let is_dry_run = dry_run::is_dry_run(outgoing.head);
-    // The last response, until another attempt has begun.
+    // A retriable response, which is returned if no further attempt begins.
     let mut answered = None;
     while let Some(mut pick) = attempts.next().await {
         if last.is_some() || answered.take().is_some() {
@@ -446,8 +446,8 @@ fn cluster_of<'a>(upstream: &'a Upstream, site: &'a Site) -> &'a ClusterName {
     }
 }
 
-/// Sends a request to the first of `addresses` that takes it: where the application listens, or an external host. `host` is for a request
-/// that names none.
+/// Sends a request to the first of `addresses` that accepts it: the application's, or an external host's. `host`
+/// supplies a missing `Host`.
 pub(super) async fn to_application(
     connection: &Connection,
     addresses: &[SocketAddr],
@@ -459,10 +459,10 @@ pub(super) async fn to_application(
     let (mut outgoing, received) = Outgoing::new(connection, exchange, protocol, host);
     let over_tls = outgoing.over_tls(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
-    // HTTP/2 may require resending a request that is already in flight.
+    // An HTTP/2 server may refuse a stream that was already sent, so the body is buffered for resending.
     outgoing.body = if outgoing.is_http2 { Box::pin(Replay::prepare(received)).await? } else { Replay::once(received) };
     let Outgoing { body, is_http2, private, .. } = &outgoing;
-    // The client is logged in at one of them.
+    // A client with an NTLM or Negotiate login must stay with the address that it used last.
     let last_used = private.and_then(PrivateUpstream::destination);
     let is_last_used = |address: &&SocketAddr| last_used == Some(UpstreamKey::Local(**address));
     let first = addresses.iter().find(is_last_used);

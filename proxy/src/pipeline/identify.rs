@@ -27,7 +27,7 @@ use crate::observe::peer::SessionPair;
 /// The sidecar's field that lists further clients.
 pub(crate) const SETTING: &str = "outbound_sources";
 
-/// A session whose peer's certificate is about to expire is not kept for less than this, so that a clock that is a little off does not
+/// The minimum lifetime of a session whose peer's certificate is about to expire, so that slight clock skew does not
 /// close every session at once.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
 
@@ -47,7 +47,7 @@ impl ClientSources {
         Self { listed, is_gateway: false, is_logged: AtomicBool::new(false) }
     }
 
-    /// The same for a gateway.
+    /// Like [`new`](Self::new), for a gateway. Only the log message of a refusal differs.
     #[must_use]
     pub fn of_gateway(listed: Vec<IpNet>) -> Self {
         Self { is_gateway: true, ..Self::new(listed) }
@@ -98,15 +98,15 @@ fn is_own(peer: SocketAddr) -> bool {
 pub(crate) enum Peer {
     /// The workload beside this sidecar.
     OwnWorkload,
-    /// A workload or gateway of the federation. Its session has the identity. The address is that of the session's other end, which may be a
-    /// gateway on the way.
+    /// A workload or gateway of the federation, whose identity is in its [`PeerSession`]. The address is that of the
+    /// TCP peer, which may be a gateway in between.
     Mesh(IpAddr),
     /// A client of which only the address is known.
     Address(IpAddr),
 }
 
 impl Peer {
-    /// The address of the connection's other end. None if that is beside this sidecar.
+    /// The address of the connection's other end; `None` for the sidecar's own workload.
     pub(super) fn other_end(&self) -> Option<IpAddr> {
         match self {
             Self::Mesh(address) | Self::Address(address) => Some(*address),
@@ -145,11 +145,11 @@ impl SessionError {
 
 /// An authenticated session of another data plane.
 pub(crate) struct PeerSession {
-    /// Verified again whenever trust changes.
+    /// The peer's identity, which is verified again whenever the roots of trust change.
     pub(crate) peer: Arc<isthmus_identity::Peer>,
     /// The service named by the SNI: the only one that the session may call.
     pub(crate) service: ServiceName,
-    /// Which instances it named; `None` for all.
+    /// The instances that the SNI selects; `None` for all.
     pub(crate) selection: Option<Selection>,
     /// The cached `X-Forwarded-Client-Cert` value for the application.
     client_certificate: OnceLock<HeaderValue>,
@@ -173,7 +173,7 @@ impl PeerSession {
         Ok(Self { peer, service, selection, client_certificate, last_pair: SessionPair::default(), expired })
     }
 
-    /// The value of `X-Forwarded-Client-Cert`. A process has one identity for good.
+    /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.
     pub(super) fn client_certificate(&self, plane: &DataPlane) -> HeaderValue {
         let written = || client_certificate(plane.identity().id().as_ref(), self.peer.id());
         self.client_certificate.get_or_init(written).clone()
@@ -184,7 +184,7 @@ impl PeerSession {
         self.last_pair.describe_own(plane.observer())
     }
 
-    /// The pair that a request is counted in. `description` is the peer's description of its workload.
+    /// Returns the workload pair that a request is counted in. `description` is the peer's description of its workload.
     pub(super) fn pair(
         &self,
         plane: &DataPlane,
@@ -200,8 +200,8 @@ impl PeerSession {
         self.last_pair.get(description, protocol, find)
     }
 
-    /// Whether the peer would still be admitted. When not, the session is asked to end: an honest peer comes back with a newer
-    /// certificate.
+    /// Whether the peer's certificate is still trusted. If not, the session is ended gracefully: a legitimate peer
+    /// reconnects with a newer certificate.
     pub(super) fn is_trusted(&self) -> bool {
         let is_trusted = self.peer.verified().is_some();
         if !is_trusted {

@@ -11,10 +11,10 @@ use super::respond::Error;
 use super::route::MatchedHead;
 use crate::http::Received;
 
-/// Counts a request.
+/// Counts a request against the limits that apply to it.
 ///
 /// # Errors
-/// A limit is reached. Then the request counts for no other either.
+/// When a limit is reached. The request then counts against none.
 pub(super) fn count(
     connection: &Connection,
     limits: &[RateLimit],

@@ -25,13 +25,13 @@ use crate::metrics::{Direction, DirectionLabels};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
 use crate::net::preface::LoadBalancers;
 
-/// How long a workload or a client without a sidecar may leave its response unread: as long as Envoy lets a stream be idle.
+/// How long a workload or a client without a sidecar may leave its response unread: Envoy's stream idle timeout.
 const UNREAD_MAX: Duration = Duration::from_secs(300);
-/// The same for clients from outside: nginx's `send_timeout`.
+/// How long an external client may leave its response unread: nginx's `send_timeout`.
 const UNREAD_PUBLIC_MAX: Duration = Duration::from_secs(60);
-/// The same for peers, who read on behalf of many.
+/// How long another data plane may leave data unread. Its session carries the responses of many clients.
 pub(crate) const UNREAD_PEER_MAX: Duration = Duration::from_secs(30);
-/// The wait for an address that is outside the networks of services. The gateway answers within milliseconds.
+/// The timeout for looking up an address outside `service_cidrs`. The gateway answers within milliseconds.
 const OTHERS_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The transport security of a listener for external clients.
@@ -46,7 +46,7 @@ pub enum Security {
 /// Which hosts outside the federation a workload's redirected connections may reach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OutboundPolicy {
-    /// Any.
+    /// Any host.
     #[default]
     AllowAny,
     /// Only the hosts that a ServiceEntry lists.
@@ -66,30 +66,30 @@ pub enum Role {
         /// The networks of service addresses. Connections to them never fall back to plaintext when the gateway does
         /// not answer.
         service_cidrs: Arc<[IpNet]>,
-        /// Which other destinations it may call.
+        /// The external hosts that the workload may call.
         policy: OutboundPolicy,
     },
     /// Any service of the federation, and permitted external hosts, as a forward proxy for clients without a sidecar.
     ForwardProxy {
-        /// Its clients.
+        /// The clients that may use the proxy.
         sources: Arc<ClientSources>,
-        /// Whether external hosts may be on loopback addresses: where the whole federation is on one machine.
+        /// Whether external hosts may be on loopback addresses, for a federation that runs on one machine.
         allow_loopback: bool,
     },
-    /// One port of one service, for the same clients: a virtual address of a gateway.
+    /// One port of one service, at a gateway's virtual address, for clients without a sidecar.
     Service {
         /// The service.
         name: ServiceName,
         /// Its port.
         port: u16,
     },
-    /// The workload beside it, for peers, and in permissive mode for plaintext clients.
+    /// The sidecar's workload, for peers, and in permissive mode for plaintext clients.
     Inbound(Workload),
-    /// Clients from outside, by the rules of HTTPRoutes.
+    /// The ingress: external clients, whose traffic follows the Gateways' routes.
     Ingress {
         /// TLS or plaintext.
         security: Security,
-        /// Load balancers in front of it.
+        /// The load balancers in front of the listener.
         load_balancers: Arc<LoadBalancers>,
         /// The idle timeout of a request and its response.
         idle_timeout: Duration,
@@ -111,8 +111,8 @@ impl Role {
         service_cidrs.iter().any(|network| network.contains(&address.to_canonical()))
     }
 
-    /// How long the gateway may take to say whose address this is. Where the networks of services are known, connections to others do not wait
-    /// long: a database must not depend on a gateway.
+    /// The timeout for the gateway's lookup of `address`. It is short for an address outside known `service_cidrs`: a
+    /// connection to a database, for example, must not depend on a gateway.
     pub(crate) fn answer_within(&self, address: IpAddr) -> Duration {
         let knows_networks = matches!(self, Self::Outbound { service_cidrs, .. } if !service_cidrs.is_empty());
         if knows_networks && !self.has_services_at(address) { OTHERS_WAIT_MAX } else { ANSWER_WITHIN }
@@ -175,8 +175,7 @@ impl Listener {
         self.port
     }
 
-    /// How long nothing may move on a request and its response. Only external clients have a limit: as in Istio, streams within the mesh
-    /// may be idle for hours.
+    /// The stream idle timeout. Only the ingress has one: as in Istio, streams within the mesh may be idle for hours.
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {
         match &self.role {
             Role::Ingress { idle_timeout, .. } => Some(*idle_timeout),
@@ -192,7 +191,7 @@ impl Listener {
         }
     }
 
-    /// Whether to believe what a proxy at `address` says about where requests come from.
+    /// Whether to trust the `X-Forwarded-*` fields from a proxy at `address`.
     pub(crate) fn trusts(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&address))
     }

@@ -33,7 +33,7 @@ pub(super) struct Underway {
 }
 
 impl Underway {
-    /// The response to the request, which may not have been served.
+    /// Records the outcome and returns the response, which for an error is generated here.
     pub(super) fn finish(
         &mut self,
         connection: &Connection,
@@ -70,7 +70,8 @@ pub(crate) struct Record {
     /// The HTTP version that the client speaks.
     pub(super) version: Version,
     pub(super) is_grpc: bool,
-    /// Whether no further request can follow on its connection (HTTP/1) if it is not served: the client may send something else already.
+    /// Whether an error response closes the HTTP/1 connection: after a CONNECT or an upgrade, the next bytes may not be
+    /// a request.
     pub(super) ends_connection: bool,
     is_connect: bool,
     is_head: bool,
@@ -80,9 +81,9 @@ pub(crate) struct Record {
     port: u16,
     /// The responder, or on the landing side the caller.
     pub(super) other: OtherEnd,
-    /// The failure flag, if the response is not this data plane's own.
+    /// The response flag for a response that did not come from an [`Error`], such as an authorizer's denial.
     flag: &'static str,
-    /// Whether its connection speaks another protocol from the response on.
+    /// Whether the response accepts a protocol upgrade.
     pub(super) is_upgraded: bool,
     is_finished: bool,
     /// Whether it is a dry run. Only refused dry runs are counted.
@@ -93,7 +94,7 @@ pub(crate) struct Record {
 #[derive(Default)]
 pub(super) struct OtherEnd {
     pub(super) cluster: Option<ClusterName>,
-    /// The pair that the request is counted in, if there is another data plane.
+    /// The workload pair that the request is counted in, if the other end is a data plane.
     pub(super) pair: Option<Arc<Pair>>,
     /// The address that the request was last sent to.
     pub(super) upstream: Option<SocketAddr>,
@@ -147,7 +148,7 @@ impl Record {
         }
     }
 
-    /// The service that was called, and its port.
+    /// Records the called service and port.
     pub(super) fn set_service(&mut self, service: &ServiceName, port: u16) {
         (self.service, self.port) = (Called::Service(service.clone()), port);
     }
@@ -157,7 +158,7 @@ impl Record {
         (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
     }
 
-    /// The external host that was called, by its name in the ServiceEntry.
+    /// Records the called external host, by its name in the ServiceEntry.
     pub(super) fn set_external(&mut self, name: Arc<str>, address: Option<&SocketAddr>) {
         self.service = Called::External(name);
         if let Some(address) = address {
@@ -173,7 +174,7 @@ impl Record {
         }
     }
 
-    /// The pair that it is counted in.
+    /// Returns the workload pair that the request is counted in.
     pub(super) fn pair(&self) -> Arc<Pair> {
         if let Some(pair) = &self.other.pair {
             return pair.clone();
@@ -190,7 +191,7 @@ impl Record {
         }
     }
 
-    /// Notes that a service denied the request with this response.
+    /// Records that an external authorizer denied the request with `response`.
     pub(super) fn denied(&mut self, response: Response<Body>) -> Response<Body> {
         self.flag = DENIED;
         response
@@ -232,11 +233,11 @@ impl Record {
             return response;
         }
         let outcome = match error.filter(|_| self.is_grpc) {
-            // As the client gets it, if this is the landing side.
+            // The outcome that the gRPC client sees, even if the landing side reports the error as an HTTP status.
             Some(error) => Outcome { code: 200, grpc_status: Some(grpc_code(error.status)), flag },
             None => {
                 let grpc_status = if self.is_grpc { grpc_status(response.headers()) } else { None };
-                // In HTTP/2, the response that accepts another protocol is 200.
+                // HTTP/2 accepts an upgrade with 200, which is recorded as 101.
                 Outcome { code: if self.is_upgraded { 101 } else { status.as_u16() }, grpc_status, flag }
             }
         };

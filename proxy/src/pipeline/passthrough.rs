@@ -25,7 +25,7 @@ use crate::upstream::application::CONNECT_WITHIN;
 /// connections from piling up.
 const REDIRECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The connections of one listener that go elsewhere; the listener's limit bounds them.
+/// The passthrough connections of one listener; the listener's connection limit bounds them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Passthrough(Arc<Mutex<Ends>>);
 
@@ -51,7 +51,7 @@ enum Side {
     Own,
 }
 
-/// A flow of one side, noted as long as this lives.
+/// A guard that keeps a flow recorded until it is dropped.
 struct Noted<'a> {
     passthrough: &'a Passthrough,
     side: Side,
@@ -100,6 +100,8 @@ impl Passthrough {
         Err(last)
     }
 
+    /// Records a flow of one side.
+    ///
     /// # Errors
     /// When the other side has the same flow, which means a redirection loop.
     fn note(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
@@ -128,7 +130,7 @@ impl Passthrough {
 }
 
 impl Flow {
-    /// A dual-stack listener sees IPv4 addresses mapped.
+    /// Creates a flow with canonical addresses, because a dual-stack listener sees IPv4 addresses as IPv4-mapped.
     pub(crate) fn new(source: SocketAddr, original: SocketAddr) -> Self {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         Self { source: canonical(source), original: canonical(original) }

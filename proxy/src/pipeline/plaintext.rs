@@ -1,4 +1,4 @@
-//! Connections of clients without a sidecar that were redirected on their way to the application beside this sidecar.
+//! Inbound plaintext connections in permissive mode: clients without a sidecar, redirected from the application's port.
 
 use std::io;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use crate::net::socket::{Prefixed, Stream, connect};
 use crate::observe::pairs::{Called, End, Protocol as CallProtocol};
 use crate::upstream::application::CONNECT_WITHIN;
 
-/// Serves such a connection.
+/// Serves a plaintext connection to `target`, as requests or as opaque bytes.
 pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplication>, mut stream: Stream) {
     let detecting = detect(&connection.plane, connection.peer.address(), &target, &mut stream);
     let ended = match connection.while_detecting(detecting).await {
@@ -29,7 +29,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplicati
             let client = Box::new(Prefixed::new(read, stream));
             copy(&Arc::new(connection), &target, client, said, application).await
         }
-        // Requests open connections of their own. An application may serve one at a time, so that this one must not stay open.
+        // Requests open their own connections. This one is closed: an application may serve one at a time.
         Some(Ok((Detected { protocol, read, .. }, application))) => {
             drop(application);
             return connection.serve(protocol, Prefixed::new(read, stream)).await;
@@ -59,7 +59,8 @@ async fn copy(
     copy_counted(client, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
 }
 
-/// Finds out what the client speaks, as far as that is not declared, and connects to the application if it may be bytes.
+/// Detects the client's protocol unless the port declares it. Connects to the application if the traffic may be opaque
+/// bytes.
 async fn detect(
     plane: &DataPlane,
     client: Option<IpAddr>,
@@ -76,7 +77,7 @@ async fn detect(
     if is_undeclared {
         match &bytes_may_pass {
             Ok(LocalEndpoints { .. }) => detector.client_first(stream).await?,
-            // Requests are judged one by one.
+            // Opaque bytes are denied, but the client may send requests, which are authorized one by one.
             Err(_) => detector.client_only(stream).await?,
         }
         if detector.is_http() {

@@ -1,5 +1,5 @@
-//! Reads a request's head, once: its kind, its authority as the client wrote it, and its framing. Takes out fields that belong to one
-//! connection and fields that only data planes may write, and writes those that tell the application about its caller.
+//! Reads a request's head, once: its kind, its authority as the client wrote it, and its framing. Removes hop-by-hop
+//! fields and those that only data planes may write, and adds the fields that identify the caller to the application.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass}
 use crate::net::limits::ConnectionPermit;
 use crate::observe::trace::{Position, Trace};
 
-/// A request on its way through the stages.
+/// A request, with the state that the stages attach to it.
 pub(crate) struct Exchange {
-    /// Its `Host` is the authority as the client wrote it, whatever the version and form. HTTP/1.0 may have none.
+    /// The request. `Host` has the authority as the client wrote it, in any version and form; HTTP/1.0 may have none.
     pub(crate) request: Request<Received>,
     pub(crate) is_connect: bool,
     /// The permit of an external request, held until the response has ended.
     pub(super) permit: Option<Arc<ConnectionPermit>>,
     /// The upgrade that the client is waiting for, if any.
     pub(crate) upgrade: Option<PendingUpgrade>,
-    /// Whether it has to go on the client's own upstream connection.
+    /// Whether the request must use the client's private upstream connection (NTLM, Negotiate).
     pub(crate) is_private: bool,
     /// Whether the application gets HTTP/2 if its port declares no protocol.
     pub(crate) prefers_http2: bool,
-    /// The headers of its copies for mirrors, if they differ.
+    /// The headers for mirrored requests, if they differ from the request's.
     pub(super) headers_of_copies: Option<Box<HeaderMap>>,
     /// The claims of its token, if it has a valid one.
     pub(super) token: Option<Box<Token>>,
@@ -44,7 +44,7 @@ pub(crate) struct Exchange {
     pub(super) client_address: Option<IpAddr>,
     /// Its trace, if that is sampled.
     pub(super) trace: Option<Box<Trace>>,
-    /// The target that it came with, if a rule has changed it.
+    /// The target before a rule rewrote it.
     pub(super) original_target: Option<Box<Uri>>,
     /// The plug-ins that see it, if there are any.
     pub(super) extensions: Option<Box<Extensions>>,
@@ -72,7 +72,7 @@ impl Exchange {
         }
     }
 
-    /// Begins the own span of its trace, if that is sampled. At the ingress, the client's decision about that is ignored.
+    /// Starts this data plane's span, if the trace is sampled. The ingress ignores the client's sampling decision.
     pub(super) fn trace(&mut self, connection: &Connection) {
         if !self.is_connect {
             let (plane, trusts) = (&connection.plane, !matches!(connection.scope, Scope::Routes(_)));
@@ -81,8 +81,9 @@ impl Exchange {
         }
     }
 
-    /// Tells the application who calls, and from where. `X-Forwarded-*` of workloads passes, because they may have received it from an
-    /// edge. For clients without a sidecar it is written anew, as Envoy does at the edge.
+    /// Writes the headers that identify the caller to the application. A workload's `X-Forwarded-*` fields are kept,
+    /// because it may have received them from an edge proxy. For clients without a sidecar they are replaced, as Envoy
+    /// does at the edge.
     pub(super) fn introduce(&mut self, connection: &Connection) {
         let headers = self.request.headers_mut();
         if let Scope::Session(session, _) = &connection.scope {
@@ -104,7 +105,7 @@ impl Exchange {
     }
 }
 
-/// Reads a request that has just come.
+/// Validates and normalizes the head of a new request, and fills in `exchange`.
 pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mut Record) -> Result<(), Error> {
     let request = &mut exchange.request;
     exchange.permit = connection.listener.request_permit(&connection.peer)?;
@@ -153,7 +154,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     Ok(())
 }
 
-/// Whether a request or response is gRPC, which is there over HTTP/2 only.
+/// Whether the content type is gRPC, which needs HTTP/2. gRPC-Web does not count.
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web")

@@ -1,4 +1,4 @@
-//! From a request's authority, or the address of its connection, to a service's port or an external host.
+//! Resolves a request's authority, or its connection's address, to a service's port or an external host.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -47,7 +47,7 @@ impl ServiceDestination {
         Self { service: self.service.within(extent), extent, ..self }
     }
 
-    /// Restricts a rule's backend to the cluster, if it is local for calls of the extent `called`.
+    /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
     pub(super) fn kept_within(self, called: Extent) -> Self {
         if self.service.is_local_backend(called) { self.within(Extent::Cluster) } else { self }
     }
@@ -68,8 +68,8 @@ impl ServiceDestination {
     }
 }
 
-/// The service that the requests of a connection called last. Most connections call one, so that its name is read and looked up once for
-/// each view.
+/// A cache of the service that a connection called last. Most connections call only one, so its name is parsed and
+/// looked up once per view.
 #[derive(Default)]
 pub(crate) struct LastDestination(Mutex<Option<(Weak<View>, HeaderValue, ServiceDestination)>>);
 
@@ -81,15 +81,15 @@ impl LastDestination {
     }
 
     fn set(&self, view: &Arc<View>, host: &HeaderValue, destination: &ServiceDestination) {
-        // A copy: the value itself is a part of the connection's buffer, and would keep all of it.
+        // Copied, because the value is a slice of the connection's buffer and would keep all of it alive.
         let Ok(host) = HeaderValue::from_bytes(host.as_bytes()) else { return };
         let last = Some((Arc::downgrade(view), host, destination.clone()));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
     }
 }
 
-/// Resolves a request of the caller's side. The address of a connection decides, if it stands for a service, and not the `Host` of its
-/// requests: applications that are proxies pass their clients' on.
+/// Resolves a request on the caller's side. If the connection's address is a service's, it takes precedence over
+/// `Host`, because applications that are proxies forward their clients' `Host`.
 pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Result<Destination, Error> {
     let plane = &connection.plane;
     if let Scope::Port(name, port, extent) = &connection.scope {
@@ -111,14 +111,14 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
         return resolving.map(Destination::External);
     }
     let found = service(plane, found, &|| authority.host.clone(), authority.port)?;
-    // A view that has come meanwhile may say something else.
+    // The result is cached only if the view has not changed meanwhile.
     if let Some(host) = host.filter(|_| Arc::ptr_eq(&view, &plane.view())) {
         connection.last.set(&view, host, &found);
     }
     Ok(Destination::Service(found))
 }
 
-/// A service's address is no forward proxy: it takes a CONNECT for itself only.
+/// Refuses a CONNECT for another service or port: a service's address is not a forward proxy.
 fn check_connect(name: &ServiceName, port: u16, exchange: &Exchange) -> Result<(), Error> {
     let authority = exchange.authority(Scheme::Http)?;
     let is_other = ServiceName::from_host(&authority.host).is_some_and(|named| named != *name);
@@ -130,7 +130,7 @@ fn check_connect(name: &ServiceName, port: u16, exchange: &Exchange) -> Result<(
     Ok(())
 }
 
-/// Reads the view's answer about a host and a port. Only errors name the host.
+/// Converts the result of a lookup to a destination or an error. `host` is called only for error messages.
 pub(crate) fn service(
     plane: &DataPlane,
     found: Lookup,

@@ -32,11 +32,11 @@ use crate::observe::flow::{BROKEN, NONE, TIMED_OUT};
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// The flag of requests that a policy or a service denies.
+/// The response flag of requests that a policy or an external authorizer denies.
 pub(super) const DENIED: &str = "UAEX";
-/// The flag of requests for which a limit leaves no room.
+/// The response flag of requests that overflow a circuit breaker or a connection limit.
 pub(super) const NO_CAPACITY: &str = "UO";
-/// The flag of requests that a rule aborts for a test.
+/// The response flag of requests that fault injection aborts.
 pub(super) const FAULT_INJECTED: &str = "FI";
 
 /// Why a request is not served.
@@ -50,7 +50,7 @@ pub(crate) struct Error {
     pub(crate) reason: Cow<'static, str>,
     /// In how many seconds the client may try again, if that is known.
     pub(crate) retry_after: Option<u64>,
-    /// Envoy's abbreviation for the cause, which metrics and logs have.
+    /// Envoy's response flag for the cause, for metrics and logs.
     pub(crate) flag: &'static str,
 }
 
@@ -100,18 +100,18 @@ impl Error {
         Self { delivery: DeliveryStatus::Broken, ..Self::new(StatusCode::BAD_GATEWAY, reason) }
     }
 
-    /// The client has too many requests under way.
+    /// The client has too many requests in flight.
     pub(crate) fn too_many_requests() -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, "this client address has as many requests under way as it may have")
     }
 
-    /// A rate limit is reached, for this long.
+    /// A rate limit is reached, and admits requests again after `wait`.
     pub(super) fn over_limit(wait: Duration) -> Self {
         let retry_after = Some(wait.as_secs() + u64::from(wait.subsec_nanos() > 0));
         Self { retry_after, ..Self::new(StatusCode::TOO_MANY_REQUESTS, "a rate limit of the route is reached") }
     }
 
-    /// Nothing has moved on the stream for its idle timeout.
+    /// The stream's idle timeout has expired.
     pub(super) fn idle(has_whole_request: bool) -> Self {
         if has_whole_request {
             Self::new(StatusCode::GATEWAY_TIMEOUT, "the service does not answer")
@@ -187,7 +187,7 @@ fn grpc(error: &Error) -> Response<Body> {
     by_grpc(grpc_code(error.status), &error.reason)
 }
 
-/// A response of gRPC without a message of the application's.
+/// Builds a trailers-only gRPC response.
 pub(super) fn by_grpc(code: u8, message: &str) -> Response<Body> {
     let mut response = reply::empty(StatusCode::OK);
     let headers = response.headers_mut();
@@ -199,7 +199,7 @@ pub(super) fn by_grpc(code: u8, message: &str) -> Response<Body> {
     response
 }
 
-/// As gRPC writes a status message: printable ASCII but the percent sign, and everything else by its bytes in hexadecimal.
+/// Percent-encodes a `grpc-message`: every byte other than printable ASCII, and `%` itself.
 fn percent_encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -29,12 +29,12 @@ pub(super) struct RouteMatch<'r, 'h> {
     pub(super) head: &'h MatchedHead<'h>,
 }
 
-/// A request as rules look at it.
+/// A request's head, prepared for matching against rules.
 pub(super) struct MatchedHead<'a> {
     request: &'a Request<Received>,
-    /// `None` if no rule compares paths: then the path may be anything.
+    /// The parsed path. `None` if no rule compares paths: then the path is not validated.
     path: Option<RequestPath<'a>>,
-    /// The port that the client called. At the ingress also the one that its scheme stands for.
+    /// The port that the client called, and at the ingress also its scheme's default port.
     ports: [u16; 2],
     /// The query's parameters; the first wins for a repeated name. Parsed once, when a rule needs one.
     parameters: OnceLock<HashMap<&'a str, &'a str>>,
@@ -49,7 +49,7 @@ impl<'a> MatchedHead<'a> {
         Ok(Self { request, path, ports, parameters: OnceLock::new() })
     }
 
-    /// The path that is passed on.
+    /// The path to forward.
     pub(super) fn written_path(&self) -> &str {
         self.path.as_ref().map_or_else(|| self.request.uri().path(), RequestPath::written)
     }
@@ -59,7 +59,7 @@ impl<'a> MatchedHead<'a> {
         self.request.uri().path() == path
     }
 
-    /// Whether it asks about the server as a whole (`OPTIONS *`), which the rules for every path are for.
+    /// Whether the request is `OPTIONS *`, which matches the rules for all paths.
     pub(super) fn is_about_server(&self) -> bool {
         self.request.uri().path() == "*"
     }
@@ -110,7 +110,7 @@ impl rules::http::Request for MatchedHead<'_> {
     }
 }
 
-/// No rule is for the request (GEP-1294).
+/// The error for a request that matches no rule (GEP-1294).
 pub(super) fn no_match() -> Error {
     Error::new(StatusCode::NOT_FOUND, "no route matches")
 }
@@ -139,7 +139,7 @@ pub(super) async fn backend<'a>(
     called_service: Option<&ServiceDestination>,
 ) -> Result<(ServiceDestination, Option<&'a BackendHeaders>), Error> {
     let backend = rule.backend(plane.balancer().random()).ok_or_else(leads_nowhere)?;
-    // Most rules lead to the service that was called, which needs no second look.
+    // Most rules lead to the called service, which needs no second lookup.
     let destination = match called_service.filter(|service| leads_to(backend, service)) {
         Some(service) => service.clone().kept_within(called.extent),
         None => Box::pin(for_requests(plane, backend, called)).await?,
@@ -179,7 +179,7 @@ pub(super) async fn connection_backend(
     Ok(destination)
 }
 
-/// A backend that takes requests.
+/// Resolves a backend for requests, and refuses one whose port is TCP.
 pub(super) async fn for_requests(
     plane: &DataPlane,
     backend: &Backend,
@@ -192,9 +192,9 @@ pub(super) async fn for_requests(
     Ok(destination)
 }
 
-/// The service that a rule names. One that is not there is the route's mistake, which the Gateway API tells apart (`HTTPRouteRule.backendRefs`)
-/// from a service without instances. A Service that the own cluster does not export means its own instances, whatever others export under its
-/// name. Calls within the cluster stay there.
+/// Resolves a rule's backend. A missing service is an error of the route (500), which the Gateway API distinguishes
+/// from a service without instances (`HTTPRouteRule.backendRefs`). A Service that the own cluster does not export means
+/// its local instances, whatever others export under its name. Cluster-local calls stay in the cluster.
 async fn destination(plane: &DataPlane, backend: &Backend, called: CalledPort) -> Result<ServiceDestination, Error> {
     let port = if backend.port == CALLED_PORT { called.port } else { backend.port };
     let mut found = plane.find_service(&backend.service, port).await;

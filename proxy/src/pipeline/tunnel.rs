@@ -66,7 +66,7 @@ enum Transport {
 }
 
 impl Opened {
-    /// Finds out what `client` and the instance speak.
+    /// Detects the protocol from the first bytes of `client` and of the instance.
     async fn detect<S: AsyncRead + Unpin>(&mut self, detector: &mut Detector, client: &mut S) -> io::Result<()> {
         match &mut self.transport {
             Transport::Session(stream, _) => detector.both(client, stream).await,
@@ -169,7 +169,7 @@ pub(super) async fn open(
     }))
 }
 
-/// Opens the stream at one upstream. `silence` is notified if that has the CONNECT and gives no sign of life.
+/// Opens the stream at one upstream. `silence` is notified if the upstream is unresponsive after the CONNECT.
 async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,
@@ -200,7 +200,7 @@ async fn open_at(
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());
         PeerFields { client, peer: lease.describe_own(observer), ..PeerFields::default() }.write(request.headers_mut());
-        // None of the client's bytes is on its way before the response: a CONNECT that is lost is repeated elsewhere.
+        // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
         let mut response = match lease.send(request, Some(silence)).await {
             Ok(response) => response,
             // The session was just closing: the next is tried.
@@ -255,8 +255,8 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
     }
 }
 
-/// `Some` if connections to a port follow TCPRoutes or TLSRoutes: whether one of these needs the TLS server name. Ports for HTTP have routes for
-/// requests only.
+/// Returns `Some` if TCPRoutes or TLSRoutes apply to the port, with whether any of them needs the SNI. HTTP ports have
+/// request routes only.
 fn follows_routes(destination: &ServiceDestination) -> Option<bool> {
     let routes = &destination.service.routes;
     let ServicePort { port, protocol, .. } = destination.port;
@@ -281,7 +281,7 @@ async fn serve_routed(connection: Connection, called: ServiceDestination, by_nam
     log_end(&called, copied.await.unwrap_or_else(|error| Err(io::Error::other(error))));
 }
 
-/// Serves a connection from outside whose TLS is not opened here. `server_name` is the one that its client asks for.
+/// Serves an ingress connection whose TLS is passed through. `server_name` is the client's SNI.
 pub(crate) async fn pass_on(connection: Connection, routes: Routes, server_name: &str, stream: Stream) {
     let plane = &connection.plane;
     let copied = async {
@@ -381,7 +381,7 @@ pub(super) async fn connect_to_service(
     let protocol = destination.port.protocol;
     let (plane, client_address, routed) = (&connection.plane, connection.peer.address(), follows_routes(&destination));
     let opened = match routed {
-        // The server name comes after the response.
+        // The route needs the SNI, which the client sends only after the CONNECT's response.
         Some(true) => None,
         Some(false) => {
             let backend = route::of_connection(plane, &destination, None).await?;

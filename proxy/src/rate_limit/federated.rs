@@ -1,4 +1,4 @@
-//! Limits that all gateways and sidecars of the federation share. [`isthmus_model::quota`] says how.
+//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::quota`] has the algorithm.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -21,17 +21,18 @@ pub struct FederatedLimits(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     counts: Mutex<HashMap<u64, Count>>,
-    /// When the next report is due, if nothing makes it due at once.
+    /// When the next periodic report is due. `has_news` triggers an earlier one.
     next: Mutex<Option<Instant>>,
     has_news: Notify,
     random: RandomState,
 }
 
 impl FederatedLimits {
-    /// Counts a request for each of these limits. Beyond [`LIMITS_PER_SIDECAR_MAX`], further ones let it through.
+    /// Counts a request against each of `limits`. Once there are [`LIMITS_PER_SIDECAR_MAX`] counters, a limit without a
+    /// counter admits every request.
     ///
     /// # Errors
-    /// How long it takes until all limits let a request through again. Then it counts for none.
+    /// The time until all limits admit a request again. A refused request counts against none.
     pub(crate) fn take(&self, limits: &[(u64, &RateLimit)], now: SystemTime) -> Result<(), Duration> {
         if limits.is_empty() {
             return Ok(());
@@ -66,7 +67,7 @@ impl FederatedLimits {
         Err(Duration::from_millis(waits))
     }
 
-    /// Takes back a request that another limit refused.
+    /// Refunds a request that a local limit refused afterwards.
     pub(crate) fn refund(&self, limits: &[(u64, &RateLimit)]) {
         let mut counts = self.counts();
         limits.iter().filter_map(|(key, _)| counts.get_mut(key).map(Count::refund)).for_each(drop);
@@ -96,7 +97,7 @@ impl FederatedLimits {
         usages
     }
 
-    /// Call this when the sidecar attaches to a gateway ([`Count::reattach`]).
+    /// Marks the usage so far as already counted, when the sidecar attaches to a gateway ([`Count::reattach`]).
     pub fn reattach(&self) {
         self.counts().values_mut().for_each(Count::reattach);
     }
@@ -116,7 +117,7 @@ impl FederatedLimits {
     }
 }
 
-/// Since the Unix epoch.
+/// Converts a time to milliseconds since the Unix epoch.
 fn millis(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -8,10 +8,10 @@ use jsonwebtoken::{EncodingKey, Header, encode};
 use super::*;
 
 const ISSUER: &str = "https://idp.example";
-/// 2100.
+/// The start of the year 2100, in Unix time.
 const LATER: u64 = 4_102_444_800;
 
-/// An issuer's key, and how others know it.
+/// An issuer's private key and its JWK.
 struct Key {
     id: &'static str,
     private: EncodingKey,
@@ -63,7 +63,7 @@ fn request(target: &str, headers: &[(&'static str, &str)]) -> Request<()> {
     build.body(()).expect("a request")
 }
 
-/// The principal, or why there is none.
+/// Returns the request's principal, or the reason for its refusal.
 fn principal(rules: &[&JwtRule], mut request: Request<()>) -> Result<Option<String>, String> {
     let token = authenticate(rules, &mut request).map_err(|error| error.reason.into_owned())?;
     Ok(token.and_then(|token| token.principal().map(str::to_owned)))

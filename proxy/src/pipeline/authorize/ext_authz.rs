@@ -33,7 +33,7 @@ use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, Received, grpc};
 
-/// The longest answer.
+/// The maximum size of a service's response body, in bytes.
 const ANSWER_LEN_MAX: usize = 64 * 1024;
 /// Envoy's header for whether the service gets only the beginning of a body.
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
@@ -46,7 +46,7 @@ pub(in super::super) enum Verdict {
     Refused(Response<Body>),
 }
 
-/// Asks each of the services, until one refuses the request. The request gets the headers that they add.
+/// Calls the authorizers in order, until one refuses the request. Applies their header changes to the request.
 pub(in super::super) async fn ask(
     connection: &Connection,
     authorizers: &[Arc<ExternalAuthorizer>],
@@ -92,7 +92,7 @@ pub(in super::super) async fn ask(
 struct CheckedBody {
     bytes: Bytes,
     is_whole: bool,
-    /// Whether gRPC services get it as bytes.
+    /// Whether a gRPC service gets the body in `raw_body`, rather than as UTF-8 text.
     as_bytes: bool,
 }
 
@@ -113,7 +113,7 @@ async fn read_checked_body(check: &BodyCheck, body: &mut Received) -> Result<Che
     Ok(CheckedBody { bytes, is_whole, as_bytes })
 }
 
-/// Adds headers to a response, beside those that it has.
+/// Appends `added` to a response's headers.
 pub(in super::super) fn add(headers: &mut HeaderMap, added: &HeaderMap) {
     for (name, value) in added {
         headers.append(name, value.clone());
@@ -183,7 +183,7 @@ impl Check<'_> {
             let headers = head.headers.iter().filter(|(name, _)| is_listed(patterns, name));
             headers.filter_map(|(name, value)| Some((writable(name.as_str())?, value.clone()))).collect()
         };
-        // The connection can be used again only after the whole body.
+        // The connection can be reused only after the whole body is read.
         let body = Limited::new(body, ANSWER_LEN_MAX).collect().await;
         if head.status.is_server_error() {
             return Err(format!("it answered {}", head.status));

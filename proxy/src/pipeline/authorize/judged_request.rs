@@ -1,4 +1,4 @@
-//! A request as policies look at it.
+//! Adapts a request to the attributes that access policies match on.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use crate::http::head::Authority;
 use crate::http::upgrade::original_method;
 use crate::pipeline::read::Exchange;
 
-/// A request as policies look at it.
+/// A request under evaluation by access policies.
 pub(super) struct JudgedRequest<'a> {
     pub(super) exchange: &'a Exchange,
     pub(super) scheme: Scheme,

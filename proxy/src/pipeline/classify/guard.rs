@@ -1,8 +1,9 @@
-//! Requests that come as opaque bytes, on ports that declare no protocol.
+//! Stops requests from passing as opaque bytes, on ports that declare no protocol.
 //!
-//! Applications accept more than a strict request line: tabs, long lines, pauses. Such a request would pass plug-ins, token rules and rate limits
-//! unseen. The guard reads along with the client's first line, and breaks the connection before the application gets the bytes that make it a
-//! request. It holds nothing back, so that protocols which begin with a word and wait for an answer work.
+//! Applications accept more than a strict request line: tabs, long lines, pauses. Such a request would bypass plug-ins,
+//! JWT rules and rate limits. The guard scans the client's first line as it passes, and breaks the connection before
+//! the application gets the bytes that make it a request. It buffers nothing, so protocols that send a word and wait
+//! for an answer still work.
 
 use std::io;
 use std::pin::Pin;
@@ -17,9 +18,10 @@ use crate::metrics::{Reason, ReasonLabels};
 use crate::net::socket::{ByteStream, Stream};
 use crate::pipeline::Connection;
 
-/// Methods that some servers accept without a version (HTTP/0.9). The commands of caches are others, or in lower case, or have no path.
+/// Methods that some servers accept without a version (HTTP/0.9). Cache commands such as Redis's `GET` do not match:
+/// they have other names, are in lower case, or have no path.
 const METHODS: [&[u8]; 8] = [b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"PATCH", b"OPTIONS", b"TRACE"];
-/// The start of the version of a request line, and that of an absolute target.
+/// The markers of a request line's version and of an absolute target.
 const VERSION: &[u8] = b"http/";
 const SCHEME: &[u8] = b"://";
 /// Bytes that are kept of each word: the longest of [`METHODS`], or `https://`.
@@ -28,9 +30,9 @@ const KEPT_LEN: usize = 8;
 /// The client's first line, as the most lenient server would read it. It takes constant memory, however long the line is.
 #[derive(Debug, Default)]
 struct LenientLine {
-    /// Words that have ended.
+    /// The number of complete words.
     words: usize,
-    /// The start of the present word.
+    /// The first bytes of the current word.
     word: Vec<u8>,
     /// Whether the first word is one of [`METHODS`].
     has_method: bool,
@@ -62,12 +64,12 @@ impl LenientLine {
     }
 }
 
-/// The blanks of RFC 9112 §3, and those of Latin-1, at which Python's server splits the line too.
+/// Whether `byte` is whitespace by RFC 9112 §3, or in Latin-1, at which Python's server also splits the line.
 fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r' | 0x1c..=0x1f | 0x85 | 0xa0)
 }
 
-/// A client's bytes, which end with an error if they begin like a request and something judges the requests to the port.
+/// A client's stream that fails if it begins like a request while rules or plug-ins apply to the port's requests.
 struct Guarded {
     client: Stream,
     /// The first line and the client's connection, until the line is clear.
@@ -83,7 +85,7 @@ pub(in crate::pipeline) fn guarded(client: Stream, connection: &Arc<Connection>,
 impl Guarded {
     fn check(&mut self, read: &[u8]) -> io::Result<()> {
         let Some(is_request) = self.undecided.as_mut().and_then(|(line, _)| line.scan(read)) else { return Ok(()) };
-        // Asked only here, so that a plug-in also counts if it was added while the client was silent.
+        // Checked only now, so that a plug-in that was added while the client was silent counts too.
         let refusing = self.undecided.take().filter(|(_, connection)| is_request && connection.judges(self.port));
         let Some((_, connection)) = refusing else { return Ok(()) };
         connection.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();

@@ -20,7 +20,7 @@ use crate::http::{Body, Interims, Received};
 use crate::pipeline::respond::Error;
 use crate::plugins::link::Inbox;
 
-/// How much of a body a plug-in can hold back.
+/// The maximum number of body bytes that a plug-in may hold back.
 const HELD_MAX: usize = 1024 * 1024;
 
 /// The reason that a plug-in stops a message.
@@ -28,7 +28,7 @@ pub(super) enum Fault {
     /// The plug-in sends this response.
     Reply(Reply),
     Failed(String),
-    /// The client or application broke off.
+    /// The client or application aborted the body.
     Broken(BodyError),
     TooLong,
 }
@@ -43,7 +43,7 @@ fn decided(decision: Option<Message>) -> Result<Passed, Fault> {
     }
 }
 
-/// A body on its way through a plug-in.
+/// A body that streams through a plug-in.
 pub(super) struct Changed<B> {
     visit: Arc<Visit>,
     inbox: Inbox,
@@ -55,13 +55,13 @@ pub(super) struct Changed<B> {
     held: usize,
     is_last: bool,
     trailers: Option<HeaderMap>,
-    /// How many parts it was shown.
+    /// The number of parts sent to the plug-in.
     shown: u32,
     /// Whether a decision of the plug-in is pending.
     is_waiting: bool,
     /// Whether the whole body has been released.
     is_over: bool,
-    /// Whether the rest passes without the plug-in, because that failed.
+    /// Whether the rest of the body bypasses the plug-in, which failed open.
     is_bypassed: bool,
     /// Whether the plug-in has changed the length.
     is_resized: bool,
@@ -101,7 +101,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         if self.source.is_end_stream() {
             (part.is_last, self.is_last) = (true, true);
         } else if may_be_read && let Some(frame) = self.source.frame().now_or_never() {
-            // A body without bytes is a body, too.
+            // A body that ends without bytes is still shown as a body: its end goes in a separate part.
             let is_end = frame.is_none();
             self.add(if is_end { end.insert(Part::default()) } else { &mut part }, frame)?;
         }
@@ -168,7 +168,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         }
     }
 
-    /// Goes on without the plug-in, if requests may pass without it.
+    /// Continues without the failed plug-in if it fails open, and returns an error otherwise.
     pub(super) fn bypass(mut self, fault: Fault) -> Result<Self, Error> {
         self.let_pass(fault)?;
         Ok(self)
@@ -198,7 +198,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         Ok(())
     }
 
-    /// The next frame that may go on.
+    /// Returns the next frame that the plug-in has released.
     async fn next(&mut self) -> Option<Result<Frame<Bytes>, BodyError>> {
         loop {
             if let Some(frame) = self.ready.pop_front() {
@@ -248,7 +248,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             let mut part = Part::default();
             self.add(&mut part, frame)?;
             if part.length == 0 && !part.is_last {
-                // There is nothing to decide about.
+                // An empty frame needs no decision.
                 return Ok(());
             }
             self.show(part);
@@ -258,7 +258,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         Ok(())
     }
 
-    /// Its length, if the plug-in leaves that as it was.
+    /// Returns the body's remaining length, if it is known and the plug-in keeps it (`is_kept`).
     fn length(&self, is_kept: bool) -> Option<u64> {
         let ready: usize = self.ready.iter().filter_map(Frame::data_ref).map(Bytes::len).sum();
         let rest = self.source.size_hint().exact().filter(|_| is_kept)?;

@@ -1,4 +1,5 @@
-//! Requests of plug-ins' own. They reach services as requests of the workload do, but pass no plug-ins and follow no routes.
+//! HTTP and gRPC calls that plug-ins make. They reach services as the workload's requests do, but skip plug-ins and
+//! routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +27,12 @@ use crate::pipeline::route::CalledPort;
 use crate::plugins::link::Link;
 use crate::plugins::{Launcher, Modules};
 
-/// The longest answer.
+/// The maximum size of a response body, in bytes.
 const ANSWER_LEN_MAX: usize = 1024 * 1024;
 
 impl DataPlane {
-    /// Runs the plug-ins that `wanted` finds in the view, as long as the view is updated. The process of each may have
-    /// `memory_max` bytes.
+    /// Runs the plug-ins that `wanted` selects from the view, until the view's sender is dropped. Each plug-in's
+    /// process may use `memory_max` bytes.
     pub async fn run_plugins(
         &self,
         modules: Arc<dyn Modules>,
@@ -58,7 +59,8 @@ async fn call(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
     link.send(stream, ToPlugin::Answer(Answer { call: number, ..answer }));
 }
 
-/// The host and port that a plug-in means: as Istio names clusters, `outbound|80||reviews.shop.svc.cluster.local`, or `host:port`.
+/// Parses a plug-in's upstream: an Istio cluster name such as `outbound|80||reviews.shop.svc.cluster.local`, or
+/// `host:port`. The default port is 80.
 fn destination(upstream: &str) -> Option<(&str, u16)> {
     let parts: Vec<&str> = upstream.split('|').collect();
     match parts.as_slice() {
@@ -106,7 +108,7 @@ async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer
     let request = OwnRequest { head: request, body, is_http2: call.is_grpc, client: None, deadline };
     let response = request.send(plane, &backend, called).await.map_err(|error| error.to_string())?;
     let (parts, body) = response.into_parts();
-    // The connection can be used again only after the whole body.
+    // The connection can be reused only after the whole body is read.
     let body = Limited::new(body, ANSWER_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
     let trailers = body.trailers().map(head::of_trailers).unwrap_or_default();
     let mut body: Bytes = body.to_bytes();

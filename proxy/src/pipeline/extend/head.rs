@@ -13,7 +13,8 @@ use crate::pipeline::with_path_and_query;
 
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// Writes pairs in the form that plug-ins know: their number, the lengths of all names and values, and these, each before a zero byte.
+/// Serializes header pairs as in Proxy-Wasm: the count, the lengths of all names and values, and then the names and
+/// values, each followed by a zero byte.
 fn write<'a, I: Iterator<Item = Pair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
     let number = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (count, length) =
@@ -56,7 +57,7 @@ pub(super) fn of_trailers(trailers: &HeaderMap) -> Bytes {
     write(|| fields(trailers))
 }
 
-/// Reads pairs.
+/// Parses header pairs in the format of [`write()`].
 pub(super) fn read(written: &[u8]) -> impl Iterator<Item = Pair<'_>> {
     let number = |index: usize| {
         let bytes = written.get(4 * index..4 * index + 4).and_then(|bytes| bytes.try_into().ok());
@@ -75,25 +76,25 @@ pub(super) fn read(written: &[u8]) -> impl Iterator<Item = Pair<'_>> {
     })
 }
 
-/// A header that plug-ins may write, with its value.
+/// Parses a header, if it is valid and plug-ins may write it.
 fn field(name: &[u8], value: &[u8]) -> Option<(HeaderName, HeaderValue)> {
     let name = valid::writable(std::str::from_utf8(name).ok()?).ok()?;
     Some((name.parse().ok()?, HeaderValue::from_bytes(value).ok()?))
 }
 
-/// Adds the headers of a plug-in's own response. The data plane knows the length of its body.
+/// Adds the headers of a plug-in's own message. `Content-Length` is skipped: the data plane knows the body's length.
 pub(super) fn add(headers: &mut HeaderMap, written: &[u8]) {
     for (name, value) in read(written).filter_map(|(name, value)| field(name, value)) {
         append(headers, name, value);
     }
 }
 
-/// Adds a header, if there is room for one more.
+/// Appends a header, unless the map is full.
 fn append(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
     let _ = headers.try_append(name, value);
 }
 
-/// A status that a response can end with.
+/// Parses a final status, from 200 to 599.
 pub(in super::super) fn final_status(code: u16) -> Option<StatusCode> {
     StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()))
 }
@@ -101,7 +102,7 @@ pub(in super::super) fn final_status(code: u16) -> Option<StatusCode> {
 /// A plug-in's header changes. The headers that data planes vouch for cannot be changed.
 pub(super) struct Changes {
     changes: Vec<Change>,
-    /// Whether the body has still the length that the headers say.
+    /// Whether `Content-Length` is still right for the body.
     pub(super) keeps_length: bool,
 }
 
@@ -154,7 +155,7 @@ impl Changes {
     }
 }
 
-/// Returns whether the value changed, as the following setters do.
+/// Sets the path and query. Returns whether the value changed, as the following setters do.
 fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
     if request.uri().path_and_query().is_some_and(|known| *known.as_str().as_bytes() == **path) {
         return false;
@@ -164,7 +165,7 @@ fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
     target.map(|target| *request.uri_mut() = target).is_some()
 }
 
-/// Upgrade and CONNECT requests keep their method.
+/// Sets the method. Upgrade and CONNECT requests keep theirs.
 fn set_method(request: &mut Request<Received>, method: &[u8]) -> bool {
     let method = Method::from_bytes(method).ok().filter(|method| method != original_method(request));
     let method = method.filter(|method| ![method, request.method()].contains(&&Method::CONNECT));

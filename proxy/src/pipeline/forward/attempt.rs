@@ -1,4 +1,4 @@
-//! One attempt at one upstream, and what follows for the next one if it ends without a response.
+//! One attempt at one upstream, and the classification of its failure for retries and outlier detection.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,14 +37,14 @@ pub(super) struct Attempt<'a> {
     pub(super) outgoing: &'a Outgoing<'a>,
     /// The protocol in metrics; `None` if the attempt is not counted.
     pub(super) protocol: Option<Protocol>,
-    /// The pair that it is counted in, once another data plane has responded.
+    /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
-    /// Notified when the peer has the request and gives no sign of life, if the request may be repeated.
+    /// Notified if the peer becomes unresponsive after it got the request, and the request may be repeated.
     pub(super) silence: Notify,
 }
 
 impl Attempt<'_> {
-    /// Runs the attempt to its end, or until the peer is silent and there is another destination for the request.
+    /// Runs the attempt to its end, or until the peer is unresponsive and another destination is available.
     pub(super) async fn run_or_leave(
         &self,
         pick: &mut Pick,
@@ -116,7 +116,7 @@ impl Attempt<'_> {
         Err(closed.unwrap_or_else(|| DialError::Abandoned.into()))
     }
 
-    /// Sends the request through a session. An error comes with whether another session to the same upstream may do.
+    /// Sends the request through a session. An error comes with whether to try another session to the same upstream.
     async fn through_session(&self, pick: &mut Pick) -> Result<Response<Body>, (AttemptError, bool)> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, .. } = self;
         let body = &outgoing.body;
@@ -162,7 +162,7 @@ impl Attempt<'_> {
 
 /// The failure of an attempt that got no response.
 pub(super) enum AttemptError {
-    /// Another one may succeed.
+    /// The attempt failed, and another may succeed.
     Failed {
         delivery: Delivery,
         /// The client's status if this is the last attempt.
@@ -193,7 +193,7 @@ impl AttemptError {
         Self::Failed { delivery, status, fault: Some(Failure::Reset), reason, cause: Cause::Instance }
     }
 
-    /// The peer has fallen silent, and the request goes elsewhere.
+    /// The attempt is abandoned because the peer is unresponsive.
     pub(super) fn silent(fault: Failure) -> Self {
         let (delivery, status) = (Delivery::Abandoned, StatusCode::BAD_GATEWAY);
         let reason = "it gives no sign of life".to_owned();

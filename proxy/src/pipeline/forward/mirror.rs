@@ -20,7 +20,7 @@ const TAKES_MAX: Duration = Duration::from_secs(15);
 
 /// Properties of the original request that its copies need.
 pub(super) struct Origin {
-    /// The client's address; `None` if it is beside this sidecar.
+    /// The client's address; `None` for the sidecar's own workload.
     pub(super) client: Option<IpAddr>,
     pub(super) speaks_http2: bool,
     /// The headers of copies, if they differ from the request's.
@@ -53,7 +53,7 @@ pub(super) fn send(plane: &DataPlane, rule: &Rule, origin: &Origin, outgoing: &O
         tokio::spawn(async move {
             match copy.send(&plane, &mirror, called).await {
                 Ok(mut response) => {
-                    // Read to its end, so that the application notices nothing, and its connection can be used again.
+                    // The body is drained, so that the application sees no reset and the connection can be reused.
                     let rest = async { while let Some(Ok(_)) = response.body_mut().frame().await {} };
                     let _ = timeout_at(deadline, rest).await;
                 }

@@ -18,23 +18,23 @@ use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::pipeline::route::{self, CalledPort};
 
-/// A delivered request is not retried.
+/// The retry policy of these requests: one that was delivered is not retried.
 const ONCE: Retry = Retry { attempts: 0, codes: Vec::new(), pause: Duration::ZERO };
 
-/// A request of this data plane, with `Host`.
+/// A request that this data plane originates. Its head must have `Host`.
 pub(in super::super) struct OwnRequest {
     pub(in super::super) head: Request<Received>,
     pub(in super::super) body: Replay,
     /// Whether the application gets HTTP/2 if its port declares no protocol.
     pub(in super::super) is_http2: bool,
-    /// The client for whom it is sent, if that is not beside this sidecar.
+    /// The client on whose behalf the request is sent; `None` for the sidecar's own workload.
     pub(in super::super) client: Option<IpAddr>,
     /// The deadline for the response to begin.
     pub(in super::super) deadline: Deadline,
 }
 
 impl OwnRequest {
-    /// Sends it to a service.
+    /// Resolves `backend`, and sends the request there.
     pub(in super::super) async fn send(
         self,
         plane: &DataPlane,
