@@ -21,7 +21,7 @@ use crate::udp;
 
 /// The time for which clients may cache an answer, positive or negative. Addresses are stable, so this matters only for
 /// services that come and go. CoreDNS uses 5 seconds for Kubernetes services too.
-pub const TTL_DEFAULT: Duration = Duration::from_secs(5);
+pub const TTL: Duration = Duration::from_secs(5);
 /// Queries that wait for an upstream server. Each may hold a socket, and 1,024 file descriptors is the least that
 /// a process is commonly given.
 pub const FORWARDS_MAX: usize = 512;
@@ -100,7 +100,7 @@ impl Default for DnsConfig {
             servers,
             upstreams,
             forward_for: private_networks(),
-            ttl: TTL_DEFAULT,
+            ttl: TTL,
             limits: Limits::default(),
         }
     }

@@ -9,8 +9,8 @@ use isthmus_model::vip::VipTable;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::Handle;
-use crate::status::Role;
+use crate::node::Handle;
+use crate::raft::status::Role;
 
 /// How long an address is quarantined. Clients that cached it must not reach another service; they query DNS again
 /// within minutes.

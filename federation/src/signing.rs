@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::Handle;
+use crate::node::Handle;
 use crate::raft::protocol::{SIGNATURES, is_spoken};
-use crate::status::Role;
+use crate::raft::status::Role;
 
 /// How long all gateways must have supported the protocol first. Earlier versions cannot read the registry afterwards,
 /// and an operator may want to roll an upgrade back.

@@ -11,9 +11,7 @@ use anyhow::Context;
 use inputs::{bind_east_west, enroll, options, places, services, view_inputs};
 use isthmus_config::{GatewayConfig, Pod, is_loopback};
 use isthmus_dns::{DnsConfig, DnsServer};
-use isthmus_federation::{
-    NotHandedOver, Replica, addresses, exports, publish, serve, signing,
-};
+use isthmus_federation::{NotHandedOver, Replica, addresses, exports, publish, serve, signing};
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::view::View;

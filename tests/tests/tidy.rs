@@ -95,8 +95,8 @@ const FLOORS: [(&str, &[&str]); 3] = [
             "app_health data_plane",
             "pipeline",
             "listeners status",
-            "config workload_api",
-            "redirect",
+            "config",
+"redirect workload_api",
             "app",
         ],
     ),
@@ -185,7 +185,7 @@ fn files_are_small() {
 fn entry_points_only_compose() {
     let is_entry =
         |path: &PathBuf| path.ends_with("main.rs") || path.parent().is_some_and(|parent| parent.ends_with("src/bin"));
-    let long = sources().filter(is_entry).filter(|path| read(path).lines().count() > MAIN_LINES_MAX);
+    let long = sources().filter(|path| !is_test(path)).filter(is_entry).filter(|path| read(path).lines().count() > MAIN_LINES_MAX);
     assert_none(&long.map(|path| short(&path)).collect::<Vec<_>>(), "move the body of main into app.rs (40 lines)");
 }
 

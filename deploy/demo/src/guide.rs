@@ -39,7 +39,7 @@ pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Programs, ready:
     line(format!("  nc $({}) {GREETER_PORT}", dig("greeter")));
     line("How it stands:".to_owned());
     line(format!("  export ISTHMUS_ADMIN={}", quote(&format!("unix:{}", east.config.admin_socket().display()))));
-    line(format!("  {isthmus} status; {isthmus} top; {isthmus} endpoints shop/reviews"));
+    line(format!("  {isthmus} status; {isthmus} top; {isthmus} service show shop/reviews"));
     line("\nBreak something, then call again. What brings it back is below each:".to_owned());
     breakages(layout, fleet, programs).into_iter().for_each(&mut line);
     line("Withdraw a service:".to_owned());

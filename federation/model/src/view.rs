@@ -409,15 +409,15 @@ impl View {
             return;
         }
         let own = self.site.cluster.clone();
-        let local_instances = |service: Option<&Service>| -> Vec<Home> {
+        let instances = |service: Option<&Service>| -> Vec<Home> {
             let others = service.into_iter().flat_map(|service| service.instances().map(move |found| (service, found)));
             let others = others.filter(|(_, (cluster, _))| **cluster != own);
             others.map(|(service, (_, instance))| (instance.address, Some(service.name.clone()))).collect()
         };
-        for home in local_instances(before) {
+        for home in instances(before) {
             self.remote_instances.remove(&home);
         }
-        self.remote_instances.extend(local_instances(now).into_iter().map(|home| (home, ())));
+        self.remote_instances.extend(instances(now).into_iter().map(|home| (home, ())));
     }
 
     fn forget_address(&mut self, name: &ServiceName) {

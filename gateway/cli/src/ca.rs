@@ -4,7 +4,6 @@ mod create;
 mod rotate;
 mod show;
 
-use std::io::Read as _;
 
 use clap::Subcommand;
 use isthmus_api::{Clusters, ca as api};

@@ -81,8 +81,8 @@ pub trait Extension: Subcommand {
 }
 
 const EXAMPLES: &str = "\
-Most commands are a noun and a verb. `list` and `show` read, `create` and `delete` are opposites, and
---undo takes any other change back.
+Most commands are a noun and a verb. `list` and `show` read, `create` and `delete` are opposites,
+and --undo takes any other change back.
 
 Examples:
   isthmus gateway --config gateway.yaml

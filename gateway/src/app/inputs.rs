@@ -8,9 +8,7 @@ use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, Member, Patience};
-use isthmus_federation::{
-    Handle, Options, Timing, Voting, publish,
-};
+use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::BearerToken;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{FailedEndpoints, PeerTable};

@@ -23,7 +23,7 @@ use super::SILENCE_MAX;
 use crate::quotas::Quotas;
 
 /// The pause between attempts to reconnect to a gateway that is down.
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 
 /// How often a stream that broke is opened again before the gateway counts as down: a channel may need one failure to
 /// notice that its connection is gone. A gateway that was killed refuses at once.
@@ -132,7 +132,7 @@ impl Peer {
                 Err(_) => self.mark_down("it does not answer"),
             }
             lenient = 0;
-            tokio::time::sleep(PROBE_INTERVAL).await;
+            tokio::time::sleep(RECONNECT_PAUSE).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! What the conformance suite of the Multi-Cluster Services API (KEP-1645), release v0.5.0, demands of two clusters.
+//! The demands that the conformance suite of the Multi-Cluster Services API (KEP-1645), release v0.5.0, makes of two clusters.
 
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::{Value, json};
@@ -99,7 +99,7 @@ impl Kubernetes {
         answers
     }
 
-    /// Who answers at a service's port.
+    /// The pods that answer at a service's port.
     async fn connect(&self, name: &str, port: u16) -> Vec<String> {
         let mut answers = self.in_client(&format!("python3 -c '{CONNECT}' {} {port}", host(name))).await;
         assert_eq!(answers.len(), 10, "{name}:{port} from {}", self.context);

@@ -31,7 +31,7 @@ impl TestServer {
         let mut config = GatewayConfig::clone(&world.state.config);
         config.listen.admin.set_port(0);
         config.data_dir = directory.path().to_owned();
-        // What a killed gateway leaves behind.
+        // A killed gateway leaves its socket behind.
         drop(std::os::unix::net::UnixListener::bind(config.admin_socket()).expect("bound"));
         let server = AdminServer::bind(&config).await.expect("bound");
         let port = AdminAddress::Port(server.local_addr().to_string());
@@ -134,6 +134,16 @@ async fn changes_go_over_the_socket_and_not_over_the_port() {
     assert_eq!(port.get("/v1/tokens").await.expect("listed")["tokens"].as_array().map(Vec::len), Some(2));
     let refused = port.post("/v1/tokens", &request).await.expect_err("read-only");
     assert!(refused.to_string().contains("admin.sock"), "{refused}");
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn export_rules_are_created_listed_and_deleted() {
+    let served = TestServer::start().await;
+    assert_eq!(served.run("export-rule create reviews us-east -n shop").await, "changed\n");
+    assert_eq!(served.run("export-rule list").await, "SCOPE         MAY BE EXPORTED BY\nshop/reviews  us-east\n");
+    assert_eq!(served.run("export-rule delete shop/reviews").await, "changed\n");
+    assert!(!served.run("export-rule list").await.contains("shop"));
     served.stop().await;
 }
 

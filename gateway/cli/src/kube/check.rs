@@ -185,15 +185,15 @@ impl Installation {
         let ask = |command: &str| format!("isthmus --context {} {command}", self.context);
         let mut findings = match (self.ask("/v1/ca").await, self.ask("/v1/ca/requests").await) {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
-            (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry status"))],
+            (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry show"))],
         };
         if status.registry.stale_since.is_some() {
-            findings.push(broken("the registry has no quorum: changes wait", ask("registry status")));
+            findings.push(broken("the registry has no quorum: changes wait", ask("registry show")));
         }
         if status.clusters.down > 0 {
-            findings.push(warning(format!("{} clusters do not answer", status.clusters.down), ask("clusters")));
+            findings.push(warning(format!("{} clusters do not answer", status.clusters.down), ask("cluster list")));
         }
-        findings.extend(problems::listed(&self.ask("/v1/problems").await?, &ask("problems")));
+        findings.extend(problems::listed(&self.ask("/v1/problems").await?, &ask("problem list")));
         if status.registry.voters.len() < VOTERS_WANTED {
             let what = format!(
                 "the registry is lost with one cluster, because fewer than {VOTERS_WANTED} have a copy that counts"

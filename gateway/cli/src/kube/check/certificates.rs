@@ -39,7 +39,7 @@ pub(super) fn of_federation(
         || requests.requests.iter().filter(|request| Duration::from_millis(request.waiting_ms) > SIGNED_WITHIN);
     if let Some(end) = waiting().filter_map(|request| request.certificates_end).min() {
         let what = format!("the first of {} gateway certificates that wait for the root's key", waiting().count());
-        let remedy = if requests.offline { "ca pending --export requests.json" } else { "ca status" };
+        let remedy = if requests.offline { "csr list --out requests.json" } else { "ca show" };
         findings.push(ending(&what, end, now, command(remedy)));
     }
     findings
