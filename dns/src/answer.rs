@@ -12,7 +12,8 @@ use isthmus_model::headless::{InstanceName, NamedInstance};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::view::{Coverage, Service, View};
 
-/// Characters of a host name (RFC 1035 §2.3.4). An instance's may be longer: it has four labels that clusters choose.
+/// The maximum length of a host name (RFC 1035 §2.3.4). An instance's name can exceed it, because four of its labels
+/// are chosen by clusters.
 const HOST_LEN_MAX: usize = 253;
 
 /// The answer to a question.
@@ -21,7 +22,7 @@ pub enum Answer {
     /// Neither under `clusterset.local` nor the reverse name of a virtual address: an upstream server may know the
     /// name.
     NotOurs,
-    /// A kind of question that is never answered: zone transfers and other query-only types.
+    /// A query type that is never answered: zone transfers and other query-only types.
     Refused,
     /// The name does not exist.
     NxDomain,
@@ -31,7 +32,7 @@ pub enum Answer {
     /// which the cluster's range of virtual addresses is exhausted. NODATA would let clients cache our fault as a fact;
     /// after SERVFAIL a client retries, or asks another gateway.
     Unavailable,
-    /// Records.
+    /// The name has records of this type.
     Records(Content),
 }
 
@@ -42,14 +43,14 @@ pub enum Content {
     Soa,
     /// The zone's NS record.
     Ns,
-    /// The addresses of the name server: IPv4 or IPv6 ones.
+    /// The name server's addresses of one family.
     Server(AddressFamily),
     /// The minimal answer to ANY (RFC 8482 §4.2): the name exists. Returning all records would mainly help
     /// amplification attacks.
     Exists,
     /// The version of the DNS schema.
     SchemaVersion,
-    /// A service's virtual address, or those of instances: A or AAAA by their family.
+    /// A service's virtual address, or its instances' addresses, as A or AAAA records.
     Addresses(Vec<IpAddr>),
     /// SRV records.
     Targets(Vec<Target>),
@@ -62,18 +63,18 @@ pub enum Content {
 pub struct Target {
     /// The host name of a service or an instance.
     pub host: String,
-    /// Its address, for the additional section.
+    /// The host's address, for the additional section.
     pub address: IpAddr,
     /// The port numbers.
     pub ports: Vec<u16>,
 }
 
-/// A or AAAA.
+/// The address family that a query asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressFamily {
-    /// A.
+    /// IPv4: A records.
     V4,
-    /// AAAA.
+    /// IPv6: AAAA records.
     V6,
 }
 
@@ -82,7 +83,7 @@ pub enum AddressFamily {
 #[must_use]
 pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &LowerName, kind: RecordType) -> Answer {
     if kind == RecordType::ANY {
-        // Every name that exists here has its own answer to PTR, or none.
+        // The PTR lookup shows whether the name exists: it yields records or NODATA for every name that does.
         return match answer(view, has_namespace, name, RecordType::PTR) {
             Answer::Records(_) | Answer::NoData => Answer::Records(Content::Exists),
             absent => absent,
@@ -124,12 +125,14 @@ pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &Lowe
     }
 }
 
-/// OPT, and the types from 128 to 255, which RFC 6895 §3.1 sets aside for queries: AXFR, IXFR, TSIG, ….
+/// Whether `kind` is OPT, or one of the types 128 to 255, which RFC 6895 §3.1 reserves for queries (AXFR, IXFR, TSIG,
+/// …).
 fn is_query_only(kind: RecordType) -> bool {
     kind == RecordType::OPT || (128..=255).contains(&u16::from(kind))
 }
 
-/// The federated service of this name, or the answer when there is none.
+/// Returns the federated service with this name, or else the answer to give: NXDOMAIN, or SERVFAIL if the view is
+/// partial and may lack the service.
 fn federated<'a>(view: &'a View, namespace: &[u8], name: &[u8]) -> Result<&'a Service, Answer> {
     let label = |bytes| std::str::from_utf8(bytes).ok()?.parse::<Label>().ok();
     let (Some(namespace), Some(name)) = (label(namespace), label(name)) else { return Err(Answer::NxDomain) };
@@ -207,7 +210,8 @@ fn addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Answer {
     if of_kind.is_empty() { Answer::NoData } else { Answer::Records(Content::Addresses(of_kind)) }
 }
 
-/// The numbers of a service's named ports: of all, or of those named `wanted`. Unnamed ports have no SRV record.
+/// Returns the numbers of a service's named ports, restricted to the name `wanted` if given. Unnamed ports have no SRV
+/// record.
 fn named<'a>(service: &'a Service, wanted: Option<&'a [u8]>) -> impl Iterator<Item = u16> + 'a {
     let matches = move |name: &Label| wanted.is_none_or(|wanted| name.as_str().as_bytes() == wanted);
     service.offered_ports().filter(move |port| port.name.as_ref().is_some_and(matches)).map(|port| port.port)

@@ -29,11 +29,11 @@ fn headers() -> RefCell<Headers> {
     RefCell::new(MultiHeaders::preallocate(AT_ONCE_MAX, None))
 }
 
-/// Datagrams that arrived together.
+/// A batch of received datagrams.
 pub(crate) struct Incoming {
     is_ipv6: bool,
     buffers: Box<[[u8; REQUEST_LEN_MAX]]>,
-    /// The length and the sender of each.
+    /// The length and sender of each datagram.
     arrived: Vec<(usize, SocketAddr)>,
 }
 
@@ -63,8 +63,8 @@ impl Incoming {
         Ok(())
     }
 
-    /// Fails once the socket is drained, even if some datagrams arrived: tokio then waits for the next without another
-    /// system call.
+    /// Receives one batch. Returns `WouldBlock` once the socket is drained, even if some datagrams arrived: tokio then
+    /// waits for the next without another system call.
     fn try_receive(&mut self, socket: RawFd) -> io::Result<()> {
         let address = |sender: SockaddrStorage| {
             let v4 = sender.as_sockaddr_in().map(|sender| SocketAddr::from(*sender));
@@ -82,13 +82,13 @@ impl Incoming {
         if self.arrived.len() < AT_ONCE_MAX { Err(ErrorKind::WouldBlock.into()) } else { Ok(()) }
     }
 
-    /// Each datagram with its sender.
+    /// Iterates over the datagrams and their senders.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr)> {
         self.buffers.iter().zip(&self.arrived).map(|(buffer, (length, sender))| (&buffer[..*length], *sender))
     }
 }
 
-/// Replies that leave together: at most one for each datagram that arrived.
+/// A batch of replies: at most one for each received datagram.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     replies: Vec<Vec<u8>>,
@@ -142,7 +142,7 @@ mod tests {
                 (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));
             client.connect(server.local_addr().expect("bound")).await.expect("an address");
             let (mut incoming, mut outgoing) = (Incoming::of(&server), Outgoing::default());
-            // Fewer than fit, as many, and more; and empty ones.
+            // Batches that are partial, exactly full and overfull. Each starts with an empty datagram.
             for count in [1, AT_ONCE_MAX, AT_ONCE_MAX + 1, 3] {
                 for number in 0..count {
                     client.send(&vec![7; number]).await.expect("sent");

@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 use crate::server::Limits;
 use crate::upstream::{Question, UpstreamError, ask};
 
-/// The most tries per upstream server, when none answers.
+/// The maximum number of tries per upstream server. The second round runs only if no server responded in the first.
 const ROUNDS_MAX: usize = 2;
 
 /// The fields that make two questions identical.
@@ -40,12 +40,12 @@ pub(crate) struct Forwarder {
     clients: Vec<IpNet>,
     limits: Limits,
     waiting: Arc<Semaphore>,
-    /// The exchanges under way: at most one per permit of `waiting`.
+    /// The exchanges in flight: at most one per permit of `waiting`.
     exchanges: Mutex<HashMap<Key, watch::Receiver<Response>>>,
     metrics: Arc<Metrics>,
 }
 
-/// The right to wait for an upstream server's answer.
+/// A permit for one query to wait for an upstream server. There are [`Limits::forwards`] permits.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
@@ -63,13 +63,12 @@ impl Forwarder {
         !self.upstreams.is_empty() && self.clients.iter().any(|network| network.contains(&client))
     }
 
-    /// `None` when too many queries are waiting already.
+    /// Takes a permit. Returns `None` if too many queries are waiting already.
     pub(crate) fn permit(&self) -> Option<Permit> {
         self.waiting.clone().try_acquire_owned().ok().map(|permit| Permit { _permit: permit })
     }
 
-    /// The answer of the first upstream server that has one; `None` when none has within
-    /// [`Limits::forward_timeout`].
+    /// Returns the first upstream answer, or `None` if no server answers within [`Limits::forward_timeout`].
     pub(crate) async fn resolve(&self, question: &Question, _permit: &Permit) -> Response {
         let deadline = Instant::now() + self.limits.forward_timeout;
         let exchange = match self.join(question) {
@@ -88,7 +87,7 @@ impl Forwarder {
         response
     }
 
-    /// Begins the exchange for a question, or joins the one under way.
+    /// Starts the exchange for a question. If one is in flight already, returns `Err` with a receiver of its answer.
     fn join(&self, question: &Question) -> Result<Exchange<'_>, watch::Receiver<Response>> {
         let key = Key {
             name: question.query.name().into(),
@@ -109,8 +108,8 @@ impl Forwarder {
         self.exchanges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks the upstream servers in order. If one fails or refuses, the next is tried; when none does better, that
-    /// response code is the answer.
+    /// Asks the upstream servers in order until one answers NOERROR or NXDOMAIN. If none does, returns the last other
+    /// response, such as SERVFAIL or REFUSED.
     async fn ask_all(&self, question: &Question, deadline: Instant) -> Option<Message> {
         let mut inconclusive = None;
         for _ in 0..ROUNDS_MAX {
@@ -139,7 +138,8 @@ fn is_conclusive(message: &Message) -> bool {
     matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
 
-/// An exchange under way. Dropping it, answered or not, lets the next client start another.
+/// An upstream exchange in flight. Dropping it, answered or not, unregisters the question, so that the next identical
+/// query starts a new exchange.
 struct Exchange<'a> {
     forwarder: &'a Forwarder,
     key: Key,

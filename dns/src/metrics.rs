@@ -13,15 +13,15 @@ use prometheus_client::registry::Registry;
 pub enum Outcome {
     /// Answered with records from the view.
     Answered,
-    /// The name exists without such records.
+    /// The name exists, but has no records of the queried type.
     Nodata,
     /// The name does not exist.
     Nxdomain,
     /// Answered by an upstream server.
     Forwarded,
-    /// An unsupported kind of query, or a name outside the zone with no upstream server to ask.
+    /// An unsupported kind of query, or a name outside the zone that is not forwarded for this query or client.
     Refused,
-    /// Not a query, or not a valid one.
+    /// The message is not a valid query.
     Malformed,
     /// SERVFAIL: no upstream server answered, too many queries were waiting for one, or an exported service has no
     /// virtual address.
@@ -70,7 +70,7 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Self {
-        // 0.5 ms (an upstream on the node) to 4 s (the end of all tries).
+        // From 0.5 ms (an upstream on the same node) to 4 s (the timeout for all tries).
         let forward_seconds = Histogram::new(exponential_buckets(0.0005, 2.0, 14));
         let queries = Family::<OutcomeLabels, Counter>::default();
         let by_outcome = Outcome::ALL.map(|outcome| queries.get_or_create_owned(&OutcomeLabels { outcome }));

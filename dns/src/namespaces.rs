@@ -8,19 +8,20 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use isthmus_model::name::Label;
 use isthmus_model::view::View;
 
-/// The index of the last view that was asked about.
+/// The namespace index of the most recently queried view.
 #[derive(Debug, Default)]
 pub(crate) struct Namespaces(Mutex<Index>);
 
 #[derive(Debug, Default)]
 struct Index {
-    /// Weak, so that an old view is not kept alive; its address cannot be reused while this exists.
+    /// The indexed view. The reference is weak so as not to keep an old view alive, and still prevents reuse of its
+    /// address.
     of: Weak<View>,
     names: HashSet<Label>,
 }
 
 impl Namespaces {
-    /// Whether a federated service of `view` lives in `namespace`.
+    /// Whether `view` has a federated service in `namespace`.
     pub(crate) fn contains(&self, view: &Arc<View>, namespace: &str) -> bool {
         let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !std::ptr::eq(index.of.as_ptr(), Arc::as_ptr(view)) {

@@ -10,8 +10,8 @@ use std::time::Instant;
 /// Answers up to this multiple of the query's length are not limited. RFC 9000 §8.1 uses the same factor for
 /// unvalidated addresses. Nearly all answers about services are below it.
 const FACTOR_MAX: usize = 3;
-/// Bytes a second in larger answers to one network. Ordinary answers have 100 to 200 bytes, so that a node with a hundred pods
-/// behind one address stays below it.
+/// The rate of larger answers to one network, in bytes per second. Ordinary answers have 100 to 200 bytes, so a node
+/// with a hundred pods behind one address stays below it.
 const RATE: u64 = 64 << 10;
 /// The burst size, in bytes.
 const BURST: u64 = 4 * RATE;
@@ -42,7 +42,7 @@ impl Default for ResponseRateLimit {
 }
 
 impl ResponseRateLimit {
-    /// Whether `source` may be sent a whole answer over UDP. Counts it, if so.
+    /// Whether `source` may be sent the untruncated answer over UDP. If so, a large answer is charged to its network.
     pub(crate) fn admit(&self, source: IpAddr, query_len: usize, answer_len: usize) -> bool {
         if answer_len <= FACTOR_MAX * query_len {
             return true;

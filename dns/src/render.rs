@@ -12,7 +12,7 @@ use crate::answer::{AddressFamily, Content, Target};
 const SCHEMA_VERSION: &str = "1.0.0";
 /// The zone's contact. RFC 6303 §3 gives this value for zones that only exist locally.
 const CONTACT: &str = "nobody.invalid.";
-/// SOA timers for secondaries, seconds, as in RFC 6303 §3. There are no secondaries.
+/// The SOA timers for secondary servers, in seconds, as in RFC 6303 §3. The zone has no secondaries.
 const REFRESH: i32 = 3_600;
 const RETRY: i32 = 1_200;
 const EXPIRE: i32 = 604_800;
@@ -39,7 +39,7 @@ pub(crate) struct Zone {
 }
 
 impl Zone {
-    /// The zone `clusterset.local` whose records, and their absence, may be cached for `ttl_secs`.
+    /// Creates the zone `clusterset.local`. Its positive and negative answers may be cached for `ttl_secs`.
     pub(crate) fn new(servers: Vec<IpAddr>, ttl_secs: u32) -> Self {
         let name = |text: &str| Name::from_ascii(text).expect("a constant name is valid");
         let mut apex = name(CLUSTERSET_ZONE);
@@ -94,8 +94,7 @@ impl Zone {
         sections
     }
 
-    /// The sections of NXDOMAIN and NODATA: the SOA record, whose presence lets the absence be cached
-    /// (RFC 2308 §3 and §5).
+    /// The sections of NXDOMAIN and NODATA: the SOA record, which enables negative caching (RFC 2308 §3 and §5).
     pub(crate) fn negative(&self, serial: u32) -> Sections {
         Sections { authorities: vec![self.soa(self.apex.clone(), serial)], ..Sections::default() }
     }

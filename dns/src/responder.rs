@@ -35,7 +35,7 @@ const UDP_PAYLOAD_MIN: u16 = 512;
 pub(crate) enum Step {
     /// Send nothing. Over TCP, close the connection.
     Silence,
-    /// Send this.
+    /// Send this response.
     Reply(Vec<u8>),
     /// Ask an upstream server first.
     Forward(Box<Pending>),
@@ -82,7 +82,7 @@ impl Responder {
         Self { view, namespaces, zone, forwarder, rate_limit, metrics }
     }
 
-    /// Decides about a message that came from `source`.
+    /// Decides how to handle a message from `source`.
     pub(crate) fn decide(&self, message: Vec<u8>, source: SocketAddr, protocol: Protocol) -> Step {
         match screen(&message) {
             Screened::Query => {}
@@ -101,7 +101,7 @@ impl Responder {
             let reply = header.and_then(|header| header_only(&header, RCODE_FORMERR));
             return reply.map_or(Step::Silence, Step::Reply);
         };
-        // The screen lets nothing else through.
+        // `screen` has rejected messages without exactly one question.
         let [query] = request.queries.queries() else { return Step::Silence };
         if request.version() > 0 {
             return self.reply(&request, &Response::error(ResponseCode::BADVERS), Outcome::Refused);
@@ -120,8 +120,8 @@ impl Responder {
         self.reply(&request, &response, outcome)
     }
 
-    /// The response to a query that the view answers. The owner of its records is the name as the client
-    /// wrote it: its letter case goes back as it came.
+    /// Builds the response to a query that the view answers. The records' owner name keeps the letter case of the
+    /// query.
     fn own(&self, found: Answer, query: &LowerQuery, serial: u32) -> (Response, Outcome) {
         let authoritative = |code, sections| Response { code, authoritative: true, sections };
         match found {
@@ -168,8 +168,9 @@ impl Responder {
     }
 
     /// Returns an upstream server's answer without any records in our own zone. The AA and AD bits are dropped too:
-    /// this server is not authoritative there and validated nothing. A client that got its answer needs the other
-    /// sections only for validation; they are most of a long response.
+    /// this server is not authoritative there and validated nothing. A positive answer also loses its authority and
+    /// additional sections unless DO is set: they are most of a long response, and the client needs them only for
+    /// DNSSEC validation.
     fn relayed(&self, message: &Message, dnssec_ok: bool) -> Response {
         let foreign = |records: &[Record]| -> Vec<Record> {
             records.iter().filter(|record| !self.zone.contains(&record.name)).cloned().collect()

@@ -3,30 +3,30 @@
 
 /// Length of a DNS header (RFC 1035 §4.1.1).
 pub const HEADER_LEN: usize = 12;
-/// Records that a query may carry in its additional section: OPT and a transaction signature.
+/// The maximum number of additional records in a query: OPT and a transaction signature.
 const ADDITIONALS_MAX: u16 = 2;
 
 pub(crate) const QR: u8 = 0x80;
 const OPCODE: u8 = 0x78;
 pub(crate) const RD: u8 = 0x01;
 const RCODE_NOTIMP: u8 = 4;
-/// The response code of a message that cannot be understood.
+/// FORMERR: the message is malformed.
 pub const RCODE_FORMERR: u8 = 1;
-/// The response code of a server's own trouble.
+/// SERVFAIL: the server failed.
 pub const RCODE_SERVFAIL: u8 = 2;
 
 /// The action to take for a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Screened {
-    /// Parse it.
+    /// Parse the message as a query.
     Query,
     /// Send nothing: a reply could start a loop between two servers, or the message is too short to answer.
     Silence,
-    /// Send this header and nothing else: never more bytes than came in.
+    /// Send this header-only response, which is never longer than the message.
     Reply(Vec<u8>),
 }
 
-/// Looks at a message's header.
+/// Checks a message's header.
 #[must_use]
 pub fn screen(message: &[u8]) -> Screened {
     let Some(header) = message.first_chunk::<HEADER_LEN>() else { return Screened::Silence };
@@ -44,8 +44,8 @@ pub fn screen(message: &[u8]) -> Screened {
     }
 }
 
-/// A response that is a header and nothing else, for a message that cannot be answered in another way. `None`
-/// when the message does not even have a header.
+/// Builds a header-only error response, for a message that cannot be answered otherwise. Returns `None` if the message
+/// is shorter than a header.
 #[must_use]
 pub fn header_only(message: &[u8], rcode: u8) -> Option<Vec<u8>> {
     message.first_chunk::<HEADER_LEN>().map(|header| error(header, rcode))

@@ -1,4 +1,4 @@
-//! Binding and serving.
+//! The DNS server's configuration and limits, and the binding and serving of its sockets.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket as StdUdpSocket};
 use std::sync::Arc;
@@ -22,39 +22,39 @@ use crate::udp;
 /// The time for which clients may cache an answer, positive or negative. Addresses are stable, so this matters only for
 /// services that come and go. CoreDNS uses 5 seconds for Kubernetes services too.
 pub const TTL_DEFAULT: Duration = Duration::from_secs(5);
-/// Queries that wait for an upstream server. Each may hold a socket, and 1,024 file descriptors is the least that
-/// a process is commonly given.
+/// The maximum number of queries that wait for an upstream server. Each may hold a socket, and processes are commonly
+/// limited to as few as 1,024 file descriptors.
 pub const FORWARDS_MAX: usize = 512;
-/// Time for one try at one upstream server, TCP after UDP included. A recursive server that has to go out itself
-/// takes up to a second.
+/// The timeout for one try at one upstream server, including the fallback from UDP to TCP. A recursive server takes up
+/// to a second on a cache miss.
 pub const TRY_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time for all tries. Stub resolvers give up, or turn elsewhere, after 5 seconds.
+/// The timeout for all tries together. Stub resolvers give up, or try another server, after 5 seconds.
 pub const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
-/// TCP connections in all: with 4 KiB per message well below 2 MiB.
+/// The maximum number of TCP connections. At 4 KiB per message, their buffers stay well below 2 MiB.
 pub const TCP_CONNECTIONS_MAX: usize = 256;
-/// TCP connections from one address, so that no one client takes them all.
+/// The maximum number of TCP connections from one address, so that one client cannot take them all.
 pub const TCP_CONNECTIONS_PER_SOURCE_MAX: usize = 64;
-/// Time for a whole query to arrive, or a response to be taken. RFC 7766 §6.2.3 asks for a few seconds.
+/// The timeout for reading a whole query, or writing a response, over TCP. RFC 7766 §6.2.3 asks for a few seconds.
 pub const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Upstream servers. A `resolv.conf` has at most three.
+/// The maximum number of upstream servers. A `resolv.conf` has at most three.
 pub const UPSTREAMS_MAX: usize = 8;
-/// The most attempts to find a port that is free for UDP and TCP alike, when any port will do.
+/// The maximum number of attempts to find a port that is free for both UDP and TCP, when port 0 is configured.
 const BIND_TRIES_MAX: usize = 16;
 
 /// The server's resource limits. The defaults are this module's constants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Queries that wait for an upstream server; more get SERVFAIL.
+    /// The maximum number of queries that wait for an upstream server; more get SERVFAIL.
     pub forwards: usize,
-    /// Time for one try at one upstream server.
+    /// The timeout for one try at one upstream server.
     pub try_timeout: Duration,
-    /// Time for all tries.
+    /// The timeout for all tries together.
     pub forward_timeout: Duration,
-    /// TCP connections in all; more are closed at once.
+    /// The maximum number of TCP connections; more are closed at once.
     pub tcp_connections: usize,
-    /// TCP connections from one address.
+    /// The maximum number of TCP connections from one address.
     pub tcp_connections_per_source: usize,
-    /// Time for a whole query to arrive over TCP, or a response to be taken.
+    /// The timeout for reading a whole query, or writing a response, over TCP.
     pub tcp_idle_timeout: Duration,
 }
 
@@ -74,9 +74,9 @@ impl Default for Limits {
 /// The DNS server's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsConfig {
-    /// Addresses to listen on, UDP and TCP alike. Port 0 takes any port that is free for both. Where the machine has
-    /// several addresses, name them: from a wildcard, a UDP response may leave by another address than the query
-    /// came to, and the client ignores it.
+    /// The addresses to listen on, for both UDP and TCP. Port 0 takes any port that is free for both. If the machine
+    /// has several addresses, list them: with a wildcard, a UDP response may have a source address other than the one
+    /// queried, and the client ignores it.
     pub listen: Vec<SocketAddr>,
     /// The addresses at which clients reach the server, for its NS record.
     pub servers: Vec<IpAddr>,
@@ -92,7 +92,7 @@ pub struct DnsConfig {
 }
 
 impl Default for DnsConfig {
-    /// Listens nowhere.
+    /// Returns a configuration without listen addresses or upstream servers.
     fn default() -> Self {
         let (listen, servers, upstreams) = (Vec::new(), Vec::new(), Vec::new());
         Self {
@@ -140,7 +140,7 @@ pub enum DnsError {
     /// An upstream server without an address or port.
     #[error("{0} is not an upstream DNS server's address: give an IP address and a port")]
     UpstreamInvalid(SocketAddr),
-    /// An upstream server that is this server: questions would go in circles.
+    /// An upstream server is this server itself, so queries would loop.
     #[error("upstream DNS server {upstream} is this server itself (it listens on {listen}): name another one")]
     UpstreamIsSelf {
         /// The upstream server.
@@ -158,7 +158,7 @@ impl DnsServer {
     /// Binds every address. Queries queue in the kernel until [`Bound::serve`].
     ///
     /// # Errors
-    /// [`DnsError`], for an address that cannot be bound or an invalid upstream server.
+    /// [`DnsError`], if there is no listen address, an address cannot be bound, or the upstream servers are invalid.
     pub async fn bind(
         config: DnsConfig,
         view: watch::Receiver<Arc<View>>,
@@ -185,7 +185,7 @@ impl DnsServer {
     }
 }
 
-/// A server that has its sockets.
+/// A server whose sockets are bound, and that does not serve yet.
 pub struct Bound {
     sockets: Vec<Sockets>,
     responder: Arc<Responder>,
@@ -193,14 +193,14 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// The addresses that it listens on, in the order of the configuration, each for UDP and TCP.
+    /// The bound addresses, in the order of the configuration. Each serves UDP and TCP.
     #[must_use]
     pub fn local_addrs(&self) -> Vec<SocketAddr> {
         self.sockets.iter().map(|sockets| sockets.address).collect()
     }
 
-    /// Answers queries until `shutdown`, or until this future is dropped. Queries that still wait for an upstream
-    /// server then are dropped too.
+    /// Answers queries until `shutdown`, or until this future is dropped. Queries that are still waiting for an
+    /// upstream server are abandoned.
     pub async fn serve(self, shutdown: CancellationToken) {
         let shutdown = shutdown.child_token();
         let _stop_when_dropped = shutdown.clone().drop_guard();

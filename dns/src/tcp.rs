@@ -1,5 +1,5 @@
-//! DNS over TCP (RFC 7766): one query after the other on each connection, a limited number of connections in
-//! all and from each address.
+//! DNS over TCP (RFC 7766). Each connection's queries are answered sequentially. Connections are limited in total and
+//! per source address.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -26,18 +26,18 @@ pub(crate) const REQUEST_LEN_MAX: usize = 4_096;
 /// keep a core busy.
 pub(crate) const ERROR_PAUSE: Duration = Duration::from_millis(50);
 
-/// Counts connections by the address they come from.
+/// Counts open connections by source address.
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Mutex<HashMap<IpAddr, usize>>);
 
-/// One of the [`Connections`], until dropped.
+/// Counts as one of the [`Connections`] until dropped.
 struct Connection {
     connections: Arc<Connections>,
     source: IpAddr,
 }
 
 impl Connections {
-    /// Admits a connection from `source`, unless there are enough of them.
+    /// Admits a connection from `source`, unless the total or per-source limit is reached.
     fn admit(self: &Arc<Self>, source: IpAddr, limits: &Limits) -> Option<Connection> {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let total: usize = counts.values().sum();
@@ -73,7 +73,7 @@ pub(crate) struct TcpService {
 }
 
 impl TcpService {
-    /// Accepts connections until shutdown. One too many is closed at once.
+    /// Accepts connections until shutdown. Connections over a limit are closed at once.
     pub(crate) async fn serve(self, listener: TcpListener) {
         loop {
             let accepted = tokio::select! {
@@ -102,7 +102,7 @@ impl TcpService {
         }
     }
 
-    /// Answers one connection's queries until it closes, falls silent, or sends nonsense.
+    /// Answers one connection's queries until it closes, times out, or sends a message that gets no reply.
     async fn answer(&self, mut stream: TcpStream, source: SocketAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
         while let Some(message) = timeout(self.limits.tcp_idle_timeout, read(&mut stream)).await?? {
@@ -133,7 +133,7 @@ async fn read(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(message))
 }
 
-/// A message with its length before it (RFC 1035 §4.2.2), in one piece, so that it is sent in one segment.
+/// Prefixes a message with its length (RFC 1035 §4.2.2) in one buffer, so that both are sent in one segment.
 pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
     // The encoder keeps messages within u16::MAX.
     let len = u16::try_from(message.len()).unwrap_or(u16::MAX);

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use crate::responder::UDP_PAYLOAD_MAX;
 
-/// The longest datagram that is read whole. Servers that ignore the size in the question send up to this.
+/// The size of the receive buffer. Servers that ignore the advertised EDNS payload size send datagrams up to this long.
 const DATAGRAM_LEN_MAX: usize = 4_096;
 
 /// A question for an upstream server.
@@ -22,7 +22,7 @@ pub(crate) struct Question {
     pub(crate) query: Query,
     /// The client wants DNSSEC records (DO, RFC 3225).
     pub(crate) dnssec_ok: bool,
-    /// The client validates itself (CD, RFC 4035 §3.2.2).
+    /// The client does its own DNSSEC validation (CD, RFC 4035 §3.2.2).
     pub(crate) checking_disabled: bool,
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn ask(upstream: SocketAddr, question: &Question) -> Result<Mes
     if response.metadata.truncation { Err(UpstreamError::Truncated) } else { Ok(response) }
 }
 
-/// A new message with a random id. Nothing of the client's own message goes upstream but the question.
+/// Builds a query with a random id. Only the question and the DO and CD bits come from the client's message.
 fn request(question: &Question) -> Message {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;

@@ -1,14 +1,16 @@
-//! The sidecar's link to its own gateways: identity and view, kept current over one stream.
+//! The sidecar's link to its cluster's gateways, which keeps its identity and view current over one stream.
 //!
 //! [`Agent::start`] spawns a task that keeps a stream to one gateway. It updates a [`LiveIdentity`] and a watched
 //! [`View`], which remain when the gateway is lost: without any gateway, a sidecar serves with its last view until its
-//! certificate expires, and [`AgentState`] shows the age of both. The data plane sends lookups that the view lacks as
-//! questions, which are asked again on every new stream.
+//! certificate expires, and [`AgentState`] shows the age of both. The view is loaded on demand: when it lacks a service
+//! or address, the data plane subscribes to it. These subscriptions ("questions") are resent on every new stream.
 //!
-//! Follow a stream through the files: [`attempts`] chooses gateway and proof, [`connect`] connects with TLS,
-//! `session` runs the stream, `observe` reports what the data plane counts, and [`views`] decides what to ask and what to publish, without I/O.
+//! The modules, in the order of a stream: [`attempts`] chooses the gateway and the authentication method, [`connect`]
+//! connects with TLS, `session` runs the stream, `observe` reports telemetry, and [`views`] decides what to subscribe
+//! to and what to publish, without I/O.
 //!
-//! The identity is also stored on disk ([`identity_file`]), so that a restart needs no token. Views and questions are not.
+//! The identity is also stored on disk ([`identity_file`]), so that a restart needs no token. Views and subscriptions
+//! are not.
 
 pub mod attempts;
 pub mod connect;
@@ -50,8 +52,8 @@ use crate::rate_limit::federated::FederatedLimits;
 /// wait means that it is gone.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// Questions queued for the agent. Without a gateway they stay there; requests that find
-/// the queue full wait as long as for an answer.
+/// The capacity of the queue of lookups from the data plane to the agent. The queue does not drain without a gateway; a
+/// request that finds it full waits as long as it would for an answer.
 pub const DEMAND_LEN: usize = 1024;
 
 /// The agent's configuration.
@@ -72,14 +74,14 @@ pub struct AgentConfig {
 /// The authentication method of a workload before it has a certificate.
 #[derive(Clone, Debug)]
 pub enum Introduction {
-    /// By its token.
+    /// Authenticates with a workload token.
     Token {
-        /// The identity, and the gateway's pin.
+        /// The token, which also pins the gateway's root certificate.
         token: BearerToken,
-        /// Control ports of the own cluster's gateways, at least one.
+        /// The control ports of the local cluster's gateways, at least one.
         gateways: Vec<SocketAddr>,
     },
-    /// By a token of the pod's service account, which the Kubernetes API confirms to the gateway.
+    /// Authenticates with the pod's service account token, which the gateway verifies with the Kubernetes API.
     ServiceAccount {
         /// The file in which the kubelet keeps the current token.
         token_file: PathBuf,
@@ -88,7 +90,7 @@ pub enum Introduction {
         /// `host:port` of the gateways' control port.
         gateway: String,
     },
-    /// By the user that the sidecar runs as, to the gateway on the same machine. Any process that can create this
+    /// Authenticates as the sidecar's Unix user, to the gateway on the same machine. Any process that can create this
     /// socket is trusted as that gateway.
     User {
         /// The gateway's control socket.
@@ -109,11 +111,11 @@ impl Introduction {
 /// The agent's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentState {
-    /// The gateway that it is attached to.
+    /// The gateway that the sidecar is attached to.
     pub gateway: Option<ControlAddr>,
     /// The time of the last attach or detach.
     pub since: SystemTime,
-    /// When a gateway last sent a message: shows how old the view may be without one.
+    /// When a gateway last sent a message. While detached, this shows how stale the view may be.
     pub heard_at: Option<SystemTime>,
     /// When the certificate expires.
     pub certified_until: Option<SystemTime>,
@@ -146,12 +148,12 @@ impl AgentState {
     }
 }
 
-/// The agent's outputs. Its task runs without the handle until its shutdown token is cancelled.
+/// The agent's outputs. Dropping the handle does not stop the agent; cancelling its shutdown token does.
 #[derive(Clone, Debug)]
 pub struct AgentHandle {
     /// The view: blank, with generation 0, until a gateway sends one.
     pub view: watch::Receiver<Arc<View>>,
-    /// Takes lookups that the view does not answer.
+    /// The queue for lookups that the view cannot answer; the agent subscribes to them.
     pub demand: mpsc::Sender<LookupKey>,
     /// The identity.
     pub identity: LiveIdentity,
@@ -163,7 +165,7 @@ pub struct AgentHandle {
     pub limits: FederatedLimits,
     /// The dry runs that the gateway requests.
     pub dry_runs: watch::Receiver<DryRunRequest>,
-    /// Fetches the programs of plug-ins.
+    /// Fetches the WebAssembly modules of plug-ins.
     pub modules: GatewayModules,
 }
 
@@ -200,7 +202,7 @@ impl AgentHandle {
     }
 }
 
-/// The state that outlives sessions.
+/// The agent's state that outlives a stream to a gateway.
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
@@ -220,7 +222,8 @@ pub struct Agent {
     renew_at: Option<SystemTime>,
     /// Notified when credentials or roots change.
     changed: Arc<Notify>,
-    /// The last error with each proof since the last success, so that repeated ones are not logged again.
+    /// The last error of each authentication method since the last attach, so that a repeated error is not warned about
+    /// again.
     last_errors: BTreeMap<Proof, String>,
 }
 
@@ -287,8 +290,8 @@ impl Agent {
 
     async fn run(mut self) {
         loop {
-            // An expired certificate counts too: the gateway renews it.
-            // A service account always has a valid token, and its certificates name none.
+            // An expired certificate counts too: the gateway renews it. A service account authenticates with its token
+            // instead, which is always valid; its certificates name no token.
             let by_account = matches!(self.config.introduction, Introduction::ServiceAccount { .. });
             let certified = !by_account && self.identity.trust().is_some() && self.identity.id().is_some();
             let (gateway, proof) = self.attempts.next(certified);
@@ -298,7 +301,7 @@ impl Agent {
         }
     }
 
-    /// The form of rules that the policies about the workload need.
+    /// Returns the lowest version of the rule format that can express the policies in the published view.
     fn rules_form(&self) -> u32 {
         let view = self.published.borrow().clone();
         let tokens = if view.authentications.is_empty() { 0 } else { isthmus_wire::view::TOKENS_FORM };
@@ -331,7 +334,8 @@ impl Agent {
         } else {
             warn!(%gateway, generation, view_age_secs = silence, "not attached to gateway: {error}");
         }
-        // The token is for the first contact. Afterwards, the certificate's error is more informative.
+        // Prefer the error of certificate authentication: the token is meant for the first contact, so its error says
+        // less.
         let problem = self.last_errors.get(&Proof::Certificate).cloned().unwrap_or(problem);
         self.state.send_modify(|state| {
             if state.gateway.take().is_some() {
@@ -341,7 +345,7 @@ impl Agent {
         });
     }
 
-    /// Publishes the stream's view, if allowed.
+    /// Publishes the stream's view, unless it is held back. `impatient` ends the holding back.
     fn publish(&mut self, impatient: bool) {
         if let Some(view) = self.views.publish(&self.questions, impatient) {
             let generation = view.generation;
@@ -350,7 +354,7 @@ impl Agent {
         }
     }
 
-    /// Called after each renewal.
+    /// Records a new certificate: schedules its renewal, and has it saved.
     fn certified(&mut self, now: SystemTime) {
         let remaining = self.note_certificate(now);
         self.changed.notify_one();
@@ -370,14 +374,14 @@ impl Agent {
         remaining
     }
 
-    /// When to renew the certificate, by the clock that timers run on.
+    /// Returns the renewal time on the monotonic clock.
     fn renewal_due(&self) -> Instant {
         let wait = self.renew_at.and_then(|at| at.duration_since(SystemTime::now()).ok());
         Instant::now() + wait.unwrap_or(Duration::ZERO)
     }
 }
 
-/// For jitter only: std's hasher keys are random per process and differ per call.
+/// Returns a random number, for jitter only: std's hasher keys are random per process and differ per call.
 fn random() -> u64 {
     RandomState::new().hash_one(())
 }

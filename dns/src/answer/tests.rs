@@ -96,7 +96,7 @@ fn instances_of_headless_services_have_names() {
     };
     let clusters = [
         ("us-east", vec![instance("db-0", "10.0.0.1")]),
-        // The own cluster uses the second address too.
+        // The address of `db-1` is in use in the local cluster too.
         ("us-west", vec![instance("db-0", "10.1.0.1"), instance("db-1", "10.0.0.9"), instance("db-0", "fd00::2")]),
     ];
     let clusters = clusters.map(|(cluster, instances)| (cluster.parse().expect("a label"), instances.into()));

@@ -1,28 +1,28 @@
-//! Which gateway to try next, with which proof and after which delay: pure.
+//! Reconnection: which gateway to try next, with which authentication method and after which backoff. Pure.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The longest delay of the first attempt after a loss. Short, as the next gateway is probably up; not zero, as
-/// all sidecars of a lost gateway come at once.
+/// The maximum backoff before the first attempt after losing a gateway. It is short because the next gateway is
+/// probably up, and not zero because all sidecars of a lost gateway reconnect at once.
 pub const DELAY_MIN: Duration = Duration::from_millis(200);
-/// The longest delay of any attempt, and so of noticing that a gateway is back. No longer than a request waits for an
-/// answer. The shortest delay is half of the longest each time.
+/// The maximum backoff, which bounds the time to notice that a gateway is back. It is no longer than a request waits
+/// for a missing part of the view.
 pub const DELAY_MAX: Duration = super::ANSWER_WITHIN;
 
-/// Gateways that are tried: more than a cluster has.
+/// The maximum number of gateways to try: more than a cluster has.
 pub const GATEWAYS_MAX: usize = 32;
 
 /// The address at which a gateway serves sidecars.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlAddr {
-    /// Its control port.
+    /// The gateway's control port.
     Port(SocketAddr),
-    /// Its control port by host name, which is resolved for each attempt.
+    /// The gateway's control port by host name, which is resolved for each attempt.
     Host(String),
-    /// Its control socket, on this machine.
+    /// The gateway's control socket, on this machine.
     Socket(PathBuf),
 }
 
@@ -39,22 +39,21 @@ impl fmt::Display for ControlAddr {
 /// The authentication method of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proof {
-    /// By its workload token; the gateway's root is checked against the token's pin. For the first
-    /// contact.
+    /// The workload's token, for the first contact. The gateway's root is checked against the token's pin.
     Token,
-    /// By its certificate, even if that has expired; the gateway is verified against the known roots. The usual way,
-    /// because certificates and roots are renewed and tokens and their pins are not.
+    /// The workload's certificate, even if expired; the gateway is verified against the known roots. This is the usual
+    /// method, because certificates and roots are renewed, and tokens and their pins are not.
     Certificate,
-    /// By peer credentials: the kernel reports the user at the other end of the socket to the gateway.
+    /// Unix peer credentials: the kernel tells the gateway which user is connected to its socket.
     User,
 }
 
-/// The order of attempts: gateways in turn, and the other proof after each full round without success, so that
-/// neither an expired token nor a refused certificate locks a sidecar out.
+/// The order of attempts. Gateways are tried round-robin, and the authentication method alternates after each failed
+/// round, so that neither an expired token nor a refused certificate locks a sidecar out.
 #[derive(Debug)]
 pub struct Attempts {
     gateways: Vec<ControlAddr>,
-    /// The number of configured gateways; the others were learnt.
+    /// The number of configured gateways at the start of `gateways`; the rest were learnt from a gateway.
     configured: usize,
     next: usize,
     /// Attempts since the last success.
@@ -67,7 +66,7 @@ impl Attempts {
         Self { configured: gateways.len(), gateways, next: 0, failed: 0 }
     }
 
-    /// Replaces the learnt control ports of the own cluster's gateways. Does nothing with a control socket, which
+    /// Replaces the learnt control ports of the local cluster's gateways. Does nothing with a control socket, which
     /// belongs to the only gateway of this machine.
     pub fn learn(&mut self, ports: &[SocketAddr]) {
         if matches!(self.gateways[0], ControlAddr::Socket(_)) {
@@ -83,8 +82,8 @@ impl Attempts {
         self.next = self.gateways.iter().position(|gateway| *gateway == current).unwrap_or(0);
     }
 
-    /// The next attempt. It counts as failed until [`succeeded`](Self::succeeded). Without a certificate
-    /// (`certified`), only the token is left.
+    /// Returns the gateway and method of the next attempt, which counts as failed until [`succeeded`](Self::succeeded).
+    /// Without a certificate (`certified` is false), a control port always gets the token.
     pub fn next(&mut self, certified: bool) -> (ControlAddr, Proof) {
         let gateway = self.gateways[self.next].clone();
         let round = self.failed as usize / self.gateways.len();
@@ -98,13 +97,13 @@ impl Attempts {
         (gateway, proof)
     }
 
-    /// The attempt succeeded: resets the delay.
+    /// Records that the attempt succeeded, which resets the backoff.
     pub fn succeeded(&mut self) {
         self.failed = 0;
     }
 
-    /// The delay before the next attempt: doubled with each failure, of which the second half is
-    /// random.
+    /// Returns the backoff before the next attempt: a random time between half of a bound and the bound, which doubles
+    /// with each failure.
     pub fn delay(&self, random: u64) -> Duration {
         let doublings = self.failed.saturating_sub(1).min(16);
         let longest = DELAY_MIN.saturating_mul(1 << doublings).min(DELAY_MAX);

@@ -27,15 +27,15 @@ use super::attempts::{ControlAddr, Proof};
 use super::{AgentConfig, Introduction};
 use crate::net::grpc::{self, Connection};
 
-/// From the first SYN to the end of the handshake; longer than two retransmissions of either.
+/// The timeout from the first SYN to the end of the TLS handshake; it allows for two retransmissions in either step.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Interval of pings to a silent gateway, so that a frozen one is detected within this and
-/// [`PONG_WITHIN`]; traffic does not wait for it.
+/// The interval of HTTP/2 pings to an idle gateway. A frozen gateway is detected within this plus [`PONG_WITHIN`];
+/// traffic is not blocked meanwhile.
 const PING_EVERY: Duration = Duration::from_secs(5);
 /// The time limit for a gateway to answer a ping.
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
-/// Connects to `gateway`, which must prove that it is one of the own cluster's before anything is sent.
+/// Connects to `gateway`. Over TLS, it must prove that it is a gateway of the local cluster before anything is sent.
 pub(super) async fn connect(
     config: &AgentConfig,
     identity: &LiveIdentity,
@@ -70,7 +70,7 @@ pub(super) async fn connect(
     }
 }
 
-/// Whether the sidecar shows its certificate, if it has one.
+/// Whether the sidecar presents its client certificate, if it has one.
 fn shows_certificate(config: &AgentConfig, proof: Proof) -> bool {
     proof == Proof::Certificate || matches!(config.introduction, Introduction::ServiceAccount { .. })
 }
@@ -98,7 +98,7 @@ fn tls(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Arc<Clien
     let own = config.trust_domain.clone();
     let expected: Expected = Arc::new(move |id| id.is_gateway() && id.trust_domain == own);
     match (proof, &config.introduction) {
-        // Shows no certificate: it may have expired, and one that is shown must verify.
+        // Present no client certificate: it may have expired, and the gateway would then reject the handshake.
         (Proof::Token, Introduction::Token { token, .. }) => {
             pinned_client_config(token.root, token.federation.clone(), expected, None, ALPN)
         }
@@ -109,8 +109,8 @@ fn tls(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Arc<Clien
     }
 }
 
-/// Connects to the gateway. On loopback the source address would be 127.0.0.1 for every workload, but the gateway reports refused
-/// sidecars by source address.
+/// Connects to the gateway. On loopback, binds to the workload's address first: the gateway reports refused sidecars by
+/// source address, which would otherwise be 127.0.0.1 for every workload.
 async fn connect_from(own: IpAddr, gateway: SocketAddr) -> io::Result<TcpStream> {
     if let (IpAddr::V4(own), IpAddr::V4(to)) = (own, gateway.ip())
         && own.is_loopback()
@@ -163,10 +163,10 @@ pub enum SessionError {
         #[source]
         source: io::Error,
     },
-    /// TLS failed, except for the certificate.
+    /// TLS failed for a reason other than the gateway's certificate.
     #[error("TLS handshake failed: {0}; check that `gateways` names control ports of Isthmus gateways")]
     Tls(#[source] io::Error),
-    /// The gateway is not one of the own cluster's.
+    /// The certificate does not prove that the peer is a gateway of the local cluster.
     #[error("the gateway's certificate is refused: {0}")]
     Certificate(#[source] VerifyError),
     /// A step timed out.
@@ -192,10 +192,10 @@ pub enum SessionError {
     /// An invalid message.
     #[error("the gateway sent an update that is refused: {0}")]
     Update(#[from] WireError),
-    /// A greeting with an invalid name.
+    /// The gateway's `Welcome` has an invalid name.
     #[error("the gateway's greeting is refused: {0}")]
     Greeting(#[from] NameError),
-    /// Another trust domain's gateway.
+    /// The gateway belongs to another trust domain, or assigns an identity that is not a workload of this one.
     #[error(
         "the gateway would make this workload {assigned}, which is not in {expected}; check the token and `gateways`, or `federation` and `cluster`"
     )]
@@ -205,7 +205,7 @@ pub enum SessionError {
         /// The configured trust domain.
         expected: String,
     },
-    /// The gateway does not know the workload's policies.
+    /// The gateway's version is too old to deliver the policies that protect the workload.
     #[error(
         "the gateway is of an earlier version, which does not know the authorization policies that are about this workload: upgrade the gateway"
     )]

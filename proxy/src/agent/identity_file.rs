@@ -19,7 +19,8 @@ pub(super) fn path(config: &AgentConfig) -> Option<&Path> {
     }
 }
 
-/// Loads the identity, if it was issued for the configured token. Another token may be another workload's.
+/// Loads the stored identity, if it was issued for the configured token and trust domain. A different token may belong
+/// to a different workload.
 pub(super) fn load(config: &AgentConfig, identity: &LiveIdentity) {
     let Some(path) = path(config) else { return };
     let token = match &config.introduction {
@@ -56,11 +57,11 @@ pub(super) async fn save_changes(identity: LiveIdentity, path: PathBuf, changed:
     }
 }
 
-/// The soonest renewal, so that short-lived certificates are not renewed in a loop.
+/// The minimum time until a renewal, so that short-lived certificates are not renewed in a loop.
 pub const RENEWAL_MIN: Duration = Duration::from_secs(1);
 
-/// When to renew a certificate that is valid for `remaining` more: after two thirds of that, less up to a tenth of the
-/// two thirds, so that sidecars that started together do not renew together. The last third covers gateway
+/// Returns the time until a certificate that is valid for `remaining` is renewed: two thirds of `remaining`, minus up
+/// to 10% of jitter, so that sidecars that started together do not renew together. The last third covers gateway
 /// outages.
 pub fn renew_after(remaining: Duration, random: u64) -> Duration {
     let permille = 667 - u32::try_from(random % 67).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! The programs of plug-ins, from the gateway that the sidecar is attached to.
+//! Downloads the WebAssembly modules of plug-ins from the gateway that the sidecar is attached to.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use tonic::transport::Channel;
 
 use crate::plugins::Modules;
 
-/// The time limit for fetching a program.
+/// The timeout for downloading a module.
 const FETCH_WITHIN: Duration = Duration::from_secs(60);
-/// The longest program.
+/// The maximum size of a module, in bytes.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 
 /// The connection to the gateway, and the ticket that identifies the sidecar to it.
 pub(super) type Attachment = Option<(ControlClient<Channel>, Vec<u8>)>;
 
-/// Fetches programs from whichever gateway the sidecar is attached to.
+/// Downloads modules from whichever gateway the sidecar is attached to.
 #[derive(Clone, Debug)]
 pub struct GatewayModules(pub(super) watch::Receiver<Attachment>);
 

@@ -1,4 +1,5 @@
-//! A second stream beside the session's: the sidecar reports its traffic, and receives taps and dry runs.
+//! The `Observe` stream, which runs beside `Attach`: the sidecar reports its traffic, and receives log settings, taps
+//! and dry runs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,17 +18,17 @@ use tonic::transport::Channel;
 use crate::metrics::Metrics;
 use crate::plugins::PluginState;
 
-/// The report interval, unless the gateway says otherwise.
+/// The default and maximum report interval. The gateway may ask for a shorter one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest report interval.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The pause after a stream that broke.
+/// The pause before a stream that ended is reopened.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// The last dry run that the gateway requested, and the channel for its result.
 pub type DryRunRequest = Option<(DryRun, mpsc::Sender<DryRunResult>)>;
 
-/// Reports over streams of the connection of `client` until this is dropped with it.
+/// Keeps an `Observe` stream open on the connection of `client`. Runs until the session aborts it.
 pub(super) async fn keep(
     client: ControlClient<Channel>,
     ticket: Vec<u8>,
@@ -38,7 +39,7 @@ pub(super) async fn keep(
         if let Err(status) = report(client.clone(), ticket.clone(), &metrics, &dry_runs).await {
             tracing::debug!(%status, "the gateway takes no reports at present");
         }
-        // The next gateway sends its own taps.
+        // Stop the taps of the ended stream; the next stream brings its own.
         metrics.telemetry.taps().follow(Taps::default());
         sleep(PAUSE).await;
     }
@@ -66,7 +67,7 @@ async fn report(
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
     let first = Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: clock(), ..Report::default() };
-    // The channel has room for one message.
+    // This does not block: the channel has room for one message.
     let _ = outbox.send(first).await;
     let mut instructions = client.observe(ReceiverStream::new(reports)).await?.into_inner();
     let (mut interval, mut reported) = (REPORT_INTERVAL, Instant::now());
@@ -100,7 +101,7 @@ async fn report(
                     return Ok(());
                 }
             }
-            // The sender is a part of the metrics.
+            // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = sleep_until(reported + pause) => {
                 has_news = false;

@@ -1,4 +1,4 @@
-//! Clients that call the workload in plaintext. Operators want to know them before they demand mutual TLS.
+//! Reports the clients that call the workload in plaintext. Operators want to know them before they require mutual TLS.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 
 /// The interval between reports of the same client to the gateway.
 const REPORT_INTERVAL: Duration = Duration::from_secs(600);
-/// Clients whose last report is known. Others are not reported.
+/// The maximum number of clients reported within one interval. Further clients are not reported.
 const CLIENTS_MAX: usize = 256;
-/// Reports that may wait for the gateway.
+/// The capacity of the queue of client addresses that wait to be sent to the gateway.
 pub(super) const WAITING_MAX: usize = 16;
 
 /// Reports plaintext clients. Clones share the record of reported clients.
@@ -28,7 +28,7 @@ impl PlaintextClients {
         (Self { reported: Arc::default(), reports }, waiting)
     }
 
-    /// Reports a client, unless it was reported lately.
+    /// Reports a client, unless it was reported within [`REPORT_INTERVAL`].
     pub(crate) fn note(&self, client: IpAddr) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if reported.get(&client).is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {

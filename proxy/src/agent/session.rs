@@ -1,4 +1,4 @@
-//! One stream to one gateway: greeting, certificate, questions, updates.
+//! One `Attach` stream to one gateway: the greeting, certificate renewals, subscriptions and view updates.
 //!
 //! State that outlives the stream is in [`Agent`].
 
@@ -27,17 +27,18 @@ use super::connect::{SessionError, connect};
 use super::views::{QUESTIONS_PER_ASK, ask};
 use super::{Agent, Introduction, observe, plaintext};
 
-/// Time limit of a greeting. The gateway may have to look up the token in the registry's state, not ask a peer.
+/// The timeout for the gateway's `Welcome`. The gateway may have to look up the token in its registry, but asks no
+/// peer.
 const GREETING_WITHIN: Duration = Duration::from_secs(5);
-/// Time limit of a certificate. The gateway has the key itself.
+/// The timeout for a certificate request. The gateway holds the signing key itself.
 const CERTIFICATE_WITHIN: Duration = Duration::from_secs(10);
-/// The longest that the first view of a stream is held back for answers to earlier questions. After that it is
-/// published as it is; requests for the rest ask again.
+/// How long the first view of a stream is held back, at most, until it covers the earlier subscriptions. It is then
+/// published incomplete, and requests for the missing parts look them up again.
 const HOLD_BACK_MAX: Duration = Duration::from_secs(5);
-/// Messages handed to HTTP/2 ahead of its flow control.
+/// The number of messages handed to HTTP/2 ahead of its flow control.
 const OUTBOX_LEN: usize = 4;
-/// Queued messages above which new questions are left in their own queue: more than all questions
-/// at the start of a stream.
+/// The number of waiting messages at which new lookups are left in their queue (backpressure). It exceeds the number of
+/// messages that resend all subscriptions at the start of a stream.
 const WAITING_LEN_MAX: usize = 64;
 
 /// A stream in progress.
@@ -68,7 +69,7 @@ enum Event {
     HoldBackOver,
 }
 
-/// Attaches to `gateway` and serves the stream until it ends, which always has a reason.
+/// Attaches to `gateway` and serves the stream until it ends. Every end is an error.
 pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) -> Result<Infallible, SessionError> {
     let mut client = connect(&agent.config, &agent.identity, gateway, proof).await?;
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN);
@@ -135,7 +136,7 @@ fn hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
     })
 }
 
-/// Checks that the gateway serves the own cluster, and supports the policies that protect the workload.
+/// Checks that the gateway serves the local cluster, and supports the policies that protect the workload.
 fn greeted(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionError> {
     let identity: SpiffeId = welcome.identity.parse()?;
     let own = agent.config.trust_domain.clone();
@@ -219,7 +220,7 @@ impl Session<'_> {
             Some(from_gateway::Message::LimitParts(parts)) => {
                 self.agent.limits.follow(&quota::decode_parts(&parts.limits));
             }
-            // A pending request will be signed by the current authority.
+            // A pending certificate request makes a new one unnecessary: the current authority will sign it.
             Some(from_gateway::Message::Renew(_)) if self.requested.is_none() => self.request_certificate()?,
             Some(from_gateway::Message::Renew(_)) => {}
             Some(from_gateway::Message::Welcome(_)) => return Err(SessionError::Unexpected("a second greeting")),

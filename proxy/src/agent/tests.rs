@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// More than any step takes; a test that waits this long has failed.
+/// The timeout of each wait, longer than any step takes.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn eventually<T: Clone>(watched: &watch::Receiver<T>, condition: impl FnMut(&T) -> bool) -> T {
@@ -36,7 +36,7 @@ fn service(text: &str) -> Arc<Service> {
     Arc::new(Service { vip, ports: vec![port], federated, exported_here, endpoints, ..Service::new(name(text)) })
 }
 
-/// A gateway's state: the roots and these services.
+/// Returns a gateway's view with the roots and these services.
 fn full(federation: &Federation, services: &[&str]) -> View {
     let services = services.iter().map(|text| (name(text), service(text))).collect();
     View { services, ..federation.view() }
@@ -214,7 +214,7 @@ async fn a_refused_update_ends_the_stream_and_changes_nothing() {
     handle.ready().await;
     let before = handle.identity.trust().expect("roots");
 
-    // Roots that are no certificates.
+    // The update's roots are not certificates.
     facts.send_modify(|facts| facts.roots = Arc::from([vec![0; 16]]));
     let state = eventually(&handle.state, |state| state.problem.is_some()).await;
     assert!(state.problem.expect("a problem").contains("refused"));

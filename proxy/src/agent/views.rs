@@ -1,8 +1,7 @@
-//! Turns the messages of consecutive streams into published views: pure.
+//! Turns the messages of consecutive streams into published views. Pure.
 //!
-//! Each stream starts with an empty view, but the data plane keeps the last one until the new stream has caught up.
-//! So the first views of a stream are held back until they answer every question, or until a
-//! time limit.
+//! Each stream starts with an empty view, but the data plane keeps the last one until the new stream has caught up. So
+//! the first views of a stream are held back until they cover every subscription, or until a timeout.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -23,14 +22,14 @@ use super::connect::SessionError;
 #[derive(Debug)]
 pub(super) struct Views {
     current: Arc<View>,
-    /// The last published generation. Increases across streams, whatever gateways count.
+    /// The last published generation. It increases across streams, independently of the gateways' generations.
     generation: u64,
     holding: bool,
     /// The latest trust data of any stream.
     trusted: Option<Trusted>,
 }
 
-/// Roots and revoked keys, and the registry state of both.
+/// The roots and revoked keys, with the registry epoch that they come from.
 #[derive(Debug)]
 struct Trusted {
     roots: Arc<[Vec<u8>]>,
@@ -49,13 +48,13 @@ impl Views {
         Self { current: Arc::new(blank(site)), generation: 0, holding: true, trusted: None }
     }
 
-    /// A new stream starts.
+    /// Resets the view for a new stream.
     pub(super) fn begin(&mut self, site: Site) {
         self.current = Arc::new(blank(site));
         self.holding = true;
     }
 
-    /// The registry state of the latest roots and revocations.
+    /// The registry epoch of the latest roots and revocations.
     pub(super) fn known(&self) -> Epoch {
         self.trusted.as_ref().map(|trusted| trusted.epoch).unwrap_or_default()
     }
@@ -65,7 +64,8 @@ impl Views {
         self.current.control_ports.clone()
     }
 
-    /// Applies an update. Returns the new trust bundle, if it changed.
+    /// Applies an update. Returns the trust bundle to install, if the update has roots that are not older than the
+    /// known ones.
     pub(super) fn take(&mut self, update: control::Update) -> Result<Option<TrustBundle>, SessionError> {
         let has_roots = update.roots.is_some();
         let mut next = view::apply(&self.current, update)?;
@@ -74,8 +74,8 @@ impl Views {
         Ok(news)
     }
 
-    /// Checks the trust data of `next`. A gateway that lags behind another does not know the latest revocations: the view then
-    /// keeps the later data, until that gateway has caught up.
+    /// Validates the trust data of `next`. A lagging gateway does not know the latest revocations, so `next` gets the
+    /// newer known data until that gateway has caught up.
     fn judge(&mut self, next: &mut View) -> Result<Option<TrustBundle>, SessionError> {
         let bundle = TrustBundle::new(next.site.federation.clone(), next.roots.to_vec())?;
         match &self.trusted {
@@ -95,13 +95,13 @@ impl Views {
         }
     }
 
-    /// Whether a view is held back for answers.
+    /// Whether the stream's view is still held back.
     pub(super) fn holding(&self) -> bool {
         self.holding
     }
 
-    /// The view to publish now: if it answers all `questions`, or if `impatient`. Never a view without
-    /// roots.
+    /// Returns the view to publish, if any. A stream's first view is held back until it covers all `questions`, unless
+    /// `impatient`. A view without roots is never published.
     pub(super) fn publish(&mut self, questions: &Questions, impatient: bool) -> Option<Arc<View>> {
         if self.current.roots.is_empty() {
             return None;
@@ -116,11 +116,11 @@ impl Views {
     }
 }
 
-/// Questions in one message. Small enough to be answered before the next is read, large enough that
-/// [`QUESTIONS_PER_SIDECAR_MAX`] of them fit in a few dozen messages.
+/// The maximum number of subscriptions in one message. Small enough to be answered before the next is read, large
+/// enough that [`QUESTIONS_PER_SIDECAR_MAX`] of them fit in a few dozen messages.
 pub const QUESTIONS_PER_ASK: usize = 256;
 
-/// The newest questions, [`QUESTIONS_PER_SIDECAR_MAX`] at most.
+/// The sidecar's subscriptions: the [`QUESTIONS_PER_SIDECAR_MAX`] most recent lookups of services and addresses.
 #[derive(Debug, Default)]
 pub struct Questions {
     by_question: HashMap<LookupKey, u64>,
@@ -129,8 +129,8 @@ pub struct Questions {
 }
 
 impl Questions {
-    /// Adds a question, as the newest; removes the oldest when there are too many. Returns whether it was
-    /// unknown.
+    /// Adds a subscription, or makes it the newest, and evicts the oldest if there are too many. Returns whether it is
+    /// new.
     pub fn add(&mut self, question: LookupKey) -> bool {
         let known = self.by_question.insert(question.clone(), self.next);
         if let Some(age) = known {
@@ -146,13 +146,13 @@ impl Questions {
         known.is_none()
     }
 
-    /// All questions as messages, the newest first: the last ones are likely needed next.
+    /// Encodes all subscriptions as messages, newest first, because those are likely to be needed next.
     pub fn asks(&self) -> Vec<Ask> {
         let newest_first: Vec<&LookupKey> = self.by_age.values().rev().collect();
         newest_first.chunks(QUESTIONS_PER_ASK).map(|chunk| ask(chunk.iter().copied())).collect()
     }
 
-    /// Whether `view` answers all of them.
+    /// Whether `view` has each subscribed service or address, or lists it as absent.
     pub fn answered_by(&self, view: &View) -> bool {
         let Coverage::Partial { absent, absent_addresses } = &view.coverage else { return true };
         self.by_question.keys().all(|question| match question {
@@ -162,7 +162,7 @@ impl Questions {
     }
 }
 
-/// Questions as a message.
+/// Encodes subscriptions as one message.
 pub fn ask<'a>(questions: impl Iterator<Item = &'a LookupKey>) -> Ask {
     let mut ask = Ask::default();
     for question in questions {
@@ -245,7 +245,7 @@ mod tests {
         assert!(!views.holding());
     }
 
-    /// An update with the roots, `denied` denied keys and the given registry state.
+    /// An update with the roots, `denied` revoked keys and the given registry epoch.
     fn denials(denied: u8, restored_at: u64, revision: u64) -> control::Update {
         let denied = (0..denied).map(|key| vec![key; 32]).collect();
         let roots = Some(control::Roots { der: vec![root()], denied, restored_at, revision });
@@ -256,7 +256,7 @@ mod tests {
     fn a_lagging_gateway_does_not_restore_denied_keys() {
         let (mut views, questions) = (Views::new(site()), Questions::default());
         assert!(views.take(denials(2, 0, 9)).expect("valid").is_some());
-        // The next gateway has not heard of the second denial.
+        // The next gateway does not know of the second revocation.
         views.begin(site());
         assert!(views.take(denials(1, 0, 8)).expect("valid").is_none());
         let view = views.publish(&questions, false).expect("with the roots that are known");
@@ -268,7 +268,7 @@ mod tests {
         views.begin(site());
         assert!(views.take(denials(0, 1, 3)).expect("valid").is_some());
         assert!(views.take(denials(1, 0, 11)).expect("valid").is_none());
-        // Malformed data is refused, however late.
+        // Malformed data is refused, even with a newer epoch.
         let mut malformed = denials(0, 2, 0);
         malformed.roots.as_mut().expect("told").der = vec![vec![0; 16]];
         views.take(malformed).expect_err("no certificate");

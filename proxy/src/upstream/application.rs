@@ -1,7 +1,8 @@
-//! Requests past the mesh: to the application beside a sidecar, and to instances without one.
+//! Requests that leave the mesh: to the application beside a sidecar, and to instances without one.
 //!
-//! HTTP/1.1 over pooled connections, or HTTP/2 with prior knowledge. Another HTTP/2 connection is opened when the others have as many
-//! streams as the application allows, so that long streams do not block new ones. No pings: applications may take as long as they want.
+//! They use HTTP/1.1 over pooled connections, or HTTP/2 with prior knowledge. Another HTTP/2 connection is opened when
+//! the others are at the application's stream limit, so that long streams do not block new ones. No pings are sent:
+//! applications may take as long as they want.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,13 +26,13 @@ use crate::http::{Body, upgrade};
 use crate::net::socket::{Stream, connect};
 use crate::upstream::session::SendError;
 
-/// Time limit of a connection to an application. More than a second: when a burst overflows the application's
-/// backlog, which is often short, the kernel retries after one.
+/// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
+/// burst overflows the application's backlog, which is often short.
 pub const CONNECT_WITHIN: Duration = Duration::from_millis(2_500);
 
-/// How often a request is sent again that an HTTP/2 application did not process: it refused the stream, or ended the connection with
-/// a GOAWAY, as many do after a number of requests. That meets all requests on the connection at once, and the next
-/// connection may be full before the last of them gets a stream.
+/// The maximum number of retries of a request that an HTTP/2 application did not process: it refused the stream, or
+/// sent a GOAWAY, as many do after a number of requests. A GOAWAY hits all waiting requests at once, and the next
+/// connection may reach its limit before the last of them gets a stream.
 pub const REFUSED_RETRIES_MAX: usize = 8;
 
 /// Why the application gave no response.
@@ -46,7 +47,7 @@ pub enum AppError {
     /// The connection failed.
     #[error("the application at {0} did not answer: {1}")]
     Exchange(SocketAddr, SendError),
-    /// Its response is invalid: the status to respond with, and the reason.
+    /// The application's response is invalid. Holds the status for the client, and the reason.
     #[error("the application at {0} {2}")]
     Response(SocketAddr, StatusCode, String),
 }
@@ -59,7 +60,8 @@ impl AppError {
     }
 }
 
-/// The connections of one process, or those over one kind of TLS. Clones share them.
+/// A pool of connections to applications: the process's plaintext ones, or those with one TLS configuration and server
+/// name. Clones share it.
 #[derive(Clone, Default)]
 pub struct Pool(Arc<ConnectionPool>, Option<Arc<TlsClient>>);
 
@@ -73,10 +75,10 @@ impl Pool {
         self.0.close();
     }
 
-    /// Connects, and disconnects.
+    /// Checks that `address` accepts a connection, and closes it again.
     ///
     /// # Errors
-    /// Nobody accepts the connection, or there are too many.
+    /// If connecting fails, or the address has too many connections.
     pub(crate) async fn try_connect(&self, address: SocketAddr) -> Result<(), AppError> {
         let _slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         self.connect(address, false).await.map(drop)
@@ -91,8 +93,9 @@ impl Pool {
         }
     }
 
-    /// Sends a request with a `Host`, built by `attempt` around `body`. Upgrades have this data plane's form ([`upgrade`]), in the request
-    /// and in the response. HTTP/1 requests use the client's `private` connection, if there is one.
+    /// Sends the request that `attempt` builds around `body`; it must have a `Host`. Upgrades use the data plane's
+    /// internal form ([`upgrade`]), in the request and in the response. HTTP/1 requests use the client's `private`
+    /// connection, if there is one.
     ///
     /// # Errors
     /// See [`AppError`].
@@ -153,7 +156,7 @@ impl Pool {
                 Err(error) => return Err(AppError::Exchange(address, SendError::Broken(error.into()))),
             }
         };
-        // The application may still be reading the request.
+        // Close the connection after an invalid response: the application may still be reading the request.
         let response = check(address, protocol.as_ref(), response).inspect_err(|_| used.connection.close())?;
         let next = match occupied {
             Some(occupied) => Next::Private(occupied),
@@ -169,7 +172,7 @@ impl Pool {
         Arc::as_ptr(&self.0).addr()
     }
 
-    /// A client's own connection, if it leads to the server at `address` and is still open.
+    /// Returns a client's private connection, if it belongs to this pool, leads to `address` and is still open.
     fn private_connection(&self, last: Option<(SocketAddr, Http1)>, address: SocketAddr) -> Option<Http1> {
         let is_meant = |(to, known): &(SocketAddr, Http1)| *to == address && known.pool == self.identity();
         let (_, last) = last.filter(is_meant)?;
@@ -238,7 +241,7 @@ fn check(
     if check_framing(response.headers()).is_err() {
         return refuse(StatusCode::BAD_GATEWAY, "uses a transfer coding other than chunked".to_owned());
     }
-    // Several equal lengths are one, and were compared (RFC 9110 §8.6).
+    // Repeated lengths were checked to be equal, and must not be forwarded as a list (RFC 9110 §8.6).
     let lengths = response.headers().get_all(CONTENT_LENGTH);
     if lengths.iter().count() > 1 || lengths.iter().any(|length| length.as_bytes().contains(&b',')) {
         response.headers_mut().remove(CONTENT_LENGTH);
@@ -252,7 +255,7 @@ fn http1_form(mut request: Request<Body>) -> Request<Body> {
     if upgrade::is_upgrade(&request) {
         upgrade::to_http1(&mut request);
     }
-    // RFC 9113 §8.2.3.
+    // HTTP/1.1 needs the cookies in one field (RFC 9113 §8.2.3).
     let mut cookies = request.headers().get_all(COOKIE).iter().map(HeaderValue::as_bytes);
     if let (Some(first), Some(second)) = (cookies.next(), cookies.next()) {
         let all: Vec<&[u8]> = [first, second].into_iter().chain(cookies).collect();

@@ -1,8 +1,9 @@
-//! Which upstream gets a request.
+//! Load balancing: chooses the upstream for a request.
 //!
-//! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by two random choices over
-//! latency, load and weight ([`load`]), and upstreams that fail are left out for a while ([`outliers`]). Requests under way and retries are
-//! limited ([`circuit_breaker`]); [`attempts`] says when and where a failed request is tried again.
+//! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
+//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail are ejected for a while
+//! ([`outliers`]). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
+//! a failed request is retried.
 
 pub mod attempts;
 mod candidates;
@@ -31,20 +32,20 @@ pub use locality::{Pick, PortBalancer};
 
 use crate::metrics::Metrics;
 
-/// Services whose load and failures are remembered. A sidecar uses dozens; a gateway's clients all of the
-/// federation's. Beyond it, services without traffic at the moment are forgotten.
+/// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
+/// of the federation's. At the limit, the state of idle services is dropped.
 pub const SERVICES_MAX: usize = 16_384;
 
 /// Load, failures and retry budgets of every service in use.
 #[derive(Debug)]
 pub struct Balancer {
     services: RwLock<BTreeMap<ServiceName, Arc<PortBalancer>>>,
-    /// The same for subsets and ports with a policy of their own.
+    /// The balancers of subsets, and of ports with their own traffic policy.
     parts: RwLock<BTreeMap<Part, Arc<PortBalancer>>>,
     chance: Rng,
     /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
-    /// The location of these clients.
+    /// The zone and node of the local clients.
     place: Place,
     metrics: Arc<Metrics>,
 }
@@ -53,7 +54,7 @@ pub struct Balancer {
 type Part = (ServiceName, Option<Label>, Option<u16>);
 
 impl Balancer {
-    /// A balancer that knows of no failure yet.
+    /// Creates a balancer without any history.
     #[must_use]
     pub fn new(metrics: Arc<Metrics>, place: Place) -> Self {
         let chance = Rng::seeded();
@@ -61,8 +62,8 @@ impl Balancer {
         Self { services, parts, own_client: chance.next(), chance, place, metrics }
     }
 
-    /// Load, failures and retry budget of a service's port. Callers read the policy from the present `service`, so that a changed policy applies
-    /// to the next request.
+    /// Returns the balancer of a service's port. Callers read the policy from the current `service`, so that a changed
+    /// policy applies to the next request.
     pub fn traffic(&self, service: &Service, port: u16) -> Arc<PortBalancer> {
         let own_port = service.traffic.ports.contains_key(&port).then_some(port);
         if service.subset.is_none() && own_port.is_none() {
@@ -95,7 +96,7 @@ impl Balancer {
         all.entry(key.clone()).or_insert_with(new).clone()
     }
 
-    /// The destinations that get no requests at present because they failed, and for how long.
+    /// Lists the ejected destinations, each with its remaining ejection time.
     pub fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let all = |traffic: &Arc<PortBalancer>| traffic.ejections(now);
         let mut ejections: Vec<_> =

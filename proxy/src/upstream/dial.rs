@@ -1,8 +1,8 @@
 //! Opens a session: TCP, mutual TLS with the service's SNI, HTTP/2.
 //!
-//! In TLS 1.3, the client's handshake ends before the server has verified the client's certificate. A session can be used from
-//! then on, a round trip before the server's first message. Requests whose body a refusal would cost wait for that message, see
-//! [`Lease::heard`](super::session::Lease::heard).
+//! In TLS 1.3, the client's handshake ends before the server has verified the client's certificate. A session can be
+//! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
+//! refusal wait for the SETTINGS, see [`Lease::heard`](super::session::Lease::heard).
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,33 +35,33 @@ use crate::http::server::{SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{Metrics, Reason};
 use crate::net::socket::{connect, cut_when_revoked};
 
-/// Time limit of TCP: twice the slowest round trip between regions.
+/// The TCP connect timeout: twice the slowest round trip between regions.
 pub const CONNECT_WITHIN: Duration = Duration::from_millis(750);
-/// Time limit of TLS: the slowest round trip twice, for a lost packet, and the gateway's own connection to the
+/// The TLS handshake timeout: twice the slowest round trip, for a lost packet, plus the gateway's own connection to the
 /// workload. This detects a frozen process, for which the kernel still accepts connections.
 pub const HANDSHAKE_WITHIN: Duration = Duration::from_millis(1_500);
 /// The longest server name (RFC 1035 §2.3.4).
 const SERVER_NAME_LEN_MAX: usize = 253;
-/// How long an instance of another cluster may be ahead of the view that authorizes it: a write to the registry, of a few round
-/// trips between regions.
+/// How long to wait for the view to authorize a new instance of another cluster. That takes a write to the registry: a
+/// few round trips between regions.
 const NEWS_WITHIN: Duration = Duration::from_millis(500);
 
-/// Why there is no session.
+/// Why a session could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DialError {
     /// TCP failed.
     #[error("cannot connect to {0}: {1}")]
     Connect(SocketAddr, Arc<io::Error>),
-    /// TLS failed: no trust, no identity, the wrong one, or no HTTP/2.
+    /// TLS failed: a certificate is untrusted, missing or of the wrong identity, or the peer does not speak HTTP/2.
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
-    /// TLS took too long.
+    /// The TLS handshake timed out.
     #[error("{0} does not answer the handshake")]
     Silent(SocketAddr),
-    /// The same, while others behind the same gateway answer.
+    /// The TLS handshake timed out, while other instances behind the same gateway respond.
     #[error("an instance behind {0} does not answer the handshake")]
     SilentInstance(SocketAddr),
-    /// The peer may not answer for the service.
+    /// The peer's identity is not authorized to serve the service.
     #[error("{0} is not who may answer for the service")]
     Identity(SocketAddr),
     /// The pool is full of busy sessions.
@@ -100,7 +100,7 @@ impl DialError {
     }
 }
 
-/// Whether a peer with this `id` may answer at `destination` (secure naming).
+/// Whether a peer with this `id` is authorized to serve `destination` (secure naming).
 pub(super) fn may_answer(destination: &Upstream, site: &Site, id: &SpiffeId) -> bool {
     if id.trust_domain.federation != site.federation {
         return false;
@@ -132,7 +132,7 @@ impl Dial {
         let target = site.federation.trust_domain(cluster);
         let label = selection.and_then(Selection::label);
         let named = label.map(|label| target.instance_sni(&label, service)).filter(|name| {
-            // The gateway chooses where there is no room for more, unless the instance was named.
+            // If the name is too long, omit the label and let the gateway choose, unless the call names an instance.
             name.len() <= SERVER_NAME_LEN_MAX || matches!(selection, Some(Selection::Instance(_)))
         });
         let sni = named.unwrap_or_else(|| target.service_sni(service));
@@ -159,8 +159,8 @@ impl Dial {
         opened
     }
 
-    /// Waits until the view allows `stranger` to answer here, for at most [`NEWS_WITHIN`]. The other cluster's gateway learns of its
-    /// instances first.
+    /// Waits up to [`NEWS_WITHIN`] for the view to authorize the unexpected identity `stranger` for the service. The
+    /// other cluster's gateway learns of new instances before this view does.
     async fn is_introduced(&mut self, stranger: &SpiffeId, mut view: watch::Receiver<Arc<View>>) -> bool {
         let Upstream::Remote { backend, .. } = &mut self.destination else { return false };
         if stranger.trust_domain.cluster != backend.cluster.name {
@@ -200,8 +200,8 @@ impl Dial {
         let (stream, heard) = Watched::new(tls);
         let pulse = stream.pulse.clone();
         let stream = Box::new(cut_when_revoked(stream, peer.clone()));
-        // The pings make a live peer send something; `Watched` checks for silence. Also while idle, so that a dead session is found before it
-        // gets a request.
+        // Pings make a live peer send something, so `Watched` can detect silence. They are also sent while idle, so
+        // that a dead session is found before it gets a request.
         let opened = Sender::open(stream, Some(SILENCE_TICK), |builder| {
             builder.max_frame_size(SHARED_FRAME_MAX);
         });
@@ -224,28 +224,30 @@ impl Dial {
     }
 }
 
-/// One tick of silence; also the interval of pings.
+/// The unit in which a peer's silence is counted; also the interval of pings.
 pub const SILENCE_TICK: Duration = Duration::from_millis(250);
-/// Ticks without a byte from the peer after which requests avoid it: a round trip of half a second is fine.
+/// Ticks without a byte from the peer after which requests avoid it. This tolerates a round trip of half a second.
 pub const SILENCE_TICKS: u32 = 3;
-/// Ticks after which the peer counts as dead. Until then the session's streams wait: a migrating machine, or a process
-/// without CPU time, comes back.
+/// Ticks of silence after which the peer counts as dead. Until then the session's streams wait, because a migrating
+/// machine, or a process without CPU time, comes back.
 pub const DEATH_TICKS: u32 = 240;
-/// The same before its first message, which follows the verification of our certificate: as long as a handshake may take.
+/// Ticks to wait for the peer's first message, which follows its verification of our certificate: as long as a
+/// handshake may take.
 pub(super) const FIRST_WORD_TICKS: u32 = 6;
-/// Ticks for which the peer may accept no bytes before its first message. Longer, because buffers on a slow line empty in lumps.
+/// Ticks for which a write may stall: before the peer's first message the session then fails, and afterwards the peer
+/// counts as silent. Longer than the limits for reads, because buffers on a slow link drain in bursts.
 pub const WRITE_STALL_TICKS: u32 = 8;
 
-/// Whether a peer gives signs of life.
+/// Tracks whether a peer still sends anything.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
-    /// Ticks since the last one.
+    /// Ticks since the last bytes from the peer.
     silent_ticks: AtomicU32,
     fell_silent: Notify,
 }
 
 impl Liveness {
-    /// Whether nothing has come for [`SILENCE_TICKS`].
+    /// Whether nothing has arrived for [`SILENCE_TICKS`].
     pub(super) fn is_silent(&self) -> bool {
         self.silent_ticks.load(Ordering::Relaxed) >= SILENCE_TICKS
     }
@@ -281,7 +283,7 @@ pub(super) struct Watched<S> {
     stream: S,
     reads: Silence,
     writes: Silence,
-    /// The first bytes were read.
+    /// Whether any bytes were read.
     spoke: bool,
     word: watch::Sender<Word>,
     pulse: Arc<Liveness>,
@@ -290,7 +292,7 @@ pub(super) struct Watched<S> {
 /// The peer's first message inside TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Word {
-    /// None yet. If the stream ends now, it is unknown how much the peer has received.
+    /// No message yet. If the stream ends now, it is unknown how much the peer has received.
     None,
     /// The peer's HTTP/2 settings.
     Settings,
@@ -300,7 +302,7 @@ pub(super) enum Word {
 }
 
 impl<S> Watched<S> {
-    /// With the receiver of its first message.
+    /// Wraps `stream`. Also returns a receiver that reports the peer's first message.
     pub(super) fn new(stream: S) -> (Self, watch::Receiver<Word>) {
         let (word, heard) = watch::channel(Word::None);
         let (reads, writes) = (Silence::new(FIRST_WORD_TICKS), Silence::new(WRITE_STALL_TICKS));
@@ -320,12 +322,12 @@ impl Silence {
         Self { tick: Box::pin(sleep(SILENCE_TICK)), waiting: false, ticks: 0, ticks_max }
     }
 
-    /// Bytes moved.
+    /// Records that bytes were transferred, which ends the silence.
     fn broken(&mut self) {
         self.waiting = false;
     }
 
-    /// No bytes moved: registers for the next tick. Ready with an error after the last one.
+    /// Records that the I/O is pending, and registers for the next tick. Returns a timeout error after the last tick.
     fn goes_on<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if !self.waiting {
             self.waiting = true;
@@ -376,7 +378,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 impl<S: AsyncRead + Unpin> Watched<S> {
     fn wrote<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match written {
-            // The peer's last message may arrive a moment after the write error.
+            // The peer's TLS alert or `close_notify` may arrive a moment after the write error.
             Poll::Ready(Err(_)) if !self.spoke && self.hear_refusal(cx).is_pending() => self.writes.goes_on(cx),
             Poll::Ready(written) => {
                 self.writes.broken();
@@ -384,7 +386,7 @@ impl<S: AsyncRead + Unpin> Watched<S> {
             }
             Poll::Pending => {
                 let stall = self.writes.goes_on(cx);
-                // Meanwhile, nobody reads.
+                // The connection is not read while a write stalls, so the stall counts as silence.
                 if self.spoke && self.writes.ticks >= WRITE_STALL_TICKS {
                     self.pulse.note(self.writes.ticks);
                 }
@@ -405,11 +407,11 @@ impl<S: AsyncRead + Unpin> Watched<S> {
     }
 }
 
-/// Whether TLS ended with `close_notify`, for which tokio-rustls returns `Ok`, or by an alert.
+/// Whether TLS ended with `close_notify`, for which tokio-rustls returns `Ok`, or with an alert about the handshake.
 fn is_refusal(read: &io::Result<()>) -> bool {
     let Err(error) = read else { return true };
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    // Other alerts may follow settings in the same read, which TLS then does not return.
+    // Other alerts prove no refusal: they may follow SETTINGS in the same read, which TLS then does not return.
     let about_handshakes = [
         AlertDescription::HandshakeFailure,
         AlertDescription::BadCertificate,

@@ -17,18 +17,18 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use super::application::Pool;
 use crate::net::socket::Stream;
 
-/// Applications whose connections are kept, by their settings.
+/// The maximum number of TLS configurations whose connections are pooled.
 const APPLICATIONS_MAX: usize = 1_024;
-/// Names of servers whose connections are kept, for one application. The clients of a gateway choose them.
+/// The maximum number of server names with a pool, per TLS configuration. A gateway's clients choose these names.
 const NAMES_MAX: usize = 256;
-/// Time limit of a handshake: several round trips of the slowest WAN.
+/// The TLS handshake timeout: several round trips of the slowest WAN.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
-/// The applications of one process that speak TLS.
+/// One process's connection pools for applications that speak TLS, by TLS configuration.
 #[derive(Default)]
 pub(crate) struct TlsApplications {
     known: Mutex<HashMap<Arc<ServerTls>, Arc<Application>>>,
-    /// The authorities that the machine trusts.
+    /// The system's trusted CAs, loaded on first use.
     system: OnceLock<Vec<CertificateDer<'static>>>,
 }
 
@@ -45,10 +45,10 @@ struct Connectors {
 }
 
 impl TlsApplications {
-    /// The connections for requests to `host`.
+    /// Returns the connection pool for requests to `host`.
     ///
     /// # Errors
-    /// When no certificate could be right.
+    /// If there is no trusted CA, or the server name is neither a DNS name nor an IP address.
     pub(crate) fn pool(&self, tls: &Arc<ServerTls>, host: &str) -> Result<Pool, ServerTlsError> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(tls).cloned();
         let application = match known {

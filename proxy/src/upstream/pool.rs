@@ -14,12 +14,11 @@ use super::streams::{Stream, Streams};
 use crate::http::h1::client::Connection;
 use crate::http::h2::client::Sender;
 
-/// Idle connections are closed after this: before common servers do it (5 s), so that a request
-/// does not meet a closing connection.
+/// The idle timeout. It is below that of common servers (5 s), so that a request does not race with the server's close.
 pub const IDLE_MAX: Duration = Duration::from_secs(4);
-/// Idle connections to one address.
+/// The maximum number of idle HTTP/1 connections to one address.
 pub const IDLE_PER_ADDRESS: usize = 64;
-/// Connections to one address in all.
+/// The maximum number of connections to one address.
 pub const CONNECTIONS_PER_ADDRESS: usize = 1_024;
 /// Streams that an HTTP/2 application is assumed to allow until it sends its limit: the recommended minimum (RFC 9113 §6.5.2),
 /// and the default of `h2`.
@@ -31,20 +30,20 @@ pub(super) struct ConnectionPool(Mutex<BTreeMap<SocketAddr, Host>>);
 
 struct Host {
     open: usize,
-    /// Most recently used last.
+    /// The idle HTTP/1 connections, most recently used last.
     idle: Vec<(Instant, Http1)>,
-    /// Closes idle connections in time: one task for all of them, while there are any.
+    /// The task that closes expired idle connections. It runs while there are idle connections.
     sweeper: Option<AbortOnDropHandle<()>>,
-    /// The first with capacity is used, so that the others become idle.
+    /// The HTTP/2 connections. The first with capacity is used, so that the others become idle.
     http2: Vec<Shared>,
-    /// How many streams the application allows on each of them, or the assumed limit.
+    /// The application's stream limit per HTTP/2 connection, or the assumed limit.
     streams_max: usize,
 }
 
-/// An HTTP/1 connection. Not to be dropped while the table is locked, which [`Slot`] locks.
+/// An HTTP/1 connection. It must not be dropped while the pool is locked, because dropping its [`Slot`] takes the lock.
 pub(super) struct Http1 {
     pub(super) connection: Connection,
-    /// Which pool opened it.
+    /// The identity of the pool that opened the connection.
     pub(super) pool: usize,
     pub(super) _slot: Slot,
 }
@@ -63,7 +62,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Takes a place for one more stream, even above the limit.
+    /// Counts one more stream on the connection, even above the limit.
     fn enter(&self) -> (Sender, Stream) {
         (self.sender.clone(), self.streams.enter())
     }
@@ -74,14 +73,15 @@ impl ConnectionPool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drops idle connections, and the last senders of others, which close when their streams have ended.
+    /// Closes idle connections, and drops the pool's HTTP/2 senders, so that those connections close after their
+    /// streams.
     pub(super) fn close(&self) {
         let given_up: Vec<_> =
             self.hosts().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
         drop(given_up);
     }
 
-    /// An idle HTTP/1 connection.
+    /// Takes an idle HTTP/1 connection that is still open.
     pub(super) fn take(&self, address: SocketAddr) -> Option<Http1> {
         loop {
             let (_, last) = self.hosts().get_mut(&address)?.idle.pop()?;
@@ -91,7 +91,7 @@ impl ConnectionPool {
         }
     }
 
-    /// A place on an HTTP/2 connection with capacity.
+    /// Reserves a stream on an HTTP/2 connection with capacity.
     pub(super) fn shared(&self, address: SocketAddr) -> Option<(Sender, Stream)> {
         let mut hosts = self.hosts();
         let host = hosts.get_mut(&address)?;
@@ -109,7 +109,7 @@ impl ConnectionPool {
         self.hosts().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
     }
 
-    /// Adds a connection to the pool, and takes the first place on it.
+    /// Adds an HTTP/2 connection to the pool, and reserves its first stream.
     pub(super) fn share(&self, address: SocketAddr, sender: Sender) -> (Sender, Stream) {
         let shared = Shared { sender, streams: Arc::default() };
         let place = shared.enter();
@@ -128,7 +128,7 @@ impl ConnectionPool {
         Some(Slot { kept: self.clone(), address })
     }
 
-    /// Returns the connection if there is no room.
+    /// Adds an idle connection to the pool. If there is no room, returns it, to be dropped outside the lock.
     fn put(self: &Arc<Self>, address: SocketAddr, used: Http1) -> Option<Http1> {
         let mut hosts = self.hosts();
         let Some(host) = hosts.get_mut(&address).filter(|host| host.idle.len() < IDLE_PER_ADDRESS) else {
@@ -142,7 +142,8 @@ impl ConnectionPool {
         None
     }
 
-    /// Closes connections idle for [`IDLE_MAX`], and returns when the next one will be; `None` when none is left, which ends the sweeper.
+    /// Closes connections that were idle for [`IDLE_MAX`]. Returns when the next one expires, or `None` if none is
+    /// left, which ends the sweeper.
     fn expire(&self, address: SocketAddr) -> Option<Instant> {
         let mut hosts = self.hosts();
         let host = hosts.get_mut(&address)?;
@@ -159,7 +160,7 @@ impl ConnectionPool {
     }
 }
 
-/// Closes idle connections to `address` in time; ends when there are none.
+/// Closes idle connections to `address` as they expire; ends when there are none.
 async fn sweep(kept: Weak<ConnectionPool>, address: SocketAddr) {
     let mut next = Some(Instant::now() + IDLE_MAX);
     while let Some(at) = next {
@@ -186,17 +187,17 @@ impl Drop for Slot {
     }
 }
 
-/// Use of a connection after an exchange.
+/// What happens to an HTTP/1 connection after an exchange.
 pub(super) enum Next {
-    /// For any client.
+    /// It returns to the pool, for any client.
     Shared(Arc<ConnectionPool>),
-    /// For one client.
+    /// It stays reserved for its client.
     Private(Occupied),
-    /// None: it closes.
+    /// It closes.
     Close,
 }
 
-/// Returns a connection to its pool after an exchange.
+/// A guard that disposes of a connection as its [`Next`] says, when dropped after the exchange.
 pub(super) struct Returning {
     address: SocketAddr,
     used: Option<Http1>,

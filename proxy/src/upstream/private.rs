@@ -1,7 +1,8 @@
 //! Upstream connections that belong to one client.
 //!
-//! NTLM and Negotiate (RFC 4559) log a connection in, not a request. A connection on which either appeared is never used for
-//! another client. It carries the later requests of its own client, and closes with the client's connection.
+//! NTLM and Negotiate (RFC 4559) authenticate a connection, not a request. A connection on which either appeared is
+//! never used for another client. It carries the later requests of its own client, and closes with the client's
+//! connection.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,22 +37,22 @@ pub(crate) struct PrivateUpstream(Arc<State>);
 
 #[derive(Default)]
 struct State {
-    /// A login appeared on the client's connection.
+    /// Whether a login has appeared on the client's connection.
     is_needed: AtomicBool,
     /// The destination of the last request.
     destination: Mutex<Option<UpstreamKey>>,
-    /// To an application. Locked while a request is on it.
+    /// The connection to an application, locked during each exchange.
     application: Arc<tokio::sync::Mutex<Option<(SocketAddr, Http1)>>>,
-    /// To another data plane.
+    /// The session to another data plane.
     session: Mutex<Option<PrivateSession>>,
 }
 
-/// An application's connection during one exchange. Dropping it makes room for the client's next request.
+/// The lock on the connection to an application, held for one exchange. Dropping it admits the client's next request.
 pub(super) type Occupied = OwnedMutexGuard<Option<(SocketAddr, Http1)>>;
 
 impl PrivateUpstream {
-    /// Whether `request` has to go on it: from the first login on, every request of the client's connection does. HTTP/2 has no such
-    /// logins, because its requests share a connection.
+    /// Whether `request` must use the private upstream: from the first login on, every request of the client's
+    /// connection does. HTTP/2 has no such logins, because its requests share a connection.
     pub(crate) fn is_needed<B>(&self, request: &Request<B>) -> bool {
         if request.version() >= Version::HTTP_2 {
             return false;
@@ -76,7 +77,7 @@ impl PrivateUpstream {
         lock(&self.0.session)
     }
 
-    /// Waits until the exchange before is over.
+    /// Locks the connection to the application, once the previous exchange is over.
     pub(super) async fn application(&self) -> Occupied {
         self.0.application.clone().lock_owned().await
     }

@@ -34,19 +34,21 @@ use crate::on_wake::OnWake;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
 
-/// Sessions to one destination for one service. Two, so that one can be busy or ending.
+/// The usual maximum of sessions to one destination for one service: two, so that one can be busy or closing.
 pub const SESSIONS_USUAL: usize = 2;
-/// Streams on a session before the second one is opened.
+/// The number of streams on a session at which the second one is opened.
 pub const STREAMS_BUSY: usize = 64;
-/// Sessions to one destination for one service when all are nearly full: long-lived TCP streams hold their places.
+/// The maximum of sessions to one destination for one service, used when all are nearly full of long-lived TCP tunnels.
 pub const SESSIONS_MAX: usize = 32;
 /// The stream limit assumed until the peer's settings arrive: that of earlier versions.
 const STREAMS_ASSUMED: usize = 256;
-/// Destinations with sessions; the sidecars of a service behind one gateway are one. Each session costs a socket and some 50 kB.
+/// The maximum number of destinations with sessions; a service's sidecars behind one gateway count as one. Each session
+/// costs a socket and some 50 kB.
 pub const DESTINATIONS_MAX: usize = 4_096;
-/// Sidecars of a service in other clusters with sessions at a time, unless requests have to go to certain ones.
+/// The maximum number of a service's remote sidecars with sessions, unless requests have to go to particular ones.
 const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
-/// Refusals of sidecars' names that are remembered until the next dial, which mostly follows at once.
+/// The maximum number of refusals remembered by `note_refusal`. Each lasts until the next dial, which mostly follows at
+/// once.
 const REFUSALS_MAX: usize = 256;
 
 type Key = (UpstreamKey, ServiceName);
@@ -73,10 +75,10 @@ pub(crate) struct PrivateSession {
 
 /// Whether a request can go to a sidecar of another cluster at once.
 pub(crate) enum Readiness {
-    /// There is a session, or none to any other sidecar either.
+    /// The sidecar has a session, or no other remote destination of the service has one either.
     Ready,
-    /// Only these sidecars have sessions. If requests are frequent enough to keep a further session in use, one is
-    /// being opened.
+    /// Only these other destinations have sessions. If requests are frequent enough to keep a further session in use,
+    /// one is being opened.
     Others(Vec<UpstreamKey>, Option<Opening>),
 }
 
@@ -84,7 +86,7 @@ pub(crate) enum Readiness {
 pub(crate) struct Opening(watch::Receiver<Option<Dialed>>);
 
 impl Opening {
-    /// Why it could not be opened.
+    /// Waits for the dial to end, and returns its error, if any.
     pub(crate) async fn error(mut self) -> Option<DialError> {
         let dialed = self.0.wait_for(Option::is_some).await.ok()?.clone();
         dialed?.err()
@@ -98,7 +100,7 @@ impl Pool {
         Self(Arc::new(Shared { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
     }
 
-    /// A place on a session to `destination`, which has a sidecar or is remote; dials if there is none.
+    /// Reserves a stream on a session to `destination`, which has a sidecar or is remote. Dials if necessary.
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
@@ -115,14 +117,14 @@ impl Pool {
                 Pooled::Dialing(dialing) => dialing,
             };
             let dialed = dialing.wait_for(Option::is_some).await.map_err(|_| DialError::Abandoned)?.clone();
-            // There may be more waiting requests than places.
+            // More requests may have waited than the new session allows streams.
             if let Some(lease) = Lease::within_limit(dialed.unwrap_or(Err(DialError::Abandoned))?) {
                 return Ok(lease);
             }
         }
     }
 
-    /// A place on a session for one client's connection only. The session ends when `private` is dropped.
+    /// Reserves a stream on a session for one client's connection only. The session ends when `private` is dropped.
     ///
     /// # Errors
     /// When a session is needed and cannot be opened. Nothing was sent.
@@ -149,7 +151,7 @@ impl Pool {
         Ok(Lease::new(session))
     }
 
-    /// Whether another session to the same destination may take a request that failed on that of `lease`.
+    /// Whether a request that failed on `lease` may be resent on another session to the same destination.
     pub(crate) fn may_try_another(
         &self,
         lease: &Lease,
@@ -167,7 +169,7 @@ impl Pool {
         }
     }
 
-    /// Whether the address of a destination, whose session has fallen silent, still answers on other sessions for `service`.
+    /// Whether the address of an unresponsive destination still responds on other sessions for `service`.
     pub(crate) fn answers_others(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
         self.0.slots().has_answering_beside(destination, service)
     }
@@ -201,7 +203,8 @@ impl Pool {
         Readiness::Others(others, opening)
     }
 
-    /// Whether a session may carry another request: its peer may have lost the right to answer since it was opened.
+    /// Whether a session may carry another request. Its peer may have lost the authorization to serve since it was
+    /// opened.
     fn is_usable(&self, session: &Session, destination: &Upstream, site: &Site) -> bool {
         session.is_open()
             && session.shows(self.0.identity.renewals())
@@ -249,7 +252,7 @@ impl Pool {
             let dialed = dialed.map(|opened| opened.into_session(&shared, key.clone()));
             let mut slots = shared.slots();
             let dialed = match dialed {
-                // The gateway passes sessions on to other sidecars.
+                // Other sidecars behind the gateway respond, so the gateway is not at fault.
                 Err(DialError::Silent(address)) if slots.has_answering_beside(&key.0, &key.1) => {
                     Err(DialError::SilentInstance(address))
                 }
@@ -288,8 +291,9 @@ impl Shared {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sidecars of version 0.1.0 refuse a server name that means one instance. The next session to such a sidecar therefore names the service
-    /// alone, and the gateway chooses. That cannot keep to a variant, which these sidecars never had. Returns whether the next dial differs.
+    /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
+    /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
+    /// a variant, but these sidecars never had one.
     fn note_refusal(&self, key: &Key) -> bool {
         let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
@@ -325,11 +329,10 @@ impl Shared {
     }
 }
 
-/// Idle time after which a session is closed: long enough for a service that is called about every minute
-/// to stay warm.
+/// The idle timeout of a session: long enough for a service that is called about every minute to stay warm.
 pub const SESSION_IDLE: Duration = Duration::from_secs(60);
-/// How often a session checks whether it is needed. A stopping gateway waits that long for sessions without requests: it passes
-/// them through encrypted, and cannot see that they are idle.
+/// How often a session checks whether it is still needed. A stopping gateway waits that long for idle sessions: it
+/// passes them through encrypted, and cannot see that they are idle.
 const NEED_CHECK: Duration = Duration::from_secs(1);
 
 /// A new session whose connection is not driven yet.
@@ -355,7 +358,7 @@ pub(super) struct Session {
     streams: Arc<Streams>,
     /// The peer's stream limit, once its settings have arrived.
     streams_max: OnceLock<usize>,
-    /// The peer takes no more requests on it.
+    /// Whether the peer accepts no more requests on the session.
     over: AtomicBool,
     opened_at: Instant,
     /// Milliseconds after `opened_at` at which the last stream ended.
@@ -393,7 +396,7 @@ impl Session {
             && self.sender().is_open()
     }
 
-    /// Whether the peer has given a sign of life within the last moment.
+    /// Whether the session is open and has received bytes within the last tick.
     pub(super) fn answers(&self) -> bool {
         self.is_open() && self.pulse.is_fresh()
     }
@@ -402,8 +405,8 @@ impl Session {
         self.sender.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it was opened with the current certificate, given the number of renewals. Sessions with an older one get no new
-    /// requests: its root may be about to be retired, and the peer would then refuse them.
+    /// Whether the session uses the current certificate, given the number of renewals. Sessions with an older one get
+    /// no new requests: its root may be about to be retired, and the peer would then refuse them.
     pub(super) fn shows(&self, renewals: u64) -> bool {
         self.renewals == renewals
     }
@@ -460,7 +463,7 @@ async fn drive(
     };
     metrics.tunnels.dec();
     if *heard.borrow() != Word::Settings {
-        // The handshake ends when the peer has verified our certificate.
+        // Without SETTINGS, the peer never accepted our certificate: that counts as a failed handshake.
         metrics.handshake_failed(Reason::Tls);
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {

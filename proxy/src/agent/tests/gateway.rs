@@ -1,4 +1,4 @@
-//! A gateway's control port without a gateway: greets, signs, and answers from a watched view.
+//! A fake gateway control port: it greets sidecars, signs their certificates, and serves a watched view.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ use tower::Service;
 
 use crate::agent::views::blank;
 
-/// Long enough not to be renewed in a test.
+/// A certificate lifetime long enough that no test sees a renewal.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A federation of one cluster: its root and the cluster's authority.
@@ -62,7 +62,7 @@ impl Federation {
         Site { federation: self.domain.federation.clone(), cluster: self.domain.cluster.clone(), locality }
     }
 
-    /// A gateway's state without services.
+    /// Returns a gateway's view without services.
     pub(crate) fn view(&self) -> View {
         let blank = View::empty(self.site(), Coverage::Complete);
         View { generation: 40, roots: Arc::from([self.root()]), ..blank }
@@ -98,7 +98,7 @@ impl Federation {
     }
 }
 
-/// Messages from sidecars.
+/// A record of what sidecars have sent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Seen {
     pub(crate) plaintext: Vec<String>,
@@ -115,7 +115,7 @@ pub(crate) struct FakeGateway {
     pub(crate) seen: watch::Receiver<Seen>,
     /// Each increment tells every sidecar to renew.
     pub(crate) renewals: watch::Sender<u32>,
-    /// The form of policies that it announces.
+    /// The version of the rule format that the gateway announces.
     pub(crate) form: watch::Sender<u32>,
     stop: CancellationToken,
     connections: TaskTracker,

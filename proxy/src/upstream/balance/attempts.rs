@@ -1,10 +1,10 @@
-//! Retries of failed requests and connections: when, and where.
+//! Retries of failed requests and connections: when, and to which upstream.
 //!
 //! | failure | next attempt |
 //! | --- | --- |
-//! | not delivered | another upstream, at once; if none is left, one that failed within 500 ms, after a pause and within the budget |
-//! | delivered, without a response | the same, after a pause, and only if the caller takes a retry |
-//! | no capacity | another upstream, at once; if none is left, as above |
+//! | not delivered | another upstream, at once; if none is left, one that failed within 500 ms, after a backoff and within the budget |
+//! | delivered, without a response | the same choice, after a backoff, and only if `take_retry` allows it |
+//! | no capacity | as for "not delivered", but this failure never counts as prompt |
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{Pool, Readiness};
 
-/// Failures within one level after which a request goes further away: upstreams that fail together are usually
-/// close together, and a request has few attempts.
+/// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
+/// together are usually close together, and a request has few attempts.
 pub const TRIES_PER_LEVEL: usize = 2;
 
 /// How often one request may try the same remote gateway when no other upstream is left: each session through it
@@ -35,7 +35,7 @@ pub const TRIES_PER_GATEWAY: usize = 3;
 #[derive(Debug, Default)]
 pub struct Tried {
     destinations: Vec<Destination>,
-    /// Addresses at which nothing answered, once for each attempt.
+    /// The addresses that did not respond, with one entry per failed attempt.
     silent: Vec<SocketAddr>,
 }
 
@@ -43,7 +43,7 @@ pub struct Tried {
 struct Destination {
     key: UpstreamKey,
     proximity: Proximity,
-    /// Whether it may be retried.
+    /// Whether it failed promptly (see [`PROMPT`]), and so may be retried.
     promptly: bool,
 }
 
@@ -53,7 +53,7 @@ impl Tried {
         self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
     }
 
-    /// Whether any destination failed only promptly.
+    /// Whether any destination may be retried, because all its failures were prompt.
     #[must_use]
     pub fn has_prompt(&self) -> bool {
         self.destinations.iter().any(|tried| self.is_prompt(&tried.key))
@@ -73,44 +73,46 @@ impl Tried {
         self.destinations.iter().filter(|tried| tried.key == *key).all(|tried| tried.promptly)
     }
 
-    /// Whether a destination failed this request. A gateway that does not answer is not tried once for each sidecar behind it.
+    /// Whether a destination has failed this request. After [`TRIES_PER_GATEWAY`] attempts at an unresponsive gateway,
+    /// all sidecars behind it count as failed.
     #[must_use]
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
             || self.silent.iter().filter(|address| **address == key.address()).count() >= TRIES_PER_GATEWAY
     }
 
-    /// Whether another attempt could reach another instance.
+    /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
     pub(crate) fn may_repeat(&self, key: &UpstreamKey) -> bool {
         let tries = self.destinations.iter().filter(|tried| tried.key == *key).count();
         matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
     }
 
-    /// Whether [`TRIES_PER_LEVEL`] of a level failed.
+    /// Whether [`TRIES_PER_LEVEL`] attempts have failed at this level.
     pub(crate) fn has_enough_of(&self, level: Proximity) -> bool {
         self.destinations.iter().filter(|tried| tried.proximity == level).count() >= TRIES_PER_LEVEL
     }
 }
 
-/// Attempts of one request or connection. Two in the own cluster, then two at each level further away: if the own cluster and two others
-/// fail at once, the next is still reached.
+/// The maximum number of attempts of one request or connection: two in the local cluster, then two at each further
+/// level. If the local cluster and two others fail at once, the next is still reached.
 const ATTEMPTS_MAX: usize = 6;
-/// Attempts among these at destinations that failed before: as many as Istio's retries. That bridges a restart of a few tens of
-/// milliseconds; a longer outage is reported soon.
+/// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
+/// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: usize = 2;
-/// Destinations that took longer to fail are not retried: the client would wait as long again. Two round trips of the slowest WAN.
+/// The time within which a failure counts as prompt: two round trips of the slowest WAN. Destinations that took longer
+/// to fail are not retried, because the client would wait as long again.
 const PROMPT: Duration = Duration::from_millis(500);
 
 /// Whether a failed attempt reached an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// The upstream may have seen it. There is another attempt only if [`take_retry`](Attempts::take_retry) gave one.
+    /// The upstream may have seen the request. A retry needs [`take_retry`](Attempts::take_retry).
     Delivered,
-    /// Delivered, but the upstream fell silent and [`leave`](Attempts::leave) found another.
+    /// The request was delivered, but the upstream stopped responding and [`leave`](Attempts::leave) found another.
     Abandoned,
-    /// No upstream saw it.
+    /// No upstream saw the request.
     NotDelivered,
-    /// No upstream saw it, and this one will have no capacity soon.
+    /// No upstream saw the request. This one has no capacity, and is unlikely to have any soon.
     NoCapacity,
 }
 
@@ -120,13 +122,13 @@ pub(crate) struct Attempts<'a> {
     traffic: &'a Arc<PortBalancer>,
     service: &'a Arc<Service>,
     port: u16,
-    /// No pause ends later.
+    /// The request's deadline. No backoff may end after it.
     deadline: Option<Instant>,
-    /// The client's address; `None` if it is beside this sidecar.
+    /// The client's address; `None` for this sidecar's own workload.
     client: Option<IpAddr>,
     /// The client's affinity key, if the request has one.
     affinity: Option<u64>,
-    /// The first destination, if available.
+    /// The destination for the first attempt, if the service has it.
     preferred: Option<UpstreamKey>,
     tried: Tried,
     /// The delivery state of the last failed attempt.
@@ -134,22 +136,22 @@ pub(crate) struct Attempts<'a> {
     /// The start of the last attempt.
     at: Instant,
     begun: usize,
-    /// Attempts at destinations that failed before.
+    /// The number of attempts at destinations that had already failed.
     revisits: usize,
-    /// Destinations that failed promptly, and may be retried.
+    /// The number of destinations that [`Tried::forget_prompt`] last made eligible again.
     forgotten: usize,
     /// The route's retry policy.
     retry: Option<&'a Retry>,
     /// The number of retries after a delivery.
     repeated: u32,
-    /// The service's permit for retries.
+    /// The circuit breaker's permit for retries, held from the first retry on.
     place: Option<Permit>,
-    /// Sessions to other clusters.
+    /// The session pool, if remote sidecars with an open session are preferred.
     sessions: Option<&'a Pool>,
 }
 
 impl<'a> Attempts<'a> {
-    /// No attempts yet. Earns a part of a retry.
+    /// Starts a request or connection, which adds a fraction of a retry to the service's retry budget.
     pub(crate) fn new(
         balancer: &'a Balancer,
         traffic: &'a Arc<PortBalancer>,
@@ -183,17 +185,17 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Retries as a route says. The service's limit and budget still hold.
+    /// Applies a route's retry policy. The service's circuit breaker and retry budget still hold.
     pub(crate) fn follow(&mut self, retry: Option<&'a Retry>) {
         self.retry = retry;
     }
 
-    /// Prefers sidecars of other clusters to which there is a session, so that no request waits for a further one.
+    /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
     pub(crate) fn use_open(&mut self, sessions: &'a Pool) {
         self.sessions = Some(sessions);
     }
 
-    /// Sends the first attempt where all requests with this key go.
+    /// Sets the affinity key: the first attempt goes to the same destination as other requests with this key.
     pub(crate) fn keep(&mut self, affinity: Option<u64>) {
         self.affinity = affinity;
     }
@@ -203,7 +205,8 @@ impl<'a> Attempts<'a> {
         self.preferred = destination;
     }
 
-    /// The destination of the next attempt. `None` without a destination, attempt or time left.
+    /// Picks the destination of the next attempt, after any backoff. Returns `None` if no destination, attempt or time
+    /// is left.
     pub(crate) async fn next(&mut self) -> Option<Pick> {
         if self.is_enough() {
             return None;
@@ -212,7 +215,7 @@ impl<'a> Attempts<'a> {
         if is_paid {
             Box::pin(sleep_until(self.pause_until()?)).await;
         }
-        // Once destinations are retried, no untried one is left.
+        // Revisits only start when no untried destination is left.
         let elsewhere = if self.revisits == 0 { self.pick() } else { None };
         let pick = match elsewhere {
             Some(pick) => Some(pick),
@@ -222,7 +225,8 @@ impl<'a> Attempts<'a> {
         pick
     }
 
-    /// Picks a destination that failed promptly.
+    /// Picks a destination that failed promptly. `is_paid` means that the backoff and the budget are already accounted
+    /// for.
     async fn retry_failed(&mut self, is_paid: bool) -> Option<Pick> {
         if self.forgotten < 2 && !self.tried.has_prompt() {
             return None;
@@ -242,7 +246,7 @@ impl<'a> Attempts<'a> {
         self.pick()
     }
 
-    /// Records for outlier detection what a response says of its upstream.
+    /// Records a response for outlier detection: a 5xx other than 501 is a failure.
     pub(crate) fn judge(&self, pick: &Pick, status: StatusCode) {
         if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
             self.charge(pick, Failure::ServerError);
@@ -251,13 +255,14 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Records a `failure` for outlier detection. A destination that had failed this request before is only charged if that ends a trial.
+    /// Records a `failure` for outlier detection. A destination that has already failed this request is only charged if
+    /// it is on trial.
     fn charge(&self, pick: &Pick, failure: Failure) {
         let now = Instant::now().into_std();
         if self.revisits == 0 { pick.failed(failure, now) } else { pick.failed_again(failure, now) }
     }
 
-    /// Records a failed attempt, and its `failure` if it is the destination's.
+    /// Records a failed attempt. `failure` is set if the destination is at fault.
     pub(crate) fn note(&mut self, pick: &Pick, delivery: Delivery, failure: Option<Failure>) {
         let now = Instant::now();
         if let Some(failure) = failure {
@@ -275,8 +280,9 @@ impl<'a> Attempts<'a> {
         self.begun == ATTEMPTS_MAX || self.revisits >= revisits_max.max(REVISITS_MAX)
     }
 
-    /// Takes a retry for a delivered request, if the service's limit and budget allow it. Each request gets only one, unless its route says
-    /// otherwise, because a request that crashes its application must not take down all instances.
+    /// Takes a retry for a delivered request, if the circuit breaker and the retry budget allow it. Each request gets
+    /// only one, unless its route says otherwise, because a request that crashes its application must not take down all
+    /// instances.
     pub(crate) fn take_retry(&mut self) -> bool {
         let retries_max = self.retry.map_or(1, |retry| retry.attempts);
         let is_permitted = !self.is_enough() && self.repeated < retries_max && self.take_place() && {
@@ -286,9 +292,9 @@ impl<'a> Attempts<'a> {
         is_permitted
     }
 
-    /// Resolves when a repeatable request fails over from a silent destination, with the failure to charge to it. A
-    /// request fails over once, and only if there is another destination. That costs no budget, because requests in
-    /// flight cannot exceed the service's limit.
+    /// Resolves when a repeatable request should fail over from the unresponsive destination `silent`, with the failure
+    /// to charge to it. A request fails over once, and only if there is another destination; otherwise this never
+    /// resolves. A failover costs no retry budget, because the circuit breaker bounds the requests in flight.
     pub(crate) async fn leave(&mut self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Failure {
         let (service, now) = (self.service, Instant::now().into_std());
         let has = |is_wanted: &dyn Fn(&UpstreamKey) -> bool| {
@@ -316,7 +322,7 @@ impl<'a> Attempts<'a> {
         fault
     }
 
-    /// Takes a retry for an undelivered request, which leaves half of the budget.
+    /// Takes a retry for an undelivered request, if half of the budget then remains for delivered ones.
     fn take_spare_retry(&mut self) -> bool {
         self.take_place() && {
             self.traffic.budget().spend_spare(&self.service.policy(self.port).retries, Instant::now().into_std())
@@ -354,7 +360,7 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Returns `pick`, or another destination that has an open session.
+    /// Returns `pick`, or another destination with an open session if `pick` is a remote sidecar without one.
     fn with_session(&self, pick: Pick, now: std::time::Instant) -> Pick {
         let Some(sessions) = self.sessions.filter(|_| pick.key().is_remote_sidecar()) else { return pick };
         let found = sessions.readiness(&pick.destination, pick.key(), &self.service.name);
@@ -374,7 +380,7 @@ impl<'a> Attempts<'a> {
         instead
     }
 
-    /// The end of a pause, if before the deadline.
+    /// Returns the end of the next backoff, or `None` if that is not before the deadline.
     fn pause_until(&self) -> Option<Instant> {
         let pause = pause(&self.service.policy(self.port).retries, self.begun, self.balancer.random());
         let until = Instant::now() + pause.max(self.retry.map_or(Duration::ZERO, |retry| retry.pause));
@@ -382,7 +388,8 @@ impl<'a> Attempts<'a> {
     }
 }
 
-/// The pause after `attempts`: random, so that requests that failed together do not return together.
+/// Returns the exponential backoff after `attempts`, with full jitter, so that requests that failed together do not
+/// return together.
 fn pause(retries: &RetryBudget, attempts: usize, random: u64) -> Duration {
     let doubled = retries.pause.saturating_mul(1 << attempts.saturating_sub(1).min(10));
     doubled.min(retries.pause_max).mul_f64((random & 0xFFFF) as f64 / 65_536.0)
@@ -398,7 +405,8 @@ mod tests {
     use super::*;
     use crate::upstream::balance::tests::{PORT, balancer, service};
 
-    /// The destinations tried, by the end of their address, when each fails as given; and the duration.
+    /// Runs a request whose attempts fail as `fails` says. Returns the last octet of each address tried, and the time
+    /// taken.
     async fn tried(
         service: &Arc<Service>,
         balancer: &Balancer,
@@ -528,7 +536,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
         let mut both = Service::clone(&service(2));
-        // Nothing is earned by time.
+        // The budget does not refill over time.
         let retries = RetryBudget { per_second: 0, ..both.traffic.retries.clone() };
         both.traffic = Arc::new(TrafficPolicy { retries: retries.clone(), ..TrafficPolicy::clone(&both.traffic) });
         let (both, balancer) = (Arc::new(both), balancer());

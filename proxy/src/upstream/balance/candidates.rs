@@ -1,4 +1,4 @@
-//! The choice among the destinations of a level.
+//! The choice among the destinations of one priority level.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -23,17 +23,18 @@ pub(super) struct Candidate {
     pub(super) upstream: Arc<Upstream>,
     pub(super) weight: u32,
     pub(super) target: Arc<Target>,
-    /// The gateway that leads there, if it leads to others too.
+    /// The state of the destination's gateway, if that serves other destinations too.
     pub(super) gateway: Option<Arc<Target>>,
 }
 
 impl Candidate {
-    /// Whether it takes a request now. May begin a trial.
+    /// Whether outlier detection admits a request now. May start a trial.
     pub(super) fn admits(&self, now: Instant) -> bool {
         self.gateway.as_ref().is_none_or(|gateway| gateway.admit(now)) && self.target.admit(now)
     }
 
-    /// How well it matches a client (weighted rendezvous hashing): each gets clients in proportion to its weight.
+    /// Returns the score for `client` in weighted rendezvous hashing: each candidate gets clients in proportion to its
+    /// weight.
     pub(super) fn affinity(&self, client: impl Hash) -> f64 {
         let uniform = (self.target.key.score(client) as f64 + 1.0) / (u64::MAX as f64 + 2.0);
         -f64::from(self.weight.max(1)) / uniform.ln()
@@ -49,7 +50,7 @@ impl Candidates {
         Self { ends: ends.collect(), members }
     }
 
-    /// Two random members by weight, distinct wherever there are two.
+    /// Samples two members by weight, which are distinct if there are at least two.
     fn sample(&self, random: u64) -> (usize, usize) {
         // The low 16 bits select the point.
         let point =
@@ -66,8 +67,8 @@ impl Candidates {
         (first, member(if second < start { second } else { second + end - start }))
     }
 
-    /// Two random choices by weight: the better one that fits, else the first that fits. Upstreams in slow start are
-    /// skipped less often as their share grows.
+    /// Chooses by the power of two choices: the cheaper of two samples that `fits`, else the first member that does. An
+    /// upstream in slow start is skipped at random, less often as its share grows.
     pub(super) fn choose(
         &self,
         random: u64,

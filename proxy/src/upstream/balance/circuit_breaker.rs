@@ -2,9 +2,10 @@
 //!
 //! Excess requests are refused at once, with the reason. That does not count against the upstreams.
 //!
-//! The retry budget is a token bucket per service. Each request earns a part of a retry, by default a fifth, and time earns a few, which
-//! bounds the additional load on a failing service. Requests that were never delivered go to another upstream for free; repeating one at
-//! an upstream that refused it takes a retry, and leaves half of the bucket for delivered requests.
+//! The retry budget is a token bucket per service. Each request adds a fraction of a retry, by default a fifth, and a
+//! few are added per second, which bounds the additional load on a failing service. An undelivered request goes to
+//! another upstream for free. Repeating it at an upstream that refused it costs a retry, and must leave half of the
+//! bucket for delivered requests.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -35,7 +36,7 @@ pub enum Kind {
     Requests,
     /// TCP connections.
     Connections,
-    /// Either, while waiting for a session.
+    /// Requests and connections that wait for a session.
     Pending,
     /// Concurrent retries.
     Retries,
@@ -94,7 +95,7 @@ impl Permits {
         self.strangers.enter_within(source, &listener::Limits::of_service(limits.connections, clients))
     }
 
-    /// Whether any permit is taken.
+    /// Whether any permit is held.
     #[must_use]
     pub fn are_taken(&self) -> bool {
         let counts = [&self.requests, &self.connections, &self.pending, &self.retries];
@@ -104,7 +105,7 @@ impl Permits {
     /// Takes a permit.
     ///
     /// # Errors
-    /// [`Overflow`].
+    /// [`Overflow`], if the limit for `kind` is reached.
     pub fn take(&self, kind: Kind, limits: &CircuitBreaker) -> Result<Permit, Overflow> {
         let (taken, most) = match kind {
             Kind::Requests => (&self.requests, limits.requests),
@@ -132,7 +133,7 @@ impl RetryTokens {
         Self { saved_milli: policy.saved_max * 1_000, at: now }
     }
 
-    /// Earns a fraction of a retry.
+    /// Adds one request's fraction of a retry.
     pub fn earn(&mut self, policy: &RetryBudget, now: Instant) {
         self.tick(policy, now);
         self.saved_milli = (self.saved_milli + policy.per_request_permille).min(policy.saved_max * 1_000);
@@ -143,7 +144,7 @@ impl RetryTokens {
         self.spend_above(0, policy, now)
     }
 
-    /// The same, if half of the maximum is left after it.
+    /// Takes one retry, if at least half of the maximum remains afterwards.
     pub fn spend_spare(&mut self, policy: &RetryBudget, now: Instant) -> bool {
         self.spend_above(policy.saved_max * 1_000 / 2, policy, now)
     }
@@ -159,7 +160,7 @@ impl RetryTokens {
 
     fn tick(&mut self, policy: &RetryBudget, now: Instant) {
         let millis = u64::try_from(now.saturating_duration_since(self.at).as_millis()).unwrap_or(u64::MAX);
-        // One millisecond earns `per_second` thousandths. Less is kept for the next tick.
+        // Each millisecond adds `per_second` thousandths. An interval below a millisecond is left to the next call.
         if millis > 0 {
             self.saved_milli = millis.saturating_mul(policy.per_second).saturating_add(self.saved_milli);
             self.at = now;

@@ -11,22 +11,23 @@ use isthmus_model::traffic::Warmup;
 
 use super::outliers::Record;
 
-/// Time constant of the average: after it, two thirds of the past are forgotten. Without a response for as long, an upstream is unknown
-/// again: one response, a thousand times as slow as others', would keep requests away for over a minute.
+/// The time constant of the average: after it, an old sample has lost two thirds of its weight. An upstream without a
+/// response for this long has an unknown latency again; otherwise one response that is a thousand times slower than
+/// others would keep requests away for over a minute.
 const MEMORY: Duration = Duration::from_secs(10);
 
-/// The weight of one response in the usual latency is one part of this many.
+/// Each response has a weight of 1/`USUAL_OF` in the long-term average.
 const USUAL_OF: u64 = 16;
 
-/// The latency of one upstream. Of two concurrent updates one may be lost: it is an average.
+/// The latency of one upstream. One of two concurrent updates may be lost, which an average tolerates.
 #[derive(Debug)]
 pub(super) struct Latency {
-    /// The start of `at_micros`.
+    /// The origin of `at_micros`, the time of the last response.
     since: Instant,
-    /// 0: nothing is known.
+    /// The peak EWMA; 0 before the first response.
     average_micros: AtomicU64,
     at_micros: AtomicU64,
-    /// A slow average that does not expire. 0: there was no response yet.
+    /// The long-term average, which does not expire; 0 before the first response.
     usual_micros: AtomicU64,
 }
 
@@ -40,7 +41,7 @@ impl Latency {
         }
     }
 
-    /// A response came after `took`.
+    /// Records a response that took `took`.
     pub(super) fn observe(&self, took: Duration, now: Instant) {
         let took = micros(took).max(1);
         let average = self.average_micros.load(Ordering::Relaxed);
@@ -65,7 +66,7 @@ impl Latency {
         is_known.then(|| ((average as f64 * self.kept(now)) as u64).max(1))
     }
 
-    /// The weight of the past, 0 to 1.
+    /// The weight that the old average still has, from 0 to 1.
     fn kept(&self, now: Instant) -> f64 {
         (-(self.age_micros(now) as f64) / micros(MEMORY) as f64).exp()
     }
@@ -81,8 +82,8 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Whether two latencies differ by more than a quarter. Others count as equal: few samples differ by chance, and a choice by them would be
-/// one-sided.
+/// Whether two latencies differ by more than a quarter. Closer ones count as equal: with few samples they differ by
+/// chance, and choosing by that would skew the load.
 fn differ(a: u64, b: u64) -> bool {
     a.max(b).saturating_mul(4) > a.min(b).saturating_mul(5)
 }
@@ -96,13 +97,13 @@ pub(super) struct Target {
     pub(super) key: UpstreamKey,
     in_flight: AtomicU32,
     latency: Latency,
-    /// Whether failures are on record; saves the lock if not.
+    /// Whether `record` has failures. If not, its lock is not taken.
     marked: AtomicBool,
     record: Mutex<Record>,
-    /// Whether `arrived` is set and may still matter.
+    /// Whether the slow start that began at `arrived` may still be running.
     is_new: AtomicBool,
     arrived: Mutex<Option<Instant>>,
-    /// Whether this is a gateway that leads to destinations of their own.
+    /// Whether this is a gateway whose destinations are tracked as separate targets.
     leads_to_others: AtomicBool,
 }
 
@@ -121,7 +122,7 @@ impl Target {
         }
     }
 
-    /// Marks a gateway that leads to destinations of their own.
+    /// Marks this as a gateway whose destinations are tracked as separate targets.
     pub(super) fn lead_to_others(&self) {
         self.leads_to_others.store(true, Ordering::Relaxed);
     }
@@ -130,13 +131,14 @@ impl Target {
         self.leads_to_others.load(Ordering::Relaxed)
     }
 
-    /// Starts its slow start.
+    /// Begins the upstream's slow start.
     pub(super) fn arrive(&self, now: Instant) {
         *self.arrived.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
         self.is_new.store(true, Ordering::Release);
     }
 
-    /// Its current share of its traffic, in per mille (slow start).
+    /// Returns the share of its normal traffic that the upstream gets during slow start, in per mille; 1,000
+    /// afterwards.
     pub(super) fn share(&self, arrival: &Warmup, now: Instant) -> u64 {
         if !self.is_new.load(Ordering::Acquire) {
             return 1_000;
@@ -161,7 +163,7 @@ impl Target {
         }
     }
 
-    /// A response came after `took`.
+    /// Records a response that took `took`.
     pub(super) fn observe(&self, took: Duration, now: Instant) {
         self.latency.observe(took, now);
     }
@@ -222,22 +224,23 @@ impl Drop for Load {
 pub(super) struct Cost {
     pub(super) in_flight: u32,
     pub(super) weight: u32,
-    /// Microseconds, if known.
+    /// The expected latency in microseconds, if known.
     pub(super) latency: Option<u64>,
     /// The long-term average latency in microseconds; 0 before the first response.
     pub(super) usual: u64,
 }
 
 impl Cost {
-    /// Whether this upstream is better: if the latencies differ, the one that would finish the request sooner; else the one with
-    /// fewer requests for each instance.
+    /// Whether this upstream is the better choice. If the latencies differ, that is the one that would finish the
+    /// request sooner; otherwise the one with fewer requests per instance.
     ///
-    /// An upstream with more instances than requests has an idle one, and is as good as any other that is idle. If each request made it worse,
-    /// single instances beside it would get up to two and a half times their share.
+    /// Requests per instance are rounded down: an upstream with more instances than requests has an idle one, and is as
+    /// good as any other idle upstream. If each request made it worse, single instances beside it would get up to two
+    /// and a half times their share.
     ///
-    /// A cluster can report more instances than it has, but that makes no response faster. So the weight of the slower upstream is divided by the
-    /// square of the ratio of their usual latencies. A much larger cluster that is a third slower is still preferred: otherwise, many clients
-    /// would overload a small cluster nearby.
+    /// A cluster can report more instances than it has, but that makes no response faster. So the weight of the slower
+    /// upstream is divided by the square of the ratio of their long-term latencies. A much larger cluster that is a
+    /// third slower is still preferred: otherwise, many clients would overload a small cluster nearby.
     pub(super) fn is_below(&self, other: &Self) -> bool {
         let (own_weight, other_weight) = (self.believed_weight(other), other.believed_weight(self));
         match (self.latency, other.latency) {
@@ -251,7 +254,7 @@ impl Cost {
         }
     }
 
-    /// The weight, reduced if this upstream is usually slower than the other.
+    /// Returns the weight, reduced if this upstream is usually slower than `other`; 1 before its first response.
     fn believed_weight(&self, other: &Self) -> u128 {
         let weight = u128::from(self.weight);
         if weight == 1 || self.usual == 0 {

@@ -1,4 +1,4 @@
-//! One service's traffic: its plans, kept between requests, and the choice within them.
+//! The balancer of one service: its cached locality plans, and the choice of a destination within them.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -25,28 +25,29 @@ use super::load::{Load, Target};
 use super::outliers::Failure;
 use crate::metrics::{Metrics, ServiceLabels};
 
-/// Sidecars of other clusters that one data plane calls at each level, each over a session of its own. Of more, every data plane chooses others.
+/// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
+/// more, each data plane uses a different subset.
 pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
-/// Destinations remembered per service before those that left the plans are forgotten.
+/// The number of destinations tracked per service at which those that are in no plan are dropped.
 const TARGETS_MAX: usize = 2 * ENDPOINTS_PER_SERVICE_MAX;
 
 /// The lifetime of a plan while traffic shifts back to a nearer level.
 const MOVING_FOR: Duration = Duration::from_millis(250);
 
-/// The traffic of one service.
+/// The balancing state of one service, or of a subset or port that is balanced separately.
 #[derive(Debug)]
 pub struct PortBalancer {
     service: ServiceName,
-    /// The location of its clients.
+    /// The zone and node of the clients.
     place: Place,
     /// Makes data planes choose different subsets of many sidecars.
     seed: u64,
     permits: Permits,
     metrics: Arc<Metrics>,
     targets: Mutex<HashMap<UpstreamKey, Arc<Target>>>,
-    /// One per port, and one for calls to the own cluster's instances only; ports are bounded by the model.
+    /// The cached plans, by port and by whether calls may leave the cluster. The model bounds the number of ports.
     plans: Mutex<BTreeMap<(u16, bool), Arc<Planned>>>,
-    /// Counts ejections and readmissions: a plan of an older count is stale.
+    /// Counts ejections and readmissions. A plan made at an older count is stale.
     turn: AtomicU64,
     budget: Mutex<RetryTokens>,
     /// The authority of each port, as used between data planes.
@@ -60,7 +61,7 @@ struct Planned {
     service: Arc<Service>,
     turn: u64,
     at: Instant,
-    /// When the first ejection runs out, or shares have moved on.
+    /// When the plan goes stale: the first ejection ends, or failback takes its next step.
     expires: Option<Instant>,
     shares: Shares,
     plan: LocalityPlan,
@@ -69,7 +70,7 @@ struct Planned {
 
 impl Planned {
     fn candidates(&self, level: &Priority) -> Option<&Candidates> {
-        // Levels of several shares may be equally near.
+        // Compare by address: with locality weights, several levels may have the same proximity.
         let index = self.plan.levels.iter().position(|other| std::ptr::eq(other, level))?;
         self.levels.get(index)
     }
@@ -84,14 +85,14 @@ pub struct Pick {
     traffic: Arc<PortBalancer>,
     policy: Arc<TrafficPolicy>,
     load: Load,
-    /// The gateway that leads there, if it leads to others too.
+    /// The state of the destination's gateway, if that serves other destinations too.
     gateway: Option<Arc<Target>>,
-    /// The start of its latency, unless that is not measured.
+    /// The start of the latency measurement; `None` if latency is not measured.
     asked_at: Option<Instant>,
 }
 
 impl Pick {
-    /// Its identity.
+    /// The destination's key.
     #[must_use]
     pub fn key(&self) -> &UpstreamKey {
         &self.load.0.key
@@ -100,7 +101,7 @@ impl Pick {
     /// Takes one of the service's circuit breaker permits.
     ///
     /// # Errors
-    /// [`Overflow`].
+    /// [`Overflow`], if the limit for `kind` is reached.
     pub fn take(&self, kind: Kind) -> Result<Permit, Overflow> {
         self.traffic.permits.take(kind, &self.policy.limits)
     }
@@ -111,12 +112,13 @@ impl Pick {
         self.asked_at = Some(now);
     }
 
-    /// Takes no latency from this attempt. The time of an upload depends on its size and its client, and would keep requests away for seconds.
+    /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
+    /// would keep requests away for seconds.
     pub fn ignore_latency(&mut self) {
         self.asked_at = None;
     }
 
-    /// The destination answered.
+    /// Records a response: updates the latency, and readmits a destination that is on trial.
     pub fn succeeded(&self, now: Instant) {
         if let Some(asked_at) = self.asked_at {
             self.load.0.observe(now.saturating_duration_since(asked_at), now);
@@ -135,7 +137,7 @@ impl Pick {
         self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(&self.load.0)
     }
 
-    /// The destination failed.
+    /// Records a failure, which may eject the destination or its gateway.
     pub fn failed(&self, failure: Failure, now: Instant) {
         let target = self.charged(failure);
         let policy = &self.policy.outliers;
@@ -155,7 +157,7 @@ impl Pick {
         }
     }
 
-    /// Ends the choice. The result counts as load until dropped.
+    /// Keeps only the guard that counts the request as load on the destination until dropped.
     #[must_use]
     pub fn into_load(self) -> Load {
         self.load
@@ -179,7 +181,7 @@ impl PortBalancer {
         }
     }
 
-    /// The authority of a port, as data planes have it between them.
+    /// Returns the `:authority` that data planes use between them for `port`.
     #[must_use]
     pub fn authority(&self, port: u16) -> Authority {
         let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
@@ -201,12 +203,12 @@ impl PortBalancer {
         let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         let all = || targets.values().filter(|target| !target.leads_to_others());
         let ejected = all().filter(|target| !target.usable(now)).count() as u64;
-        // Destinations that have left are in no plan, and neither are ejected ones.
+        // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.
         let planned = all().filter(|target| target.usable(now) && Arc::strong_count(target) > 1).count() as u64;
         (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
     }
 
-    /// The destinations that are ejected, and for how long.
+    /// Lists the ejected destinations, each with its remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         let left = |target: &Arc<Target>| target.ejected_until()?.checked_duration_since(now);
@@ -242,8 +244,8 @@ impl PortBalancer {
         fresh.chain(rest).find_map(from).or_else(|| self.last_resort(service, port, tried, now))
     }
 
-    /// Chooses the destination that `client` stays with, unless that is on trial. Another cluster gets its requests in sessions of their own,
-    /// by which it finds the instance.
+    /// Chooses the destination that `client` has affinity to, unless outlier detection does not admit it. Requests to
+    /// another cluster use a session per group of clients, by which that cluster selects the instance.
     #[must_use]
     pub fn pick_for(
         self: &Arc<Self>,
@@ -263,7 +265,7 @@ impl PortBalancer {
         (own.target.usable(now) && own.admits(now)).then(picked)
     }
 
-    /// Chooses another destination of the same level as `pick`, of those in `open`.
+    /// Chooses a destination from `open` that is on the same level as `pick`.
     #[must_use]
     pub(super) fn pick_open(
         self: &Arc<Self>,
@@ -286,7 +288,7 @@ impl PortBalancer {
         chosen.admits(now).then(|| self.picked(service, port, pick.proximity, chosen, now))
     }
 
-    /// Whether one of the planned destinations is as wanted, and not ejected.
+    /// Whether any planned destination matches `is_wanted` and is not ejected.
     #[must_use]
     pub(super) fn has_usable(
         &self,
@@ -300,7 +302,7 @@ impl PortBalancer {
         members.any(|member| is_wanted(&member.target.key) && member.target.usable(now))
     }
 
-    /// Chooses another destination than `key` at the same address, which is not ejected.
+    /// Chooses a destination other than `key` that has the same address and is not ejected.
     #[must_use]
     pub(super) fn pick_beside(
         self: &Arc<Self>,
@@ -313,14 +315,14 @@ impl PortBalancer {
         self.any(service, port, now, |other| is_beside(other) && self.target(other.clone(), now, false).usable(now))
     }
 
-    /// Chooses that destination, if the service has it.
+    /// Chooses the destination `key`, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
         self.any(service, port, now, |other| other == key)
     }
 
-    /// Picks any untried destination, ejected or not, then gateways again: an attempt that may fail beats certain
-    /// failure.
+    /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt
+    /// that may fail is better than certain failure.
     fn last_resort(self: &Arc<Self>, service: &Service, port: u16, tried: &Tried, now: Instant) -> Option<Pick> {
         let untried = |key: &UpstreamKey| !tried.contains(key);
         let again = |key: &UpstreamKey| tried.may_repeat(key);
@@ -376,7 +378,7 @@ impl PortBalancer {
         let (mut sidecars, mut members): (Vec<_>, Vec<_>) =
             all.partition(|member| member.target.key.is_remote_sidecar());
         if sidecars.len() > REMOTE_SIDECARS_MAX {
-            // All of them together keep their part of the requests.
+            // Scale the weights so that the subset gets the share of all the sidecars.
             let part = |of: usize| u32::try_from(of).unwrap_or(u32::MAX);
             let count = part(sidecars.len());
             sidecars.sort_by_cached_key(|sidecar| Reverse(sidecar.target.key.score(self.seed)));
@@ -391,7 +393,7 @@ impl PortBalancer {
     fn planned(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<Planned> {
         let turn = self.turn.load(Ordering::Acquire);
         if service.instance.is_some() {
-            // With one destination, a plan costs little.
+            // A call to one instance has one destination, so its plan is cheap and not cached.
             return Arc::new(self.make(service, port, turn, None, now));
         }
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
@@ -432,7 +434,7 @@ impl PortBalancer {
             let arrival = &service.policy(port).arrival;
             hold_back(&mut plan, &known, now.saturating_duration_since(since), arrival)
         } else {
-            // Its policy says what each locality gets, also when it is back.
+            // Locality weights fix each locality's share, so there is no gradual failback.
             Shares::default()
         };
         let moves = shares.are_moving().then(|| now + MOVING_FOR);
@@ -441,7 +443,7 @@ impl PortBalancer {
         Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels }
     }
 
-    /// `arrives`: whether an unknown destination begins a slow start.
+    /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.
     fn target(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
         let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {

@@ -2,26 +2,26 @@
 //!
 //! | state | event | next |
 //! | --- | --- | --- |
-//! | healthy | enough consecutive failures | ejected, twice as long as the last time |
+//! | healthy | enough consecutive failures | ejected for the policy's first ejection time |
 //! | healthy | response | healthy, count reset |
-//! | ejected | time is up and it is picked | on trial: one request |
-//! | on trial | failure | ejected, twice as long |
+//! | ejected | time is up and it is picked | on trial (half-open): one request |
+//! | on trial | failure | ejected, twice as long as the last time |
 //! | on trial | response | healthy, history forgotten |
 //!
-//! Results that arrive while ejected are of earlier requests, and change nothing. All destinations can be ejected at once:
-//! the plan then ignores ejections.
+//! Results that arrive during an ejection belong to earlier requests, and change nothing. All destinations can be
+//! ejected at once: the plan then ignores ejections.
 
 use std::time::{Duration, Instant};
 
 use isthmus_model::traffic::OutlierDetection;
 
-/// How long a trial blocks the next one; it may have no result (the client left).
+/// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
 pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
 
 /// The kind of a request's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// Nothing answers at the address, behind which there may be other destinations too.
+    /// The address does not respond. If it is a gateway's, that affects all destinations behind it.
     Address,
     /// The destination is unreachable or does not respond.
     Connect,
@@ -32,7 +32,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// How many consecutive failures eject.
+    /// Returns the number of consecutive failures that eject a destination.
     fn tolerated(self, policy: &OutlierDetection) -> u32 {
         match self {
             Self::Address | Self::Connect => policy.connect_failures,
@@ -69,7 +69,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Whether it is not ejected.
+    /// Whether the destination is not ejected at `now`.
     #[must_use]
     pub fn usable(&self, now: Instant) -> bool {
         !matches!(self.state, State::Ejected { until } if now < until)
@@ -84,13 +84,13 @@ impl Record {
         }
     }
 
-    /// Whether one request is testing it after an ejection.
+    /// Whether one request is testing the destination after an ejection.
     #[must_use]
     pub fn is_on_trial(&self) -> bool {
         matches!(self.state, State::Trial { .. })
     }
 
-    /// Whether it takes a request now. Starts the trial when an ejection has ended.
+    /// Whether the destination may take a request now. Starts the trial when an ejection has ended.
     pub fn admit(&mut self, now: Instant) -> bool {
         match self.state {
             State::Healthy => true,
@@ -119,7 +119,8 @@ impl Record {
         }
     }
 
-    /// Records a failure. Returns the duration of the ejection that it caused; `spare` prevents one.
+    /// Records a failure. Returns the duration of the ejection that it caused, if any. `spare` keeps a healthy
+    /// destination from being ejected.
     pub fn fail(&mut self, failure: Failure, policy: &OutlierDetection, spare: bool, now: Instant) -> Option<Duration> {
         match self.state {
             State::Ejected { .. } => return None,
@@ -143,7 +144,7 @@ impl Record {
         Some(ejected_for)
     }
 
-    /// Whether it is healthy, without failures.
+    /// Whether the destination is healthy, without failures.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.state == State::Healthy && self.failures == 0

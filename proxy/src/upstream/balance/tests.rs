@@ -37,7 +37,7 @@ pub(crate) fn service(endpoints: u8) -> Arc<Service> {
     })
 }
 
-/// Another cluster with so many instances behind its only gateway.
+/// Returns another cluster with `instances` instances behind its only gateway.
 fn remote(number: u8, instances: u32) -> RemoteBackend {
     let east_west = ([10, 1, 0, number], 15443).into();
     let gateway = Gateway {
@@ -134,7 +134,7 @@ fn key_of(over: Pick) -> UpstreamKey {
     over.key().clone()
 }
 
-/// How often each of two clusters is chosen when nothing else is under way.
+/// Checks how often each of two clusters is chosen when no request is in flight.
 #[test]
 fn idle_destinations_are_chosen_by_weight() {
     let mut fixture = Fixture::of(0);
@@ -243,10 +243,10 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
     assert_eq!(picks(start), 0);
     let after = |millis| start + EJECTED_FIRST + Duration::from_millis(millis);
     assert_eq!(picks(after(1)), 0, "it is not asked yet");
-    // Time passes as it does with traffic.
+    // Advance the time in small steps, with requests at each.
     let mut shares = Vec::new();
     for quarter in 1..=52 {
-        // Enough of it that chance does not leave the near one unasked.
+        // Send enough requests that the near instance is not missed by chance.
         for _ in 0..50 {
             if let Some(pick) = fixture.pick(&Tried::default(), after(quarter * 250)) {
                 pick.succeeded(after(quarter * 250));

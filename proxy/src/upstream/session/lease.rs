@@ -39,7 +39,8 @@ impl Lease {
         self.0.peer()
     }
 
-    /// The pair that a request to `service` is counted in. `description` is the peer's description of its workload.
+    /// Returns the metrics of the workload pair that a request to `service` is counted in. `description` is the peer's
+    /// description of its workload.
     pub(crate) fn pair(
         &self,
         observer: &Observer,
@@ -53,7 +54,7 @@ impl Lease {
         self.0.last_pair.get(description, protocol, find)
     }
 
-    /// Returns the description of the own workload to send with the next request.
+    /// Returns the description of the local workload to send with the next request.
     pub(crate) fn describe_own(&self, observer: &Observer) -> Option<HeaderValue> {
         self.0.last_pair.describe_own(observer)
     }
@@ -63,21 +64,21 @@ impl Lease {
         self.0.over.store(true, Ordering::Relaxed);
     }
 
-    /// Waits for the peer's settings, which show that it accepted the session. That costs the first requests of a session a round
-    /// trip.
+    /// Waits for the peer's SETTINGS, which show that it accepted the session. That costs the first requests of a
+    /// session a round trip.
     ///
     /// # Errors
-    /// [`SendError::Refused`].
+    /// [`SendError::Refused`], if the session ends first.
     pub async fn heard(&self) -> Result<(), SendError> {
         let mut heard = self.0.heard.clone();
         heard.wait_for(|heard| *heard == Word::Settings).await.map(drop).map_err(|_| SendError::Refused)
     }
 
-    /// Sends a request. The peer may still refuse the session, unless it was [`heard`](Self::heard). `silence` is notified if the peer gives no
-    /// sign of life for a while before it responds.
+    /// Sends a request. The peer may still refuse the session, unless [`heard`](Self::heard) has succeeded. `silence`
+    /// is notified if the peer sends nothing for a while before it responds.
     ///
     /// # Errors
-    /// Whether the peer may have seen it.
+    /// A [`SendError`], which says whether the peer may have seen the request.
     pub fn send(
         &self,
         request: Request<Body>,
@@ -124,7 +125,7 @@ pub enum SendError {
     /// The peer refused the session, or ended it while the request waited for its settings.
     #[error("the peer refused the session; check the certificates and clocks of both sides")]
     Refused,
-    /// The connection or stream failed later.
+    /// The connection or stream failed after the request was sent, so the peer may have seen it.
     #[error("the connection broke before an answer came: {0}")]
     Broken(Cause),
 }

@@ -1,4 +1,4 @@
-//! The table of a pool: the sessions to each destination, by service.
+//! The session pool's table: the sessions to each destination, by service.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Slot {
         self.dialing.is_none() && self.sessions.is_empty()
     }
 
-    /// The time since one of its sessions that takes requests was used. `None` if there is no such session.
+    /// Returns the shortest idle time of the usable sessions, or `None` if there are none.
     fn unused_for(&self, renewals: u64) -> Option<Duration> {
         let usable = self.sessions.iter().filter(|session| session.is_open() && session.shows(renewals));
         usable.map(|session| session.idle_for()).min()
@@ -38,7 +38,7 @@ impl Slot {
 #[derive(Default)]
 pub(super) struct Slots {
     services: HashMap<ServiceName, HashMap<UpstreamKey, Slot>>,
-    /// The count that [`DESTINATIONS_MAX`] limits.
+    /// The number of destinations, as counted against [`DESTINATIONS_MAX`].
     places: usize,
 }
 
@@ -64,7 +64,7 @@ impl Slots {
         Some(slots.entry(destination.clone()).or_default())
     }
 
-    /// Removes the slot if there is nothing in it.
+    /// Removes the slot if it has neither sessions nor a dial.
     pub(super) fn tidy(&mut self, (destination, service): &Key) {
         let Some(slots) = self.services.get_mut(service) else { return };
         if !slots.get(destination).is_some_and(Slot::is_empty) {
@@ -77,7 +77,7 @@ impl Slots {
         self.places -= usize::from(self.adds_place(destination, service));
     }
 
-    /// The destinations in other clusters to which requests for `service` can go at once, and the time since the last one did.
+    /// Returns the remote destinations with a usable session for `service`, and the time since any was last used.
     pub(super) fn open_elsewhere(&self, service: &ServiceName, renewals: u64) -> (Vec<UpstreamKey>, Duration) {
         let slots = self.services.get(service).into_iter().flatten();
         let remote = slots.filter(|(destination, _)| matches!(destination, UpstreamKey::Remote(..)));
@@ -93,7 +93,7 @@ impl Slots {
         others.any(|(_, slot)| slot.sessions.iter().any(|session| session.answers()))
     }
 
-    /// Whether a new destination counts: the sidecars behind one gateway are one place for a service.
+    /// Whether a new destination counts against the limit: a service's sidecars behind one gateway count as one.
     fn adds_place(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
         let UpstreamKey::Remote(cluster, address, _) = destination else { return true };
         let is_there =
