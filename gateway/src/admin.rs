@@ -1,11 +1,11 @@
 //! The admin API: the gateway's state for operators, and the few changes that they may make.
 //!
-//! One router has two surfaces. The loopback port is read-only, because it has no authentication. The Unix socket in
-//! the data directory has every route, and its file mode (0600) controls access. [`isthmus_api`] defines the JSON, and
+//! The API has two listeners. The loopback port is read-only, because it has no authentication. The Unix socket in the
+//! data directory has every API route, and its file mode (0600) controls access. [`isthmus_api`] defines the JSON, and
 //! `state` computes its content.
 //!
-//! Deliberately absent: CORS headers (no other origin is meant to read this), TLS and passwords (neither surface leaves
-//! the machine), and metrics, which have their own port that may be exposed.
+//! Deliberately absent: CORS headers (no other origin is meant to read this), TLS and passwords (neither listener is
+//! reachable from another machine), and metrics, which have their own port that may be exposed.
 
 mod backup;
 mod ca;

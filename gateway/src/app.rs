@@ -54,13 +54,13 @@ use crate::telemetry::{Exposition, Telemetry};
 use crate::vips::{Places, Vips};
 use crate::{backups, ingress, own_telemetry, plugins, probe, process, token_keys};
 
-/// A control message from a sidecar: questions or a certificate request.
+/// The largest control message from a sidecar, such as a subscription to services or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 
-/// Runs a gateway until SIGTERM or SIGINT. Blocks, for the same reason as [`isthmus_proxy::app::run`].
+/// Runs a gateway until SIGTERM or SIGINT. Blocks instead of being `async`; [`isthmus_proxy::app::run`] says why.
 ///
 /// # Errors
-/// The reason why it did not start.
+/// The reason why the gateway did not start.
 pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
     tokio::runtime::Runtime::new()?.block_on(serve_until_signal(config, join, pod))
 }
@@ -92,9 +92,9 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
 struct Gateway {
     replica: Replica,
     parts: Parts,
-    /// Stops the tasks that another gateway of the cluster can take over.
+    /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
-    /// Watches the manifests as long as it lives.
+    /// The source of services, which watches the manifests or the Kubernetes API until dropped.
     _source: Source,
 }
 
@@ -112,7 +112,7 @@ impl Gateway {
     /// Starts a gateway. When this returns, every listener is bound and served.
     ///
     /// # Errors
-    /// The reason why it did not start.
+    /// The reason why the gateway did not start.
     async fn start(
         config: Arc<GatewayConfig>,
         join: Option<BearerToken>,
@@ -192,7 +192,7 @@ impl Gateway {
         Ok(Self { replica, parts, leaving, _source: source })
     }
 
-    /// Hands the registry's leadership, if held, and the writing for the cluster to another gateway. Serving continues.
+    /// Hands the Raft leadership, if held, and the writing of Kubernetes objects to another gateway. Serving continues.
     async fn hand_over(&self) {
         self.leaving.cancel();
         match self.replica.handle().hand_over().await {
@@ -216,7 +216,7 @@ impl Gateway {
 }
 
 impl Parts {
-    /// The east-west port: other gateways, newcomers, and sessions for the own cluster's services.
+    /// Serves the east-west port: other gateways, joining gateways, and sessions for this cluster's services.
     fn serve_gateways(
         &self,
         listener: EastWestListener,
@@ -344,7 +344,7 @@ impl Parts {
         Ok(())
     }
 
-    /// The admin API, metrics, readiness and backups.
+    /// Serves the admin API, metrics and readiness, and starts scheduled backups.
     async fn serve_operators(
         &self,
         admin: AdminServer,

@@ -34,7 +34,7 @@ pub(crate) fn seal(state: &AdminState, recipient: Recipient) -> Result<Vec<u8>, 
     backup::create(&registry, &author, recipient, SystemTime::now().into())
 }
 
-/// Writes scheduled backups until dropped. Gateways that do not keep the root's key write none.
+/// Writes scheduled backups until dropped. A gateway that does not hold the root's key writes none.
 pub(crate) async fn keep(state: AdminState, schedule: BackupSchedule) {
     let mut last_error = String::new();
     loop {
@@ -92,7 +92,7 @@ fn write_next(
     Ok(Some(file))
 }
 
-/// The backups in a directory, the oldest first: their names begin with the time.
+/// Lists the backups in a directory, oldest first. Their names begin with the time.
 fn backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let files = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
     let mut files = files.collect::<io::Result<Vec<PathBuf>>>()?;

@@ -1,8 +1,8 @@
-//! The control port and socket: sidecars get their identity and their part of the view here.
+//! The control port and socket, where sidecars get their certificates and their part of the view.
 //!
-//! On the port, a sidecar presents a workload token at first contact, and later the certificate that it got for it. On
-//! the Unix socket, the kernel reports the client's user. The identity is fixed when the stream attaches, and the
-//! sidecar gets certificates for no other.
+//! On the port, a sidecar presents a workload token at first contact, and later the certificate that was issued for
+//! that token. On the Unix socket, the kernel reports the client's user. The identity is fixed when the stream
+//! attaches, and the sidecar gets certificates for that identity only.
 
 mod attach;
 mod listener;

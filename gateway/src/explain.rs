@@ -15,22 +15,22 @@ use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::Reading;
 
-/// The status of a dry run that lacks a token.
+/// The status of a dry run that is refused because it has no JWT.
 const NO_TOKEN: u32 = 401;
-/// The status of a dry run if the call also needs external authorization, which was not requested.
+/// The status of a dry run whose call depends on an external authorization service, which a dry run does not ask.
 const DEPENDS: u32 = 202;
 
 /// The inputs of an explanation.
 pub(crate) struct Facts<'a> {
     pub(crate) now: &'a Reading,
     pub(crate) asked: &'a ExplainRequest,
-    /// The sidecars that can be the caller's. The first one made the dry run.
+    /// The sidecars that may belong to the caller. The first one made the dry run.
     pub(crate) callers: &'a [&'a Proxy],
     /// All sidecars of the cluster.
     pub(crate) proxies: &'a [Proxy],
     /// Whether the gateway runs on Kubernetes, so that remedies can use `kubectl`.
     pub(crate) is_on_kubernetes: bool,
-    /// Why pods do not find names of the federation, if they do not.
+    /// The reason why pods cannot resolve names of the federation; `None` if they can.
     pub(crate) no_names: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
     pub(crate) dry_run_result: Option<DryRunResult>,
@@ -94,7 +94,7 @@ impl Facts<'_> {
         self.now.snapshot.services.get(&self.asked.to).map(AsRef::as_ref)
     }
 
-    /// The service that a route leads to, or the one that is called.
+    /// Returns the service that a route leads to, or else the called service.
     fn backend(&self) -> Option<&Service> {
         let backend = self.dry_run_result.as_ref().and_then(|dry_run_result| dry_run_result.backend.rsplit_once(':'));
         let name = backend.and_then(|(name, _)| name.parse().ok()).unwrap_or_else(|| self.asked.to.clone());
@@ -110,7 +110,7 @@ impl Facts<'_> {
         dry_run_result.cluster.is_empty() || dry_run_result.cluster == self.own_cluster().as_str()
     }
 
-    /// Returns the finding of a step that only the dry run can judge.
+    /// Returns the finding of a step that only the dry run can verify.
     fn tried(
         &self,
         step: Cause,
@@ -171,7 +171,7 @@ impl Facts<'_> {
             let remedy = "let the cluster's DNS forward clusterset.local: `isthmus check` tells what is missing";
             return Bad(text, remedy.to_owned());
         }
-        // Without an address, no resolver finds the name.
+        // A failed lookup is the caller's fault only if the service has a virtual address to resolve to.
         let dry_run_result = self
             .dry_run_result
             .as_ref()
@@ -389,7 +389,7 @@ impl Facts<'_> {
     }
 }
 
-/// `a`, `a and b`, or `a, b and c`.
+/// Formats a list as `a`, `a and b`, or `a, b and c`.
 fn listed(items: impl Iterator<Item = impl Display>) -> String {
     let items: Vec<String> = items.map(|item| item.to_string()).collect();
     match items.as_slice() {

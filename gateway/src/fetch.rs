@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// How long one answer may take, with the connection.
+/// The timeout of one request, including the connection setup.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// The error of a GET request. It never contains the response, which would let the author of the URL read other pages.
@@ -70,7 +70,7 @@ pub(crate) fn connector() -> TlsConnector {
     TlsConnector::from(web_client_config(found.certs))
 }
 
-/// The text at `target`, by a request over `stream`.
+/// Sends a GET request for `target` over `stream`, and returns the response body as text.
 pub(crate) async fn get_over<S>(
     stream: S,
     authority: &Authority,
@@ -84,7 +84,7 @@ where
     text(ask_over(stream, authority, target, &headers, len_max).await?)
 }
 
-/// The text of an answer.
+/// Returns the body of a 200 response as text.
 pub(crate) fn text(response: Response<Bytes>) -> Result<String, GetError> {
     if response.status() != StatusCode::OK {
         return Err(GetError::Status(response.status()));
@@ -115,17 +115,18 @@ where
     Ok(Response::from_parts(parts, body.to_bytes()))
 }
 
-/// The servers that objects may name.
+/// The servers that the gateway may fetch from on behalf of objects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Servers {
-    /// Whether they may be on this machine, as in a federation for trials.
+    /// Whether loopback addresses are allowed, as in a federation that runs on one machine.
     pub(crate) allow_loopback: bool,
-    /// `None` allows all other hosts, also in private networks, where many token issuers and registries are.
+    /// The allowlist `fetch_hosts`. `None` allows every external host, including those in private networks, where many
+    /// token issuers and image registries are.
     pub(crate) listed: Option<Arc<[FetchHost]>>,
 }
 
 impl Servers {
-    /// The addresses of `host` that may be connected to.
+    /// Resolves `host`, and returns its allowed addresses.
     async fn addresses(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, FetchError> {
         let found = tokio::net::lookup_host((host, port)).await?;
         let mut found: Vec<SocketAddr> = found.filter(|found| is_external(found.ip(), self.allow_loopback)).collect();
@@ -139,8 +140,8 @@ impl Servers {
     }
 }
 
-/// The client for servers that objects name. Many users can write objects, and the gateway reaches more hosts than they
-/// do.
+/// The HTTPS client for URLs in objects. It restricts the servers (SSRF), because many users can write objects, and the
+/// gateway reaches more hosts than they do.
 #[derive(Clone)]
 pub(crate) struct Outside {
     pub(crate) tls: TlsConnector,

@@ -1,4 +1,4 @@
-//! A gateway of `us-east` with nothing behind it, and clients of its ports. For tests only.
+//! A gateway of `us-east` without services, and a client for its ports. For tests only.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use isthmus_proxy::{DataPlane, Metrics};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
-/// The gateway's data plane, and a client that trusts it and has no certificate.
+/// Returns the gateway's data plane, and a client that trusts it and has no certificate.
 pub(crate) fn gateway_and_client() -> (DataPlane, TlsConnector) {
     let (domain, now) = ("acme.mesh".parse::<FederationDomain>().expect("valid"), SystemTime::now());
     let cluster = "us-east".parse().expect("valid");

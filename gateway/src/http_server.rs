@@ -22,9 +22,9 @@ use tokio_util::task::TaskTracker;
 /// Concurrent connections per listener. Operators and scrapers are few. Beyond the limit the oldest connection is
 /// closed, so that idle clients cannot lock others out.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a request's head may take. It comes from the same machine or from a scraper next door.
+/// The timeout for a request's head. Clients are on the same machine or nearby, like a scraper.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection may last. Longer than any answer takes, so that silent ones do not use up the limit.
+/// The longest lifetime of a connection, so that idle ones do not use up the limit. No response takes this long.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 /// The largest request head, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;

@@ -39,7 +39,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// The modification time and length of each file.
 type Stamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
-/// Starts taking requests. When this returns, the listeners are bound and served.
+/// Starts the ingress. When this returns, the listeners are bound and served.
 ///
 /// # Errors
 /// Certificates that cannot be used, or an address that cannot be listened on.
@@ -73,7 +73,7 @@ pub async fn start(
 pub(crate) struct Addresses {
     pub(crate) https: SocketAddr,
     pub(crate) http: Option<SocketAddr>,
-    /// Whether clients call the ports 443 and 80, which lead to these.
+    /// Whether clients connect to ports 443 and 80, which are forwarded to these addresses.
     pub(crate) has_usual_ports: bool,
     pub(crate) idle_timeout: Duration,
 }
@@ -128,7 +128,7 @@ async fn follow(directory: PathBuf, certificates: PublicCertificates, mut known:
     }
 }
 
-/// The state of a directory, as far as it can be read. Links are followed: secrets that are mounted are behind them.
+/// Returns the stamps of a directory's readable files. Follows symlinks, because mounted Secrets consist of them.
 fn stamps(directory: &Path) -> Stamps {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let stamp = |path: PathBuf| {

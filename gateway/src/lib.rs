@@ -1,6 +1,6 @@
 //! The east-west gateway and its admin API.
 //!
-//! [`app`] puts the modules together. Each uses only modules on lower floors, which ARCHITECTURE.md shows.
+//! [`app`] puts the modules together. The modules are layered: each uses only those below it in ARCHITECTURE.md.
 
 pub mod admin;
 pub mod app;

@@ -20,16 +20,16 @@ pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The report interval of data planes while there is no viewer.
+/// The report interval of data planes while no client queries the traffic.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The report interval while there is a viewer.
+/// The report interval while a client queries the traffic.
 pub const REPORT_INTERVAL_VIEWED: Duration = Duration::from_secs(2);
-/// How long a viewer counts after its last query.
+/// How long the shorter interval stays in effect after the last query.
 const VIEWED_FOR: Duration = Duration::from_secs(15);
 /// How long the first query waits for the reports that it triggers.
 const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
 
-/// The recent calls that data planes of the own cluster report to this gateway. Clones share them.
+/// The recent calls that this cluster's data planes report to this gateway. Clones share them.
 #[derive(Clone)]
 pub struct Live {
     history: Arc<Mutex<History>>,
@@ -93,13 +93,13 @@ impl Live {
         self.viewed.borrow().is_some_and(|at| at.elapsed() < VIEWED_FOR)
     }
 
-    /// How often data planes should report.
+    /// Returns the interval at which data planes should report.
     #[must_use]
     pub fn report_interval(&self) -> Duration {
         if self.is_viewed() { REPORT_INTERVAL_VIEWED } else { REPORT_INTERVAL }
     }
 
-    /// Returns when data planes should report at another interval than `interval`.
+    /// Waits until the report interval differs from `interval`.
     pub async fn changed(&self, interval: Duration) {
         let mut viewed = self.viewed.subscribe();
         while self.report_interval() == interval {

@@ -1,8 +1,8 @@
 //! Keeps the gateway's keys, certificates and trust bundle in step with the registry.
 //!
-//! A renewal is requested in the registry and answered there by a keeper of the root. Until then the current
-//! certificates stay in use. New keys are written to disk before they are announced, so an interrupted renewal resumes
-//! after a restart.
+//! The gateway requests a renewal through the registry, and a gateway that holds the root's key issues the certificates
+//! there. Until then the current certificates stay in use. New keys are written to disk before they are announced, so
+//! an interrupted renewal resumes after a restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use tokio_util::sync::CancellationToken;
 
 /// How often to check whether renewal is due. Polling survives clock jumps, unlike one long sleep.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a replica may need after a start until it has the latest certificates.
+/// The time that a replica gets after startup to catch up with the latest certificates.
 const CATCH_UP: Duration = Duration::from_secs(300);
-/// Pause before a renewal that the registry did not take is asked for again.
+/// The pause before a failed renewal request is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// The gateway's identity and how it is kept.
+/// The task that maintains the gateway's identity.
 pub struct OwnIdentity {
     node: NodeId,
     data: DataDir,
@@ -38,14 +38,14 @@ pub struct OwnIdentity {
     live: LiveIdentity,
     authority: LiveAuthority,
     lifetime: (SystemTime, SystemTime),
-    /// Keys that wait for their certificates.
+    /// The new keys, while they wait for their certificates.
     next: Option<(GatewayKeys, Requests)>,
-    /// Since when the registry does not contain the own key.
+    /// The time since which the registry has lacked this gateway's key.
     unknown_since: Option<Instant>,
 }
 
 impl OwnIdentity {
-    /// Gives `live` the certificate and the roots that `member` has.
+    /// Loads the certificate and the roots of `member` into `live`.
     ///
     /// # Errors
     /// [`IdentityError`] when they are unusable.
@@ -72,8 +72,8 @@ impl OwnIdentity {
         Ok((own, authority))
     }
 
-    /// Whether the registry lacks the own key for longer than a replica needs to catch up after a start: it was restored from a backup that is
-    /// older than the key. Other gateways would refuse the signatures of this one.
+    /// Whether the registry has lacked this gateway's key for [`CATCH_UP`]. The registry was then restored from a
+    /// backup that is older than the key, and other gateways would refuse this one's signatures.
     fn is_unknown(&mut self, node: &Node) -> bool {
         let own = self.live.key().map(|key| key.digest());
         if node.issued.iter().any(|issued| Some(issued.gateway_key) == own) {
@@ -83,8 +83,7 @@ impl OwnIdentity {
         self.unknown_since.get_or_insert_with(Instant::now).elapsed() >= CATCH_UP
     }
 
-    /// Whether new certificates are needed: two thirds of the present ones' life are over, or another root signs by
-    /// now.
+    /// Whether renewal is due: two thirds of the certificates' lifetime have passed, or the signing root has changed.
     fn is_due(&self, node: &Node, issuer: &Digest, now: SystemTime) -> bool {
         let (not_before, not_after) = self.lifetime;
         let life = not_after.duration_since(not_before).unwrap_or_default();
@@ -116,7 +115,7 @@ impl OwnIdentity {
         }
     }
 
-    /// Writes the roots down, so that a restart without a quorum knows them.
+    /// Saves the roots to disk, so that they are known after a restart without a quorum.
     fn keep_roots(&self, roots: &[Vec<u8>]) {
         if let Err(error) = self.data.update_node(|file| file.with_roots(roots)) {
             tracing::error!(%error, "the roots could not be written down");
@@ -159,8 +158,8 @@ impl OwnIdentity {
         Ok(())
     }
 
-    /// Saves the current credentials before credentials of another root replace them. Sidecars that are switched off during the
-    /// change know only the previous root, and recognise the gateway by these.
+    /// Saves the current credentials before those of another root replace them. Sidecars that are switched off during
+    /// the rotation know only the previous root, and need the saved certificate to verify the gateway.
     fn keep_former(&self, registry: &Registry, next: &Digest) -> Result<(), IdentityError> {
         let present = GatewayCredentials::load(&self.data.identity())?;
         let issued = registry.nodes().get(&self.node).map(|node| node.issued.as_slice()).unwrap_or_default();

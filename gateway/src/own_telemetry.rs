@@ -38,7 +38,7 @@ async fn date_problems(state: AdminState) {
 
 type Work = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Applies the `Telemetry` objects for all workloads and for the ingress to the data plane.
+/// Applies to the data plane the `Telemetry` objects that select all workloads or the ingress.
 async fn follow_settings(defaults: Settings, state: AdminState, plane: DataPlane) {
     let mut view: watch::Receiver<Arc<View>> = state.snapshots;
     let own = state.config.listen.east_west.ip();

@@ -18,6 +18,6 @@ pub use watch::PeerWatcher;
 
 /// The heartbeat interval of a health stream.
 const HEARTBEAT: Duration = Duration::from_millis(400);
-/// Silence that means the gateway is gone or frozen: three heartbeats and some. Longer than a short disturbance of the network, and
-/// shorter than a data plane waits for a TLS handshake with that gateway (1.5 s).
+/// The silence after which a gateway counts as down: three heartbeats and a margin. It is longer than a brief network
+/// disturbance, and shorter than a data plane's timeout for a TLS handshake with that gateway (1.5 s).
 const SILENCE_MAX: Duration = Duration::from_millis(1_400);

@@ -1,7 +1,8 @@
-//! Fetches the programs of WasmPlugins: from a directory of the gateway, by HTTPS, or from an image registry.
+//! Fetches the programs (WebAssembly modules) of WasmPlugins: from a directory of the gateway, by HTTPS, or from an
+//! image registry.
 //!
-//! Each gateway fetches a program once, and its sidecars get it by its SHA-256. Sidecars therefore neither load a
-//! registry nor need a route to one.
+//! Each gateway fetches a program once, and its sidecars request it by its SHA-256. Sidecars therefore put no load on
+//! an image registry, and need no route to one.
 
 mod image;
 
@@ -34,20 +35,20 @@ use crate::fetch::cache::{Event, FetchCache};
 use crate::fetch::problems::{FetchProblems, Problem};
 use crate::fetch::{FetchError, GetError, Outside, Servers, connector};
 
-/// The longest program. Large ones, such as a web application firewall in Go, have 15 MiB.
+/// The largest program, in bytes. Large ones, such as a web application firewall in Go, have 15 MiB.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
-/// How long fetching one may take.
+/// The timeout for fetching one program.
 const FETCH_WITHIN: Duration = Duration::from_secs(120);
-/// All programs of one cluster. Its sidecars get them from memory.
+/// The limit on the total size of a cluster's programs. The gateway keeps them in memory for its sidecars.
 const PROGRAMS: SharedLimit = SharedLimit { limit: 256, unit: "MiB of programs" };
-/// The least size that a program is counted with, in MiB, also while its length is not known.
+/// The least size in MiB that a program counts against that limit, also while its length is unknown.
 const PROGRAM_MIB_LEAST: usize = 4;
-/// Each is a process of the gateway, with up to 32 MiB for the plug-in, and its compiled program.
+/// The limit on ingress plug-ins. Each is a child process, with up to 32 MiB for the plug-in plus its compiled program.
 const PROCESSES: SharedLimit = SharedLimit { limit: 16, unit: "plug-ins for requests from outside" };
 /// The most redirects that are followed. Many file hosts redirect downloads.
 const REDIRECTS_MAX: usize = 5;
 
-/// The programs that are known, by their SHA-256. Clones share them.
+/// The fetched programs, by their SHA-256. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Programs(Arc<Mutex<BTreeMap<Digest, Bytes>>>);
 
@@ -66,12 +67,12 @@ impl Modules for Programs {
 /// The sources of programs.
 #[derive(Clone)]
 pub(crate) struct Places {
-    /// The directory for `file`.
+    /// The directory for `file://` URLs.
     pub(crate) directory: PathBuf,
     pub(crate) servers: Servers,
 }
 
-/// The catalog, with the SHA-256 of programs that were fetched, and these programs.
+/// Starts fetching. Returns the catalog with the SHA-256 of each fetched program filled in, and the programs.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     places: Places,
@@ -90,7 +91,7 @@ pub(crate) fn resolved(
     (resolved, programs)
 }
 
-/// Runs the plug-ins that are for requests from outside.
+/// Runs the plug-ins of the ingress.
 pub(crate) async fn run(plane: DataPlane, programs: Programs, memory_max: u64) {
     let wanted = move |view: &View| {
         let objects = view.plugins.iter().filter(|(_, object)| is_for_ingress(object));
@@ -99,7 +100,7 @@ pub(crate) async fn run(plane: DataPlane, programs: Programs, memory_max: u64) {
     plane.run_plugins(Arc::new(programs), memory_max, wanted).await;
 }
 
-/// The SHA-256 that a program must have, if one is given, and its address: after a change of either, it has to be fetched again.
+/// Returns a program's cache key: its expected SHA-256, if given, and its URL. A change of either causes a new fetch.
 fn key(module: &Module) -> String {
     let digest = module.digest.map(|digest| digest.to_string()).unwrap_or_default();
     format!("{digest} {}", module.url)
@@ -110,12 +111,12 @@ fn parts(key: &str) -> (Option<&str>, &str) {
     (Some(digest).filter(|digest| !digest.is_empty()), url)
 }
 
-/// Whether an object has a program to fetch. One that cannot be read has no address.
+/// Whether an object has a program to fetch. An invalid object has an empty URL.
 fn is_used(catalog: &LocalCatalog, object: &WasmPlugin) -> bool {
     !object.plugin.module.url.is_empty() && catalog.has_any(&object.selects)
 }
 
-/// Whether gateways run it.
+/// Whether the plug-in applies to the ingress, so that gateways run it.
 fn is_for_ingress(object: &WasmPlugin) -> bool {
     object.selects.iter().any(|selector| matches!(selector, Selector::Ingress | Selector::Gateway(_)))
 }
@@ -131,7 +132,7 @@ struct Fetcher {
     places: Places,
     /// The fetched programs, by key.
     digests: FetchCache<Program>,
-    /// The lengths of programs that were fetched, by key, also of those for which there is no room.
+    /// The lengths of fetched programs, by key, including those that [`PROGRAMS`] has no room for.
     lengths: BTreeMap<String, usize>,
     outside: Option<Outside>,
     programs: Programs,
@@ -236,7 +237,7 @@ impl Fetcher {
     }
 }
 
-/// The keys of the programs that are fetched and kept, with the namespaces that need them.
+/// Returns the keys of the needed programs that fit in [`PROGRAMS`], with the namespaces that need them.
 fn programs<'a>(catalog: &'a LocalCatalog, lengths: &BTreeMap<String, usize>) -> BTreeSet<(&'a Label, String)> {
     let used = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
     let used: BTreeSet<_> = used.map(|(name, object)| (&name.namespace, key(&object.plugin.module))).collect();
@@ -245,13 +246,13 @@ fn programs<'a>(catalog: &'a LocalCatalog, lengths: &BTreeMap<String, usize>) ->
     used.iter().filter(|(_, key)| admitted.contains(key)).cloned().collect()
 }
 
-/// The plug-ins that a gateway runs.
+/// Returns the ingress plug-ins that fit in [`PROCESSES`].
 fn processes(catalog: &LocalCatalog) -> BTreeSet<&NamespacedName> {
     let wanted = catalog.plugins.iter().filter(|(_, object)| is_for_ingress(object) && is_used(catalog, object));
     PROCESSES.admit(wanted.map(|(name, _)| (&name.namespace, name, 1)))
 }
 
-/// The program, and the SHA-256 of the image that it is in.
+/// Fetches a program. Also returns the SHA-256 of its image, if it came from one.
 async fn program_at(url: &str, places: &Places, outside: &Outside) -> Result<(Bytes, Option<Digest>), FetchError> {
     let (program, image) = match url.split_once("://") {
         Some(("file", path)) => (read_file(&places.directory, path).await?, None),
@@ -265,7 +266,7 @@ async fn program_at(url: &str, places: &Places, outside: &Outside) -> Result<(By
     Err(FetchError::Content("what is there is no WebAssembly".to_owned()))
 }
 
-/// Reads a file below the directory for plug-ins: manifests are written by many, who may not read this machine's other files.
+/// Reads a file below the plug-in directory only: authors of manifests must not read this machine's other files.
 async fn read_file(directory: &Path, path: &str) -> Result<Bytes, FetchError> {
     let reading = |path: PathBuf| async move { tokio::fs::canonicalize(&path).await };
     let no_directory =
@@ -281,7 +282,7 @@ async fn read_file(directory: &Path, path: &str) -> Result<Bytes, FetchError> {
     Ok(tokio::fs::read(&file).await?.into())
 }
 
-/// Follows redirects, also to other servers.
+/// Downloads a program by HTTPS. Follows redirects, also to other servers.
 async fn get(address: &str, outside: &Outside) -> Result<Bytes, FetchError> {
     let mut address = address.to_owned();
     for _ in 0..=REDIRECTS_MAX {

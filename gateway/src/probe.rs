@@ -20,18 +20,18 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Pause between rounds.
+/// The pause between rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A connection within a cluster takes a millisecond; a host that lost its power does not answer at all.
+/// The timeout of a probe. Connecting within a cluster takes a millisecond; a host without power never answers.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Probes in a row without any answer until an endpoint has failed. A full accept queue answers nothing for a second or two, while
-/// the application serves its open connections.
+/// The consecutive unanswered probes after which an endpoint has failed. A full accept queue answers nothing for a
+/// second or two, while the application still serves its open connections.
 const SILENT_MAX: u32 = 4;
-/// Connections under way at once.
+/// The most concurrent probes.
 const AT_ONCE: usize = 64;
 /// The most addresses probed per round. The rest rely on request failures and the source's readiness.
 const ADDRESSES_MAX: usize = 4_096;
-/// Addresses that the log names at once.
+/// The most addresses that a log line gives as examples of a change.
 const LOGGED_MAX: usize = 3;
 
 /// Returns the addresses to probe, and whether each is an application behind a sidecar.
@@ -68,12 +68,12 @@ async fn probe(address: SocketAddr) -> (SocketAddr, Answer) {
     (address, answer)
 }
 
-/// The probes in a row that each address has not answered.
+/// The number of consecutive probes that each address has not answered.
 #[derive(Default)]
 struct Misses {
     known: BTreeMap<SocketAddr, u32>,
-    /// Addresses that have accepted a connection. An application behind a sidecar may listen on loopback only: it refuses from the start,
-    /// and that is no failure.
+    /// The addresses that have ever accepted a connection. An application behind a sidecar may listen on loopback only,
+    /// so its refusals count as failures only once it has accepted one.
     accepted: BTreeSet<SocketAddr>,
 }
 

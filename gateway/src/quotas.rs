@@ -1,4 +1,4 @@
-//! Divides limits for the whole federation among this gateway and its sidecars. [`isthmus_model::quota`] says how.
+//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::quota`] has the algorithm.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
 /// How long a silent gateway's demand counts. Without a quorum it does not expire, because the other side of a
 /// partition still uses its share.
 const GATEWAY_COUNTS_FOR: Duration = Duration::from_secs(10);
-/// How long a division holds. Many sidecars ask for their part of the same limit.
+/// How long a computed division is cached, because many sidecars ask for their share of the same limit.
 const DIVISION_HOLDS_FOR: Duration = Duration::from_millis(200);
 
 /// The known usage of limits. Clones share it.
@@ -31,7 +31,7 @@ struct Shared {
     planes: AtomicU64,
 }
 
-/// The number of a sidecar, or of the gateway's own data plane.
+/// The ID of a sidecar, or of the gateway's own data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PlaneId(u64);
 
@@ -200,9 +200,9 @@ mod tests {
         vec![(LIMIT, Usage { quota, index: 1, used: 0, wanted: requests * 1_000_000 })]
     }
 
-    /// The share that it gets, in per cent.
+    /// Reports a demand of `requests` a second for `plane`, and returns its share in per cent.
     fn share_of(quotas: &Quotas, plane: PlaneId, requests: u64) -> u64 {
-        // As if the last division was a while ago.
+        // Clear the cached division.
         quotas.table().limits.values_mut().for_each(|limit| limit.divided = None);
         quotas.report(plane, wants(requests))[0].1.share / 10_000
     }

@@ -26,9 +26,8 @@ use crate::sidecars::{Attached, Requirement};
 
 /// The polling interval while a phase is unacknowledged. Sidecars answer within milliseconds.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the sidecars of a gateway that just started may take to come back: a sidecar's longest wait between
-/// attempts (2 s), 5 s for one that fails to connect elsewhere, and 5 s to greet. They must not miss the new root because
-/// their gateway restarted.
+/// How long a restarted gateway waits for its sidecars to reattach, so that they do not miss the new root: a sidecar's
+/// longest backoff (2 s), 5 s for a failed connection to another gateway, and 5 s for the `Hello`.
 const RETURN_WITHIN: Duration = Duration::from_secs(12);
 /// How long a sidecar may take to meet a requirement before it is detached.
 const SIDECAR_PATIENCE: Duration = Duration::from_secs(30);
@@ -45,7 +44,7 @@ pub struct OwnRotation {
     attached: Attached,
 }
 
-/// A phase of a rotation.
+/// The current phase of a rotation, and whether this gateway has acknowledged it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Present {
     root: Digest,
@@ -61,13 +60,13 @@ fn present(registry: &Registry, node: NodeId) -> Option<Present> {
     Some(Present { root: root.key, certificate: root.certificate.0.clone(), phase, acknowledged })
 }
 
-/// Whether the gateway's certificates in use are the new root's.
+/// Whether the certificates that the gateway uses were issued by `root`.
 fn is_reissued(registry: &Registry, node: NodeId, root: &Digest, authority: &Digest) -> bool {
     let latest = registry.nodes().get(&node).and_then(|node| node.latest());
     latest.is_some_and(|issued| issued.certificates.root == *root && issued.authority_key == *authority)
 }
 
-/// The next action regarding sidecars.
+/// The gateway's next action in a phase: wait for its sidecars, detach the lagging ones, or acknowledge the phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Wait,
@@ -75,8 +74,8 @@ enum Step {
     Acknowledge,
 }
 
-/// Decides the next step. `lacking` sidecars lag `since_asked` after the request; the gateway started `since_start`
-/// ago.
+/// Decides the next step. `lacking` sidecars still fail the requirement that was set `since_asked` ago; the gateway
+/// started `since_start` ago.
 fn step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
     match lacking {
         _ if since_start < RETURN_WITHIN => Step::Wait,
@@ -116,7 +115,7 @@ impl OwnRotation {
             let current = registry.borrow_and_update().clone();
             let present = present(&current, self.node);
             let wanted = present.as_ref().and_then(|present| self.wanted(&current, present));
-            // Asked also once this gateway has acknowledged: sidecars may come from another gateway of the cluster.
+            // Require renewal even after this gateway has acknowledged: sidecars may move here from another gateway.
             self.attached.ask_for(match &wanted {
                 Some(Requirement::CertifiedBy(key)) => Some(*key),
                 _ => None,

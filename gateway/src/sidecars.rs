@@ -16,7 +16,7 @@ use isthmus_wire::observe::PluginState;
 pub use plaintext::PlaintextCalls;
 pub use refused::RefusedSidecars;
 
-/// The sidecars that are attached to this gateway.
+/// Lists the sidecars that are attached to this gateway, in the admin API's format.
 pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Proxy> {
     let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let proxy = |sidecar: AttachedSidecar| api::Proxy {

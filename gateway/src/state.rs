@@ -31,7 +31,7 @@ use crate::plugins::Programs;
 use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
 use crate::vips::BoundListeners;
 
-/// The keys and programs that gateways fetch for objects. Clones share them.
+/// The fetched plug-in programs, and the failures to fetch programs or JWT keys. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Fetched {
     /// The programs of plug-ins.
@@ -55,9 +55,9 @@ pub struct AdminState {
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The health that other gateways report.
     pub peers: watch::Receiver<Arc<PeerTable>>,
-    /// Which virtual addresses are served.
+    /// The state of the listeners on virtual addresses.
     pub vips: watch::Receiver<Arc<BoundListeners>>,
-    /// Writes to the registry.
+    /// The handle for proposing changes to the registry.
     pub proposals: Proposals,
     /// Sidecars that this gateway refused recently.
     pub refused: RefusedSidecars,
@@ -67,26 +67,26 @@ pub struct AdminState {
     pub attached: Attached,
     /// The recent calls that data planes report, and recent events.
     pub live: Live,
-    /// The other gateways, which know of further calls and sidecars. `None` without a federation, in tests.
+    /// The client for the other gateways' calls and sidecars. `None` in tests, which have no federation.
     pub others: Option<OtherGateways>,
     /// The plaintext clients of workloads.
     pub plaintext: PlaintextCalls,
-    /// The keys and programs that objects refer to.
+    /// The fetched programs, and the objects whose resources could not be fetched.
     pub(crate) fetched: Fetched,
     /// The plug-ins that this gateway runs.
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
-    /// Clusters that answer this gateway and do not reach it.
+    /// The clusters that answer this gateway but cannot connect to it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
     /// Reads the state of the registry's replicas.
     pub replicas: ReplicasReader,
-    /// Unseals the root's key, for a backup.
+    /// The private key that unseals the root's key, for backups and rotations.
     pub opening_key: OpeningKey,
     /// The gateway's pod, if it runs in one.
     pub pod: Option<InPod>,
 }
 
 impl AdminState {
-    /// Adds sidecars to pods, if the gateway runs in one.
+    /// Returns the sidecar injector, if the gateway runs in a pod.
     pub(crate) fn injector(&self) -> Option<Injector> {
         Some(Injector {
             pod: self.pod.clone()?,

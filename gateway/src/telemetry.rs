@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::http_server::serve_http;
 use crate::state::AdminState;
 
-/// Why a port did not open.
+/// The error of binding the metrics or readiness port.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} (`listen.{name}`): {source}; is the address this machine's and the port free?")]
 pub struct BindError {
@@ -35,13 +35,13 @@ pub struct BindError {
     source: std::io::Error,
 }
 
-/// The two ports, bound.
+/// The metrics and readiness ports, bound.
 pub struct Telemetry {
     metrics: TcpListener,
     readiness: TcpListener,
 }
 
-/// The metrics of the process, as they are when asked for. Clones share them.
+/// The metrics of the process, which are read at each scrape. Clones share them.
 #[derive(Clone)]
 pub struct Exposition(Arc<Gauges>);
 
@@ -86,7 +86,7 @@ struct Gauges {
 }
 
 impl Telemetry {
-    /// Binds both.
+    /// Binds both ports.
     ///
     /// # Errors
     /// [`BindError`].
@@ -201,11 +201,11 @@ async fn exposition(State(Exposition(gauges)): State<Exposition>, asked: HeaderM
     exposed.map(|(content_type, text)| ([(header::CONTENT_TYPE, content_type)], text))
 }
 
-/// Ready once the gateway knows the federation that it serves. Losing the quorum later does not make it
-/// unready: it goes on with what was agreed.
+/// Reports ready once the gateway's registry contains the federation. Losing the quorum later does not make the gateway
+/// unready: it keeps serving the last committed state.
 ///
-/// In Kubernetes only ready pods get connections from other clusters, and the registry arrives by these. The first gateway of a cluster that
-/// joins is therefore ready without it.
+/// In Kubernetes, only ready pods get connections from other clusters, and the registry is replicated over these. A
+/// gateway without a ready sibling, such as the first of a joining cluster, is therefore ready without the registry.
 async fn readyz(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     let is_first = state.pod.as_ref().is_some_and(|pod| pod.ready_siblings.borrow().is_empty());
     if is_first || state.registry.borrow().federation().is_some() {

@@ -23,14 +23,14 @@ use crate::fetch::cache::{Event, FetchCache};
 use crate::fetch::problems::{FetchProblems, Problem};
 use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, Servers, connector, text};
 
-/// How often keys are fetched, as in Istio. Issuers publish a new key at least as long before they sign with it.
+/// How often keys are fetched, as in Istio. Issuers publish a new key at least this long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
-/// The longest answer. Large providers' have 10 KiB.
+/// The largest response, in bytes. The key sets of large providers have 10 KiB.
 const ANSWER_LEN_MAX: usize = 256 * 1024;
-/// Addresses from which the keys of one cluster are fetched.
+/// The limit on the URLs that a cluster fetches keys from.
 const ISSUERS: SharedLimit = SharedLimit { limit: 1_000, unit: "addresses of keys" };
 
-/// The catalog, with the keys in place of their addresses.
+/// Starts fetching. Returns the catalog with the keys in place of their URLs.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     servers: Servers,
@@ -51,7 +51,7 @@ struct Fetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     servers: Servers,
     issuers: FetchCache<Arc<[Jwk]>>,
-    /// Created on first use, because it loads all system roots.
+    /// The HTTPS client. Created on first use, because it loads all system roots.
     outside: Option<Outside>,
     problems: FetchProblems,
 }
@@ -93,7 +93,7 @@ impl Fetcher {
         });
     }
 
-    /// RequestAuthentications whose keys are missing.
+    /// Returns the RequestAuthentications whose keys are missing, with the reason.
     fn problems_of(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, Problem)> {
         let problems = addresses(catalog).filter_map(|(name, address)| {
             let left_out = (!self.issuers.has(address)).then(|| ISSUERS.left_out(&name.namespace).into());
@@ -119,7 +119,7 @@ impl Fetcher {
     }
 }
 
-/// The addresses of the keys of RequestAuthentications that apply to something.
+/// Returns the key URLs of the RequestAuthentications whose selectors can match something in the cluster.
 fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = (&NamespacedName, &String)> {
     let policies = catalog.authentications.iter().filter(|(_, policy)| catalog.has_any(&policy.selects));
     let rules = policies.flat_map(|(name, policy)| policy.rules.iter().map(move |rule| (name, rule)));
@@ -129,7 +129,7 @@ fn addresses(catalog: &LocalCatalog) -> impl Iterator<Item = (&NamespacedName, &
     })
 }
 
-/// The addresses from which keys are fetched, with the namespaces that name them.
+/// Returns the key URLs that fit in [`ISSUERS`], with the namespaces that name them.
 fn used(catalog: &LocalCatalog) -> BTreeSet<(&Label, String)> {
     let admitted = ISSUERS.admit(addresses(catalog).map(|(name, address)| (&name.namespace, address, 1)));
     let used = addresses(catalog).filter(|(_, address)| admitted.contains(address));

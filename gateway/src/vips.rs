@@ -30,18 +30,18 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Listeners at most. Each is one file descriptor; beyond, clients use the forward proxy.
+/// The most listeners. Each takes a file descriptor. Clients reach further services through the forward proxy.
 const LISTENERS_MAX: usize = 8_192;
 /// The time that a cancelled listener takes to close its socket.
 const CLOSED_AFTER: Duration = Duration::from_millis(50);
-/// Pause before addresses that could not be bound are tried again.
+/// The pause before addresses that could not be bound are retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Consecutive bind failures that end a round of retries. A range that is not routed fails at every address alike.
 const RETRIES_MAX: usize = 64;
-/// Lines of the log for one change: a range that is not routed fails at every address alike.
+/// The most failures that are logged one by one per change. A range that is not routed fails at every address alike.
 const LOGGED_MAX: usize = 3;
 
-/// Which virtual addresses are served.
+/// The state of the listeners on virtual addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BoundListeners {
     /// The number of addresses with a listener.
@@ -52,9 +52,9 @@ pub struct BoundListeners {
 
 /// The addresses at which services have their listeners.
 pub enum Places {
-    /// At their virtual addresses, which are routed to this machine.
+    /// The services' virtual addresses, which are routed to this machine.
     Virtual,
-    /// At this address of the gateway, at the ports that a Kubernetes cluster has assigned to them.
+    /// This address of the gateway, with the ports that were assigned to the services in Kubernetes.
     Assigned(IpAddr, watch::Receiver<Arc<LocalCatalog>>),
 }
 
@@ -80,12 +80,13 @@ pub struct Vips {
     /// The connection limit that all addresses share.
     gate: ConnectionLimit,
     served: watch::Sender<Arc<BoundListeners>>,
-    /// The desired targets of each address. An address has two only while two gateways have assigned it; the first
-    /// wins.
+    /// The desired targets of each address. An address has two only while two gateways have assigned its port to
+    /// different services; the first wins.
     wanted: BTreeMap<SocketAddr, Vec<Target>>,
-    /// The first address beyond [`LISTENERS_MAX`]. All gateways of a cluster serve the lowest ones, because clients use any gateway.
+    /// The first address beyond [`LISTENERS_MAX`]. All gateways of a cluster serve the same, lowest addresses, because
+    /// clients use any gateway.
     limit: Option<SocketAddr>,
-    /// Whether a listener was replaced by another one at its address, which cannot be opened before the first has closed.
+    /// Whether a listener is being replaced. Its successor cannot bind the address before the old socket has closed.
     has_replaced: bool,
     /// The open listeners, each with its target and cancellation token.
     open: BTreeMap<SocketAddr, (Target, CancellationToken)>,
@@ -109,13 +110,13 @@ struct Change {
 }
 
 impl DesiredListeners {
-    /// Compares a view with the last one.
+    /// Returns the listener changes since the last view.
     fn follow(&mut self, view: &View) -> Change {
         let before = std::mem::replace(&mut self.services, view.services.clone());
         Change::new(before.diff(&view.services), |_, service| addresses(service))
     }
 
-    /// The same for ports that a Kubernetes cluster has assigned.
+    /// Returns the listener changes since the last catalog, for ports that were assigned in Kubernetes.
     fn follow_imports(&mut self, ip: IpAddr, catalog: &LocalCatalog) -> Change {
         let next = catalog.imports.as_ref().map(|imports| imports.services.clone()).unwrap_or_default();
         let before = std::mem::replace(&mut self.imports, next);
@@ -155,8 +156,8 @@ fn addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
     vip.into_iter().flat_map(at)
 }
 
-/// Returns [`DRAIN_WITHIN`] after an address was withdrawn, when the rest of its connections is closed. It never returns while the gateway
-/// stops, because the gateway's own limit applies then.
+/// Returns [`DRAIN_WITHIN`] after an address was withdrawn, which is when its remaining connections are closed. Never
+/// returns during shutdown, because the gateway's own drain time applies then.
 async fn overdue(withdrawn: CancellationToken, shutdown: CancellationToken) {
     withdrawn.cancelled().await;
     tokio::time::sleep(DRAIN_WITHIN).await;
@@ -166,7 +167,7 @@ async fn overdue(withdrawn: CancellationToken, shutdown: CancellationToken) {
 }
 
 impl Vips {
-    /// Listeners of `plane`, none open yet.
+    /// Creates the set of listeners for `plane`, with none open yet.
     #[must_use]
     pub fn new(plane: DataPlane, places: Places, trusted_proxies: Vec<IpNet>) -> Self {
         Self { places, trusted_proxies, ..Self::limited(plane, Limits::PUBLIC) }
@@ -242,7 +243,7 @@ impl Vips {
         }
         let is_beyond = self.wanted.len() > LISTENERS_MAX;
         let limit = if is_beyond { self.wanted.keys().nth(LISTENERS_MAX).copied() } else { None };
-        // The addresses between the old limit and the new one.
+        // Addresses between the old limit and the new one gain or lose their listener.
         let passed = match (std::mem::replace(&mut self.limit, limit), limit) {
             (Some(before), Some(now)) => Some((Bound::Included(before.min(now)), Bound::Excluded(before.max(now)))),
             (Some(one), None) | (None, Some(one)) => Some((Bound::Included(one), Bound::Unbounded)),
@@ -253,11 +254,11 @@ impl Vips {
         self.publish(settled);
     }
 
-    /// Tries again to open addresses, until [`RETRIES_MAX`] in a row have failed.
+    /// Retries unbound addresses, until [`RETRIES_MAX`] in a row have failed.
     fn retry(&mut self, shutdown: &CancellationToken) {
         let (served, limit) = (self.served.borrow().clone(), self.limit);
         let after = self.retried.map_or(Bound::Unbounded, Bound::Excluded);
-        // Each once, beginning after the last one.
+        // Try each address once, beginning after the one that was retried last.
         let unbound = served.unbound.range((after, Bound::Unbounded)).chain(&served.unbound).take(served.unbound.len());
         let unbound = unbound.map(|(address, _)| *address).filter(|address| limit.is_none_or(|limit| *address < limit));
         let (mut settled, mut in_a_row) = (BTreeMap::new(), 0);
@@ -270,7 +271,7 @@ impl Vips {
                 break;
             }
         }
-        // Otherwise `publish` would have to clone it.
+        // Drop the reference, or `publish` would have to clone the state.
         drop(served);
         self.publish(settled);
     }
@@ -362,7 +363,7 @@ mod tests {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let mut vips = Vips::limited(DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics), Limits::PUBLIC);
         let mut served = vips.served();
-        // The range of the fixture is routed nowhere.
+        // The fixture's `vip_range` is not routed to this machine.
         let mut wanted = DesiredListeners::default();
         let (current, shutdown) = (view.borrow().clone(), CancellationToken::new());
         let change = wanted.follow(&current);
@@ -400,7 +401,7 @@ mod tests {
         }
     }
 
-    /// Two gateways may assign one port before one of them knows that it does not lead any more.
+    /// Two gateways may assign the same port before one of them learns that it has lost the leadership.
     #[tokio::test]
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
@@ -430,7 +431,7 @@ mod tests {
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let (mut vips, shutdown) = (Vips::limited(plane, Limits::PUBLIC), CancellationToken::new());
         let target: Target = ("shop/web".parse().expect("a name"), 80);
-        // Nothing can be opened there.
+        // These addresses cannot be bound.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)
             .map(|number| SocketAddr::new([10, 11, (number / 250) as u8, (number % 250) as u8].into(), 80))
             .collect();
@@ -466,7 +467,7 @@ mod tests {
             vips.retry(&shutdown);
             assert_eq!(vips.retried, Some(([10, 11, 0, last], 18_080).into()));
         }
-        // Of a range that was not routed, and now is.
+        // A range that was not routed becomes routed: one round binds all its addresses.
         let block = Loopback::block();
         let [a, b, c, _] = block.ip(0).octets();
         let routed = wanted([a, b, c]).added;
@@ -478,7 +479,7 @@ mod tests {
         shutdown.cancel();
     }
 
-    /// Whether a new connection is still open when one that was let in has been answered.
+    /// Sends a request on a new connection. Returns the connection if it got a response, and `None` if it was closed.
     async fn lets_in(address: SocketAddr) -> Option<TcpStream> {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("written");

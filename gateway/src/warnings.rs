@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use isthmus_proxy::log::one_line;
 
-/// Lines that are kept.
+/// The most lines that are kept.
 const LINES_MAX: usize = 500;
 /// The most bytes that are kept of each line.
 const LINE_LEN_MAX: usize = 1_000;
@@ -33,7 +33,7 @@ impl Write for RecentWarnings {
     }
 }
 
-/// The earliest first.
+/// Returns the kept lines, the earliest first.
 pub(crate) fn last() -> Vec<String> {
     LAST.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }

@@ -1,6 +1,6 @@
-//! Backups: this gateway's copy of the registry, sealed to a recipient that the operator names.
+//! Backups: this gateway's copy of the registry, encrypted for a recipient that the operator names.
 //!
-//! A backup is sealed before it leaves the process, and is not written to disk here.
+//! A backup is encrypted before it leaves the process, and is not written to disk here.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -15,7 +15,7 @@ use super::failure::{Failure, read_json};
 use crate::backups::seal;
 use crate::state::AdminState;
 
-/// `POST /v1/backup`.
+/// Handles `POST /v1/backup`.
 pub(super) async fn create(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
@@ -23,7 +23,7 @@ pub(super) async fn create(
     let request: api::BackupRequest = read_json("backup request", body)?;
     let recipient = request.recipient.parse();
     let recipient: Recipient = recipient.map_err(|text: String| Failure::new(StatusCode::BAD_REQUEST, text))?;
-    // A large registry takes seconds to seal.
+    // Encrypting a large registry takes seconds.
     let sealed = tokio::task::spawn_blocking(move || seal(&state, recipient)).await;
     let sealed = sealed.map_err(|error| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
     tracing::info!(%recipient, bytes = sealed.len(), "made a backup of the registry");

@@ -20,7 +20,7 @@ pub(super) use routes::{changes, reads};
 use super::failure::Failure;
 use crate::state::AdminState;
 
-/// Begins a rotation to `next`, unless one is under way.
+/// Starts a rotation to the root `next`, unless a rotation is in progress.
 async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, Failure> {
     let reading = state.read(SystemTime::now().into());
     if let Some(root) = under_way(&reading.registry) {
@@ -33,7 +33,7 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
             tracing::info!(root = %key, "began to rotate the root");
             Ok(api::RotationStarted { root: key, changed: true })
         }
-        // A concurrent request started it, or an earlier one whose response was lost.
+        // A concurrent request started the rotation, or an earlier request whose response was lost.
         Err(ProposeError::Refused(Refusal::RotationUnderWay)) => {
             let unheard = || Failure::new(StatusCode::SERVICE_UNAVAILABLE, Refusal::RotationUnderWay.to_string());
             let registry = state.registry.borrow().clone();
@@ -43,13 +43,13 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
     }
 }
 
-/// The root of the rotation that is under way.
+/// Returns the new root of the rotation in progress.
 fn under_way(registry: &Registry) -> Option<&Root> {
     let trust = registry.trust()?;
     trust.rotation().and(trust.roots().last())
 }
 
-/// The answer when a rotation is under way, if it is to the root that is asked for.
+/// Responds to a start request while the rotation to `root` is in progress. Fails if the request names another root.
 fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, Failure> {
     if next.is_some_and(|next| !next_root::is_such(root, next)) {
         let message = format!(
@@ -61,7 +61,8 @@ fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::Rot
     Ok(api::RotationStarted { root: root.key, changed: false })
 }
 
-/// Advances to the next phase. Fences the clusters that have not completed this one; the request must list them all.
+/// Advances the rotation to its next phase. Fences the clusters that have not completed the current phase; the request
+/// must list them all.
 async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, Failure> {
     let api::Advance { root, from, fence } = request;
     let (unsigned, waits_for) = state.read(SystemTime::now().into()).waited_for(&root, from);

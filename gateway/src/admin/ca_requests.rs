@@ -19,7 +19,7 @@ use isthmus_model::time::UnixMillis;
 use super::failure::Failure;
 use crate::state::{AdminState, Reading, is_offline};
 
-/// The largest answer: two certificates of the registry's limit, in hexadecimal digits, and the names around them.
+/// The largest import request: two certificates at the registry's size limit, in hexadecimal, and the other fields.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;
 
 impl Reading {

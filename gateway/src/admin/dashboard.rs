@@ -20,9 +20,9 @@ use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
 use crate::state::{AdminState, Reading};
 
-/// A rotation's phases wait for every cluster. A year before the root expires leaves enough time.
+/// A root is shown as due this many days before it expires. A rotation waits for every cluster; a year is enough.
 const ROOT_DUE_DAYS: u64 = 365;
-/// Gateways renew their certificates 30 days before expiry.
+/// A gateway's certificate is shown as due this many days before it expires. Renewal starts 30 days before expiry.
 const GATEWAY_DUE_DAYS: u64 = 14;
 
 /// The API routes that the dashboard reads.

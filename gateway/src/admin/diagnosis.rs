@@ -9,10 +9,10 @@ use crate::state::{AdminState, Reading};
 use crate::telemetry::Exposition;
 use crate::warnings;
 
-/// The largest part. Larger ones are left out, and named.
+/// The size limit of each section. A larger section is omitted, and listed in `left_out`.
 const PART_BYTES_MAX: usize = 2 << 20;
 
-/// Parts of the configuration. `extensionProviders` can have credentials.
+/// The configuration keys that are included. `extensionProviders` is not, because it can contain credentials.
 const CONFIGURATION: [&str; 17] = [
     "federation",
     "cluster",

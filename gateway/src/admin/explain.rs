@@ -73,7 +73,7 @@ pub(super) async fn answer(
     Ok(Json(explain::explain(&facts)))
 }
 
-/// Asks the sidecar, which may be attached to another gateway of the cluster.
+/// Requests a dry run from the caller's sidecar, which may be attached to another gateway of the cluster.
 pub(super) async fn ask(state: &AdminState, caller: &Proxy, dry_run: DryRun) -> Option<DryRunResult> {
     let workload = caller.workload.parse().ok()?;
     match caller.gateway.as_ref().filter(|gateway| **gateway != state.config.gateway) {

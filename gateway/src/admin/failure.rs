@@ -10,7 +10,7 @@ use isthmus_federation::ProposeError;
 use isthmus_model::command::Refusal;
 use serde::de::DeserializeOwned;
 
-/// A status with the text for the operator.
+/// An HTTP error status, with a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Failure {
@@ -24,7 +24,7 @@ impl Failure {
     }
 }
 
-/// Reads the JSON of a request. `what` is its name in errors.
+/// Parses a request's JSON body. `what` names the body in error messages.
 pub(super) fn read_json<T: DeserializeOwned>(what: &str, body: Result<Bytes, BytesRejection>) -> Result<T, Failure> {
     let body = body.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text()))?;
     serde_json::from_slice(&body).map_err(|error| Failure::new(StatusCode::BAD_REQUEST, format!("{what}: {error}")))

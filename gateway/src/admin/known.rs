@@ -17,7 +17,7 @@ use super::failure::{Failure, read_json};
 use super::traffic::proxies;
 use crate::state::AdminState;
 
-/// Sidecars that are asked at most.
+/// The most sidecars that one request queries.
 const SIDECARS_MAX: usize = 16;
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 

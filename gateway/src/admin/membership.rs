@@ -11,8 +11,8 @@ use isthmus_model::registry::Registry;
 use super::failure::Failure;
 use crate::state::{AdminState, Reading};
 
-/// How long a leaving cluster waits for confirmation. The others close its connections once they apply the departure,
-/// so the response may be lost; the entry itself arrives by log replication.
+/// How long a leaving cluster waits for confirmation. The other clusters close its connections once they apply the
+/// departure, so the response may be lost; the log entry still arrives by replication.
 const DEPARTURE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Makes a change to a cluster's membership.
@@ -41,7 +41,7 @@ pub(super) async fn change(
     Ok(api::MembershipChanged { cluster, changed })
 }
 
-/// Proposes the own cluster's departure.
+/// Proposes this cluster's own departure, and succeeds as soon as the local replica has applied it.
 async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> Result<Outcome, ProposeError> {
     let mut registry = state.registry.clone();
     let gone =

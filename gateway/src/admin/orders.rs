@@ -1,4 +1,5 @@
-//! Taps and longer logs: orders to the sidecars of a service, also to those that are attached to other gateways of the cluster.
+//! Taps and temporary access log filters for the sidecars of a service, including those that are attached to other
+//! gateways of the cluster.
 
 use std::time::Duration;
 

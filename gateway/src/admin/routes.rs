@@ -1,4 +1,4 @@
-//! The routes of both surfaces, and the checks that precede them.
+//! The routes of both admin listeners, and the checks that precede them.
 
 use std::time::SystemTime;
 
@@ -24,15 +24,15 @@ use super::{
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
 use crate::state::{AdminState, Reading};
 
-/// The largest request. A token request has under 300 bytes.
+/// The default limit on request bodies. A token request has under 300 bytes.
 const BODY_BYTES_MAX: usize = 4096;
 
 /// The listener that a request arrives on, which determines its rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surface {
-    /// Any process of this machine, through the loopback port: may read.
+    /// The loopback port, which any process of this machine can reach. Read-only.
     Loopback,
-    /// The owner of the data directory, through the socket in it: may change.
+    /// The Unix socket, which only the owner of the data directory can reach. Allows changes.
     Socket,
 }
 

@@ -15,10 +15,10 @@ use crate::http_server::serve_http;
 use crate::state::AdminState;
 use crate::telemetry::Exposition;
 
-/// The admin socket is for the gateway's own user.
+/// The admin socket's file mode: only the gateway's own user may connect.
 const SOCKET_MODE: u32 = 0o600;
 
-/// Why the admin listeners did not come up.
+/// The error of binding the admin listeners.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The port cannot be bound.

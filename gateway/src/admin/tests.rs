@@ -229,7 +229,7 @@ async fn a_backup_is_made_for_whole_recipients_only_and_not_over_the_port() {
     let recipient = isthmus_identity::Recipient(world.state.opening_key.public()).to_string();
     let request = json!({ "recipient": recipient }).to_string();
     assert_eq!(world.on(Surface::Loopback).refusal("POST", "/v1/backup", request.clone()).await.0, 405);
-    // A gateway without the root's key names the keepers.
+    // A gateway without the root's key refuses, and names the gateways that have it.
     let status = isthmus_federation::RegistryStatus { node: 2, ..world.state.status.borrow().clone() };
     let state = AdminState { status: watch::Sender::new(status).subscribe(), ..world.state.clone() };
     let asked = Asked { router: router(state, Surface::Socket), host: "localhost" };
@@ -252,7 +252,7 @@ async fn a_rebound_name_is_refused() {
     }
 }
 
-/// Both surfaces list pending requests. Only the socket imports certificates, and only if the root signed them.
+/// Both listeners list pending requests. Only the socket imports certificates, and only if the root signed them.
 #[tokio::test]
 async fn requests_for_the_root_are_listed_and_answers_are_judged() {
     use isthmus_model::command::Entry;

@@ -18,7 +18,7 @@ use isthmus_model::time::UnixMillis;
 use super::failure::Failure;
 use crate::state::{AdminState, Reading};
 
-/// The longest lifetime of a join token. Most are used within minutes; the rest would stay valid unused.
+/// The longest lifetime of a join token. Most are used within minutes; a forgotten one should not stay valid.
 const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The longest lifetime of a workload token. The token is part of a deployment, which may last a year.
 const WORKLOAD_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -143,7 +143,7 @@ fn control_contacts(reading: &Reading, root: &Digest) -> Vec<SocketAddr> {
 }
 
 impl Reading {
-    /// Whether a gateway that accepts the token has a certificate of the root that it pins.
+    /// Whether any gateway that accepts the token has a certificate from the root that the token pins.
     fn is_root_in_use(&self, token: &Token) -> bool {
         let is_meant = |node: &Node| match &token.grant {
             Grant::Join(_) => true,

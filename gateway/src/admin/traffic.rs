@@ -14,14 +14,14 @@ use crate::state::AdminState;
 /// The window of the current call rates, in seconds.
 const PRESENT_SECONDS: f64 = 10.0;
 
-/// The sidecars of all gateways of the cluster.
+/// Lists the sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
     let Answers { entries: mut proxies, silent } = match &state.others {
         Some(others) => others.sidecars().await,
         None => Answers::default(),
     };
     proxies.extend(own_proxies(&state.attached, &state.config.gateway));
-    // A sidecar that one gateway lost may have attached to another.
+    // A sidecar that one gateway lists as silent may have attached to another gateway.
     let key = |proxy: &api::Proxy| (proxy.workload.clone(), proxy.address);
     let alive: BTreeSet<(String, IpAddr)> =
         proxies.iter().filter(|proxy| proxy.silent_for_ms.is_none()).map(key).collect();
@@ -30,7 +30,7 @@ pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
     api::Proxies { proxies, silent_gateways: silent }
 }
 
-/// The recent calls of the federation, as far as this gateway may know them.
+/// Returns the federation's recent calls, as far as this gateway is allowed to see them.
 pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::TrafficReport {
     let others = async {
         match &state.others {
@@ -42,7 +42,7 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
     api::TrafficReport { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
 }
 
-/// Sums by caller and destination: the instances of both may have different gateways.
+/// Sums the calls by caller and destination, because their instances may report to different gateways.
 fn joined(observed: impl IntoIterator<Item = Observed>) -> api::TrafficReport {
     let mut sums: BTreeMap<Edge, Observed> = BTreeMap::new();
     for observed in observed {

@@ -133,7 +133,7 @@ pub(super) fn ingress_name(config: &GatewayConfig, is_in_pod: bool) -> Option<Ar
     configured.or(is_in_pod.then_some(INGRESS)).map(Arc::from)
 }
 
-/// The addresses of services for clients without a sidecar: from `vip_range`, or from the Kubernetes API.
+/// Returns where services listen for clients without a sidecar: in `vip_range`, or on ports assigned in Kubernetes.
 pub(super) fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<LocalCatalog>>) -> Places {
     match &config.source {
         CatalogSource::Manifests(_) => Places::Virtual,

@@ -53,7 +53,7 @@ const CERTIFICATE_WINDOW: Duration = Duration::from_secs(60);
 pub struct Inputs {
     /// The local federation, cluster and locality.
     pub site: Site,
-    /// Signs the sidecars' certificates.
+    /// The CA that signs the sidecars' certificates.
     pub authority: LiveAuthority,
     /// The lifetime of those certificates.
     pub certificate_ttl: Duration,
@@ -81,7 +81,7 @@ pub struct Inputs {
     pub(crate) programs: Programs,
     /// The sidecars' telemetry settings, unless a Telemetry resource overrides them.
     pub telemetry: Arc<Settings>,
-    /// Ends every stream.
+    /// Cancelled to end every stream.
     pub shutdown: CancellationToken,
 }
 
@@ -102,9 +102,9 @@ struct Session {
     identity: SpiffeId,
     warrant: Warrant,
     asked: Asked,
-    /// Whether the warning was logged that the sidecar is too old for its workload's policies.
+    /// Whether the log has a warning that the sidecar is too old for its workload's policies.
     warned_of_policies: bool,
-    /// Whether the warning was logged that the sidecar is too old for some routes.
+    /// Whether the log has a warning that the sidecar is too old for some routes.
     warned_of_routes: bool,
     seat: Seat,
     plane: PlaneId,
@@ -162,7 +162,8 @@ impl Session {
     /// Handles a message. Returns whether the sidecar asked for more of the view.
     async fn take(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
         match message.message {
-            // The request is ignored, so the sidecar reattaches later, when the Kubernetes API may verify its token.
+            // Ignore the request, so that the sidecar reattaches later, when the Kubernetes API may be back to verify
+            // its token.
             Some(FromSidecarMessage::CertificateRequest(_)) if matches!(self.warrant, Warrant::Unconfirmed { .. }) => {
                 Ok(false)
             }
@@ -363,7 +364,7 @@ async fn serve(
     let detached = session.seat.detached();
     tokio::select! {
         ended = session.run(incoming, outgoing) => ended,
-        // Also ends the stream of a sidecar that does not read.
+        // Detaching here also works while `run` is blocked on a sidecar that does not read.
         () = detached.cancelled() => Err(Status::aborted("out of step with the gateway: attach again")),
     }
 }
@@ -391,7 +392,7 @@ async fn introduce(
         } else {
             tracing::warn!(%own_address, why, "refused a sidecar");
         }
-        // A client could claim another workload's address.
+        // Record only if the address is the client's own: it could claim another workload's.
         if is_from(source, own_address) {
             inputs.refused.record(own_address, why);
         }

@@ -37,7 +37,7 @@ impl ControlListener {
     }
 
     /// Hands connections to `server` until `shutdown`. No valid certificate is required here: a sidecar has none at
-    /// first contact, and may have an expired one after downtime. The service authenticates it.
+    /// first contact, and may have an expired one after downtime. The control service authenticates the sidecar.
     pub async fn serve(self, plane: DataPlane, server: mpsc::Sender<PeerStream>, shutdown: CancellationToken) {
         let identity = plane.identity().clone();
         let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::AllowFormer, &[ALPN_H2]));
@@ -49,7 +49,7 @@ impl ControlListener {
                 let Accepted { stream, permit: entry, peer, .. } = accepted;
                 set_user_timeout(&stream, UNREAD_MAX);
                 if let Some(tls) = handshake::accept_new(&acceptor, stream, entry.pend(), &metrics).await {
-                    // The server ends only when the gateway stops.
+                    // Sending fails only when the gateway stops.
                     let _ = server.send(PeerStream::new(tls, &identity, Some(peer.ip())).holding(entry)).await;
                 }
             }
@@ -80,7 +80,7 @@ mod tests {
         let stream = TcpStream::connect(address).await.expect("connected");
         let _session = connector.connect(name, stream).await.expect("a handshake");
         let connection = attached.recv().await.expect("handed over");
-        // The listener is done with it; the server is not.
+        // The connection still counts as open after the listener has stopped, until the server drops it.
         shutdown.cancel();
         serving.await.expect("no panic");
         let open = metrics.connections.get_or_create_owned(&DirectionLabels { direction: Direction::Control });

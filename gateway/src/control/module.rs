@@ -1,4 +1,4 @@
-//! The programs of plug-ins, as sidecars fetch them.
+//! Serves the programs (WebAssembly modules) of plug-ins to sidecars.
 
 use isthmus_model::registry::token::Digest;
 use isthmus_wire::control::{ModulePart, ModuleRequest};

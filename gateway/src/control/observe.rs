@@ -1,4 +1,4 @@
-//! A sidecar's `Observe` stream: it reports its traffic, and receives log settings, taps and dry runs.
+//! A sidecar's `Observe` stream, on which it reports its traffic and receives telemetry settings, taps and dry runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) async fn serve(
     watched.heard(UnixMillis(first.clock), Some(first.software));
     tokio::select! {
         ended = follow(&inputs,&watched, asked, incoming, outgoing) => ended,
-        // Also while the sidecar does not read.
+        // Detaching here also works while `follow` is blocked on a sidecar that does not read.
         () = watched.detached() => Ok(()),
         () = inputs.shutdown.cancelled() => Err(Status::unavailable("the gateway is stopping")),
     }
@@ -63,7 +63,7 @@ async fn follow(
         let ordered = orders.of(&current, watched.address);
         let settings = settings_for(&inputs.telemetry, &current, watched, ordered.logged);
         let (next, is_new) = (inputs.live.report_interval(), sent_settings.as_ref() != Some(&settings));
-        // The first instruction has all taps: the sidecar may know some of another gateway.
+        // The first instruction always lists the taps, because the sidecar may still run those of another gateway.
         let has_other_taps = taps.as_ref() != Some(&ordered.taps);
         if is_new || next != interval || has_other_taps {
             let instruction = Instruction {
@@ -118,7 +118,7 @@ async fn given_up(waiting: &mut Option<oneshot::Sender<DryRunResult>>) {
     }
 }
 
-/// The log settings for a sidecar.
+/// Returns a sidecar's telemetry settings. A temporary log filter, `logged`, overrides the configured ones.
 fn settings_for(defaults: &Settings, view: &View, watched: &Watched, logged: Option<LogFilter>) -> Settings {
     let target = PolicyTarget::Workload(watched.identity.as_workload(), watched.address);
     let mut settings = defaults.with(view.telemetry_for(target));
@@ -144,7 +144,7 @@ fn vouched_for(identity: &SpiffeId, edge: Edge, tally: Tally) -> (Edge, Tally) {
     let own = identity.trust_domain.cluster.as_str();
     let namespace = identity.as_workload().map_or("", |workload| workload.namespace.as_str());
     if edge.source.is_empty() {
-        // Inbound calls.
+        // An empty source marks inbound calls from clients without an identity.
         let is_own = edge.service.split_once('/').is_some_and(|(of, _)| of == namespace);
         let service = if is_own { edge.service } else { "".into() };
         return (Edge { source_cluster: "".into(), cluster: own.into(), service, ..edge }, tally);

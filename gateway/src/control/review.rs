@@ -14,13 +14,13 @@ use tonic::Status;
 
 /// The timeout of each of the two API requests. The sidecar waits 5 seconds in total.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Longer tokens are refused without a request to the API server. Its own tokens have about 1 KiB.
+/// Longer tokens are refused without a request to the API server. Real tokens have about 1 KiB.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 /// The key under which a review names the pod that a token is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 
-/// Asks the API server of the own cluster.
+/// A client for TokenReviews at this cluster's API server.
 #[derive(Clone)]
 pub struct Reviewer {
     client: Client,
@@ -29,7 +29,7 @@ pub struct Reviewer {
 }
 
 impl Reviewer {
-    /// Accepts tokens for sidecars of `domain`.
+    /// Creates a reviewer that accepts tokens with the audience of `domain`.
     #[must_use]
     pub fn new(client: Client, domain: &TrustDomain) -> Self {
         Self { reviews: Api::all(client.clone()), client, audience: audience(domain) }
@@ -70,7 +70,7 @@ impl Reviewer {
         Ok(account)
     }
 
-    /// Refuses an address that is not the pod's. One that has just started may have none yet, as far as the API server knows.
+    /// Refuses an address that is not the pod's. Accepts any if the API server knows none yet, as for a new pod.
     async fn check_address(&self, namespace: &str, pod: &str, address: IpAddr) -> Result<(), Status> {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), namespace);
         let named = ListParams::default().fields(&format!("metadata.name={pod}"));
@@ -89,7 +89,7 @@ impl Reviewer {
     }
 }
 
-/// The audience of tokens for sidecars of a cluster. Other receivers refuse them.
+/// Returns the audience of tokens for a cluster's sidecars. Other services refuse tokens with this audience.
 #[must_use]
 pub fn audience(domain: &TrustDomain) -> String {
     format!("spiffe://{domain}")

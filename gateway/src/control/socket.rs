@@ -7,11 +7,12 @@ use isthmus_proxy::net::unix::{BindError, Bounds, Callers, UnixServer};
 
 use super::STREAMS_PER_CONNECTION;
 
-/// Sized for some hundred workloads per machine and some dozen instances per user. Sidecars send small messages.
+/// The socket's limits, sized for some hundred workloads per machine and some dozen instances per user. Sidecars send
+/// small messages.
 const BOUNDS: Bounds =
     Bounds { connections: 2_048, per_user: 64, streams: STREAMS_PER_CONNECTION, stream_window: 64 * 1024 };
 
-/// Binds the socket, for the users that are listed.
+/// Binds the socket for the users in `control_socket.workloads`.
 ///
 /// # Errors
 /// [`BindError`].

@@ -1,4 +1,4 @@
-//! Authenticates a sidecar as a workload, and decides how long that holds. Pure.
+//! Authenticates a sidecar as a workload, and decides how long the authentication stays valid. Pure.
 //!
 //! A sidecar presents a token once, and from then on its certificate, even an expired one. This works without
 //! Kubernetes, and a machine that was switched off returns without an operator. Each kind of proof is a variant of
@@ -18,7 +18,7 @@ use isthmus_model::view::Site;
 use isthmus_wire::control::Hello;
 use tonic::Status;
 
-/// How long an expired certificate can be renewed. Revocations are kept for longer
+/// How long after its expiry a certificate can still be renewed. Revocations are kept for longer
 /// ([`WITHDRAWN_KEPT`](isthmus_model::registry::voucher::WITHDRAWN_KEPT)).
 const RETURNS_WITHIN: Duration = Duration::from_secs(90 * 24 * 3600);
 const RENEWED_OVER_SOCKET: &str =
@@ -28,7 +28,7 @@ const RENEWED_OVER_SOCKET: &str =
 pub(super) enum Shown {
     /// No credential: the hello must carry a token.
     Nothing,
-    /// A certificate.
+    /// A valid certificate.
     Certificate(Verified),
     /// A certificate that has expired, or whose root was replaced.
     Former(Arc<FormerIdentity>),
@@ -39,7 +39,7 @@ pub(super) enum Shown {
 /// The proof of a stream's identity.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Warrant {
-    /// The secret of this token, or a former certificate that was issued for the token.
+    /// The secret of this token, or an expired or superseded certificate that was issued for the token.
     Token(TokenId),
     /// A certificate that was issued for the token `voucher` and expires at `not_after`.
     Certificate { voucher: TokenId, not_after: SystemTime },
@@ -121,7 +121,7 @@ fn by_certificate(
     let Some(voucher) = shown.voucher().cloned() else {
         return Err(Status::permission_denied(RENEWED_OVER_SOCKET));
     };
-    // The verifier tolerates clock skew. A certificate that has just expired counts as a former one.
+    // The verifier tolerates clock skew, so the certificate may have just expired. Treat it as `by_former` does.
     let warrant = match shown.not_after() {
         not_after if not_after > now => Warrant::Certificate { voucher, not_after },
         _ => Warrant::Token(voucher),
@@ -130,8 +130,8 @@ fn by_certificate(
     Ok((workload, warrant))
 }
 
-/// Accepts a sidecar that was switched off until its certificate expired or its root was replaced. The cluster has certified its key
-/// before, and the token was not revoked; whether the token has expired does not matter.
+/// Accepts a sidecar that was switched off until its certificate expired or its root was replaced. This cluster must
+/// have signed the certificate, and its token must not be revoked; the token may have expired.
 fn by_former(
     former: &FormerIdentity,
     site: &Site,
@@ -163,7 +163,7 @@ fn by_former(
 }
 
 impl Warrant {
-    /// Returns the token to name in certificates that are signed on this warrant.
+    /// Returns the token to record in certificates that are issued on this proof.
     pub(super) fn voucher(&self) -> Option<&TokenId> {
         match self {
             Self::Token(voucher) | Self::Certificate { voucher, .. } => Some(voucher),
@@ -228,7 +228,7 @@ mod tests {
         TokenId::from_random([1; 8])
     }
 
-    /// A registry in which the token vouches for the workload.
+    /// Returns a registry with a token for the workload.
     fn registry(now: SystemTime) -> Registry {
         founded_by(fixture::introduction("us-east", "gw-1", "us-east-1/a", 1), now)
     }
@@ -259,7 +259,7 @@ mod tests {
         registry
     }
 
-    /// A verified certificate of a workload of `cluster` that `voucher` vouched for.
+    /// Returns a verified certificate of a workload of `cluster`, issued for the token `voucher`.
     fn certificate(cluster: &str, voucher: Option<&TokenId>, now: SystemTime) -> Shown {
         let domain: FederationDomain = site().federation;
         let cluster: ClusterName = cluster.parse().expect("valid");

@@ -10,18 +10,18 @@ use isthmus_model::time::UnixMillis;
 
 use crate::state::Reading;
 
-/// Rows in the list of calls that fail or are slow.
+/// The most rows in the list of failing or slow calls.
 const WORST_MAX: usize = 8;
-/// Events on the page.
+/// The most events on the page.
 const EVENTS_MAX: usize = 12;
 /// The share of failed calls that the verdict mentions: the usual alert threshold, also in Istio.
 const FAILURES_NOTABLE: f64 = 0.01;
 /// The share of failed calls that makes the verdict `Bad`.
 const FAILURES_BAD: f64 = 0.05;
-/// Calls a second below which a share says little.
+/// The rate, in calls per second, below which the share of failures is not significant.
 const RATE_NOTABLE: f64 = 0.5;
 
-/// The page.
+/// Builds the overview page.
 pub(crate) fn overview(now: &Reading, traffic: &TrafficReport, events: Vec<Event>) -> Overview {
     let clusters = clusters(now, &traffic.calls);
     let worst = worst(&traffic.calls);
@@ -39,7 +39,7 @@ pub(crate) fn overview(now: &Reading, traffic: &TrafficReport, events: Vec<Event
 fn clusters(now: &Reading, calls: &[Calls]) -> Vec<ClusterTraffic> {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in calls {
-        // Calls without a response count for the cluster of the caller, whose data planes did not find another.
+        // Calls without a response count for the caller's cluster, whose data planes found no other cluster.
         if let Some(cluster) = calls.cluster.as_ref().or(calls.source_cluster.as_ref()) {
             sums.entry(cluster).or_default().add(calls);
         }
@@ -151,7 +151,7 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
     }
 }
 
-/// Describes how many services of a cluster other clusters serve in its place.
+/// Describes how many services of an unreachable `cluster` have failed over to other clusters, and how many have not.
 fn moved(now: &Reading, cluster: &ClusterName) -> String {
     let mut had = now.snapshot.services.values().filter(|service| {
         service.remotes.iter().any(|remote| remote.cluster.name == *cluster && remote.capacity.ready > 0)
@@ -179,7 +179,7 @@ fn moved(now: &Reading, cluster: &ClusterName) -> String {
 fn since(now: UnixMillis, at: Option<UnixMillis>) -> String {
     let Some(at) = at else { return String::new() };
     let time = moment(at);
-    // The day is clear; the time is in UTC.
+    // Show only the hours and minutes, in UTC. The elapsed time implies the date.
     let time = time.get(11..16).unwrap_or(&time);
     format!(" since {time} UTC ({})", span(now.0.saturating_sub(at.0)))
 }

@@ -10,12 +10,12 @@ use isthmus_model::view::PolicyTarget;
 
 use crate::state::Reading;
 
-/// Rows of the list.
+/// The most rows in the list.
 const ROWS_MAX: usize = 100;
 /// The most matches that are shown per rule.
 const MATCHES_SHOWN_MAX: usize = 3;
 
-/// The rules about a service, by object.
+/// Lists a service's route rules and authorization policies, each with the object that defines it.
 pub(super) fn rules(now: &Reading, name: &ServiceName) -> Vec<RuleRow> {
     let routes = now.source.catalog.routes.iter().filter(|(_, route)| route.services().any(|service| service == name));
     let routes = routes.flat_map(|(object, route)| {

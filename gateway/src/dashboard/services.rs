@@ -10,10 +10,10 @@ use super::rules::rules;
 use crate::live::prometheus::RANGES;
 use crate::state::Reading;
 
-/// Rows of a page.
+/// The most rows per page.
 const ROWS_MAX: usize = 100;
 
-/// A page of the services whose name contains `search`, the worst first.
+/// Returns a page of the services whose name contains `search`, the worst first.
 pub(crate) fn services(now: &Reading, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in &traffic.calls {
@@ -58,7 +58,7 @@ fn row(service: api::Service, sum: Sum) -> ServiceRow {
     }
 }
 
-/// The page of one service. `None` if it is not known.
+/// Returns the page of one service, or `None` if the service is unknown.
 pub(crate) fn service(
     now: &Reading,
     traffic: &TrafficReport,

@@ -32,15 +32,16 @@ use tokio_util::sync::CancellationToken;
 use super::load::{Landing, Load};
 use super::sni::SniTarget;
 
-/// How long a ClientHello may take, with the load balancer's header before it. They fit a few segments of the slowest WAN.
+/// The timeout for the PROXY header and the ClientHello together. They are a few TCP segments, even on a slow WAN.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long connecting to a sidecar or gateway of the own cluster may take.
+/// The timeout for connecting to a sidecar or gateway of this cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Sidecars that are tried for one session.
+/// The most sidecars that are tried for one session.
 const ATTEMPTS_MAX: usize = 3;
-/// How often sidecars are asked to end sessions, once the gateway stops. One may not have answered, or its caller may come back.
+/// How often a stopping gateway asks sidecars to end its sessions. A sidecar may not have answered, or its caller may
+/// have reconnected.
 const RETIRE_EVERY: Duration = Duration::from_secs(1);
-/// Sidecars that are asked at the same time.
+/// The most sidecars that are asked concurrently.
 const RETIRED_AT_ONCE: usize = 64;
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
@@ -48,9 +49,9 @@ const ALPN_H2: &[u8] = b"h2";
 /// A connection whose TLS this gateway terminates.
 type Opened = PeerStream<Prefixed<TcpStream>>;
 
-/// This gateway among those of its cluster.
+/// This gateway's name, and the addresses of the other gateways of its cluster.
 pub struct Named {
-    /// Its name.
+    /// This gateway's name.
     pub gateway: Label,
     /// The other gateways' addresses, if they share a load balancer with this one.
     pub siblings: Option<Siblings>,
@@ -67,7 +68,7 @@ struct Admitted {
     stream: TcpStream,
     /// The client that the PROXY header names, or else the TCP peer.
     peer: SocketAddr,
-    /// Counts the connection against that client's limit until dropped.
+    /// The permit that counts the connection against that client's limit until dropped.
     entry: ConnectionPermit,
 }
 
@@ -77,7 +78,7 @@ struct Shared {
     named: Named,
     load_balancers: LoadBalancers,
     load: Load,
-    /// TLS with a certificate required: other gateways and sessions that end here.
+    /// TLS that requires a client certificate: for other gateways, and for sessions that are terminated here.
     known: TlsAcceptor,
     /// TLS for joining gateways, which have no certificate yet.
     newcomers: TlsAcceptor,
@@ -146,7 +147,7 @@ impl Shared {
         let Some((admitted, hello, pending)) = self.open(accepted).await else { return };
         let ClientHello { sni, bytes } = hello;
         let view = self.plane.view();
-        // Boxed, so that a connection that has not said anything yet costs no more than its ClientHello's buffer.
+        // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
         match SniTarget::of(&sni, &view) {
             SniTarget::Gateway => {
                 Box::pin(self.hand_over(admitted, bytes, &self.known, &self.gateway_server, pending)).await;
@@ -188,8 +189,8 @@ impl Shared {
         self.plane.metrics()
     }
 
-    /// Asks this cluster's sidecars to end the sessions that pass through this gateway. Their callers cannot see it
-    /// stop if another gateway shares its address.
+    /// Asks this cluster's sidecars to end the sessions that pass through this gateway. Remote callers cannot detect
+    /// that this gateway stops if another gateway shares its address.
     async fn retire_sessions(&self) {
         let sidecars = self.load.addresses().into_iter().filter(|address| address.port() != 0);
         let retire = |sidecar| self.plane.retire_sessions(sidecar);
@@ -208,7 +209,7 @@ impl Shared {
         set_user_timeout(&stream, UNREAD_MAX);
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
-            // The server ends only when the gateway stops.
+            // Sending fails only when the gateway stops.
             let _ = server.send(PeerStream::new(tls, self.plane.identity(), Some(peer.ip())).holding(entry)).await;
         }
     }
@@ -238,7 +239,7 @@ impl Shared {
                 return drop((counted, entry));
             }
             let Some(upstream) = connect(address).await else { continue };
-            // From here on, the sidecar's own bounds on handshakes hold.
+            // From here on, the sidecar's handshake limits apply.
             drop(pending);
             if let Err(error) = relay(client, read, upstream, self.metrics()).await {
                 tracing::debug!(service = %service.name, %peer, %address, %error, "a session ended");
@@ -276,7 +277,7 @@ impl Shared {
     }
 }
 
-/// A connection to a sidecar or gateway of the own cluster.
+/// Connects to a sidecar or gateway of this cluster.
 async fn connect(address: SocketAddr) -> Option<TcpStream> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));

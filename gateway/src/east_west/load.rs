@@ -1,4 +1,4 @@
-//! How many sessions each instance holds, and which one gets the next.
+//! Least-sessions load balancing: counts each instance's sessions, and orders the instances for the next one.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use isthmus_model::catalog::Endpoint;
 /// A destination of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Landing {
-    /// The sidecar, or an instance without one.
+    /// The address of the sidecar, or of an instance without one.
     pub(super) address: SocketAddr,
     /// Whether there is a sidecar. Otherwise the session ends at this gateway, which calls any instance without one.
     pub(super) has_sidecar: bool,
@@ -33,7 +33,7 @@ pub(super) struct Load {
     turn: Arc<AtomicUsize>,
 }
 
-/// A session that is counted as long as this lives.
+/// A guard that counts a session until dropped.
 #[derive(Debug)]
 pub(super) struct Session {
     load: Load,
@@ -41,9 +41,9 @@ pub(super) struct Session {
 }
 
 impl Load {
-    /// The instances among `endpoints` that take sessions, the least loaded first.
+    /// Returns the instances among `endpoints` that accept sessions, the least loaded first.
     pub(super) fn order(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
-        // A failed probe is a hint: without another instance, those that do not answer are tried.
+        // A failed probe is only a hint: if every instance fails its probes, all are tried.
         let some_answer = endpoints.iter().any(|one| one.accepts_traffic() && !one.is_silent());
         let ready =
             endpoints.iter().filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.is_silent()));

@@ -9,11 +9,11 @@ use isthmus_model::view::{Extent, Service, View};
 /// The target of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SniTarget {
-    /// This gateway's services for other gateways.
+    /// This gateway's gRPC services for other gateways.
     Gateway,
-    /// The services of the named gateway, which may be another one behind the same load balancer.
+    /// The gRPC services of the named gateway, which may be another one behind the same load balancer.
     GatewayNamed(Label),
-    /// A newcomer's first contact.
+    /// The join service, for gateways that are not members yet.
     Newcomer,
     /// Instances of a service that this cluster exports.
     Service {
@@ -22,16 +22,16 @@ pub(super) enum SniTarget {
         /// The group of clients that has affinity to one instance.
         clients: Option<u8>,
     },
-    /// Nothing here: another cluster's name, a service that is not exported, or no name of ours.
+    /// No target: another cluster's name, a service that is not exported, or a name outside the federation.
     Unknown,
 }
 
 impl SniTarget {
-    /// Reads a server name, whatever its case (RFC 6066 §3).
+    /// Resolves a server name, ignoring case (RFC 6066 §3).
     pub(super) fn of(sni: &str, view: &View) -> Self {
         let domain = view.site.trust_domain();
         if let Some((name, label)) = domain.service_of_sni(sni) {
-            // Not exported and not existing look the same from outside.
+            // An unexported service must look the same from outside as one that does not exist.
             let exported = view.services.get(&name).filter(|service| service.exported_here);
             return exported.map_or(Self::Unknown, |service| Self::selected(service, label, &view.site.cluster));
         }

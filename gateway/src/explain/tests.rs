@@ -38,7 +38,7 @@ fn now() -> Reading {
     World::sample().state.read(SystemTime::now().into())
 }
 
-/// The step that fails, what it says, and the remedy.
+/// Returns the name and text of the step that fails, and the remedy.
 fn failure(
     asked: &ExplainRequest,
     caller: Option<Proxy>,

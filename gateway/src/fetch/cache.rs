@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 use super::FetchError;
 use super::problems::Problem;
 
-/// Pauses after failures, the first and the longest.
+/// The first and the longest backoff after a failed fetch.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_LAST: Duration = Duration::from_secs(60);
-/// Each fetch can hold a whole program in memory.
+/// The limit on concurrent fetches, each of which can hold a whole plug-in program in memory.
 const FETCHES: SharedLimit = SharedLimit { limit: 8, unit: "fetches at once" };
 
 /// The state of one address.
@@ -24,19 +24,19 @@ struct Entry<T> {
     value: Option<T>,
     /// The time of the next fetch. `None` during a fetch, or if there will be none.
     due: Option<Instant>,
-    /// The last pause and error, if the last attempt failed.
+    /// The last backoff and error, if the last attempt failed.
     failed: Option<(Duration, Problem)>,
     /// The namespace whose share of the queue the fetch uses.
     namespace: Label,
     fetching: Option<AbortHandle>,
 }
 
-/// Values by their addresses.
+/// The fetched values, by address.
 pub(crate) struct FetchCache<T> {
     entries: BTreeMap<String, Entry<T>>,
     queue: FairQueue,
     fetches: JoinSet<(String, Result<T, FetchError>)>,
-    /// How often a value is fetched again. `None`: it stays as it is.
+    /// The refresh interval. With `None`, a value is fetched only once.
     renewed_every: Option<Duration>,
 }
 
@@ -72,13 +72,14 @@ impl<T: Send + 'static> FetchCache<T> {
         self.entries.get(address).is_some_and(|entry| entry.value.is_none() && entry.failed.is_none())
     }
 
-    /// Why there is no value, if it could not be fetched.
+    /// Returns the fetch error of an address that has no value.
     pub(crate) fn problem(&self, address: &str) -> Option<&Problem> {
         let entry = self.entries.get(address).filter(|entry| entry.value.is_none())?;
         entry.failed.as_ref().map(|(_, problem)| problem)
     }
 
-    /// Forgets addresses that are not `named` any more, and notes new ones. Each comes with a namespace that names it.
+    /// Adds the new addresses in `named`, and removes the entries that it lacks. Each address comes with a namespace
+    /// that refers to it.
     pub(crate) fn follow(&mut self, named: &BTreeSet<(&Label, String)>) {
         let mut counts: BTreeMap<&Label, usize> = BTreeMap::new();
         named.iter().for_each(|(namespace, _)| *counts.entry(namespace).or_default() += 1);
@@ -96,7 +97,7 @@ impl<T: Send + 'static> FetchCache<T> {
         }
     }
 
-    /// Queues the fetches that are due. Nothing else waits for them.
+    /// Starts the fetches that are due, in the background.
     pub(crate) fn fetch<F>(&mut self, fetch: impl Fn(String) -> F + Clone + Send + 'static)
     where
         F: Future<Output = Result<T, FetchError>> + Send + 'static,

@@ -13,7 +13,7 @@ use super::{FetchError, GetError};
 pub(crate) struct Problem {
     /// The text for the object's status.
     pub(crate) reason: String,
-    /// Details for operators only. Authors of objects could explore the gateway's networks with them.
+    /// Details for operators only, because authors of objects could use them to scan the gateway's networks.
     pub(crate) cause: Option<String>,
 }
 
@@ -23,7 +23,7 @@ impl Problem {
         Self { reason: format!("{address}: {}", self.reason), cause: self.cause.clone() }
     }
 
-    /// The text for operators.
+    /// Returns the text for operators, which includes the cause.
     pub(crate) fn whole(&self) -> String {
         self.cause.as_ref().map_or_else(|| self.reason.clone(), |cause| format!("{}: {cause}", self.reason))
     }
@@ -36,7 +36,7 @@ impl From<String> for Problem {
 }
 
 impl From<&FetchError> for Problem {
-    /// Unknown names, closed ports, silent hosts and servers without a trusted certificate all read the same.
+    /// Gives unknown names, closed ports, timeouts and untrusted certificates the same `reason`; only `cause` differs.
     fn from(error: &FetchError) -> Self {
         use FetchError::{Get, Inside, Io, Timeout, Unlisted};
         if !matches!(error, Io(_) | Timeout(_) | Inside(_) | Unlisted(_) | Get(GetError::Http(_))) {

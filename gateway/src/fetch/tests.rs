@@ -14,7 +14,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{FetchError, Outside, Servers};
 
-/// Answers each request with what `answers` has now for its path. Returns its address, and a client that trusts it.
+/// Starts a server that responds with the current entry of `answers` for each path. Returns its URL, and a TLS
+/// connector that trusts it.
 pub(crate) async fn provider(
     answers: watch::Receiver<BTreeMap<&'static str, (&'static str, String)>>,
 ) -> (String, TlsConnector) {
@@ -47,7 +48,7 @@ pub(crate) async fn provider(
     (address, TlsConnector::from(web_client_config([certificate])))
 }
 
-/// Asks the servers of tests.
+/// Returns a client that may connect to test servers on loopback.
 pub(crate) fn on_loopback(tls: TlsConnector) -> Outside {
     Outside { tls, servers: Servers { allow_loopback: true, listed: None } }
 }

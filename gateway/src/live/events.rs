@@ -16,7 +16,7 @@ use tokio::time::{Instant, interval};
 
 use crate::sidecars::Attached;
 
-/// Events that are kept.
+/// The most events that are kept.
 const EVENTS_MAX: usize = 500;
 /// Service changes are ignored for this long after startup, while the gateway first hears from the others.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const SIDECARS_EVERY: Duration = Duration::from_secs(5);
 pub struct Events(Arc<Mutex<VecDeque<Event>>>);
 
 impl Events {
-    /// The latest first.
+    /// Returns the events, the latest first.
     #[must_use]
     pub fn list(&self) -> Vec<Event> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
@@ -173,7 +173,7 @@ fn service_changes(
     news
 }
 
-/// The clusters that have a ready instance, whether they answer or not.
+/// Returns the clusters that have a ready instance, whether or not their gateways are reachable.
 fn ready_in<'a>(service: &'a Service, own: &'a ClusterName) -> Vec<&'a ClusterName> {
     let is_ready = service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports));
     let remotes = service.remotes.iter().filter(|remote| remote.capacity.ready > 0).map(|remote| &remote.cluster.name);

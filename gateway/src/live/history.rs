@@ -17,11 +17,11 @@ const FINE_STEP: Duration = Duration::from_secs(2);
 const FINE_STEPS: usize = 12;
 /// The number of short steps that are summed for the current traffic.
 const PRESENT_STEPS: u64 = 5;
-/// The number of latest short steps that are left out of that sum, because their reports are incomplete.
+/// The number of latest short steps that are left out of the current traffic, because their reports are incomplete.
 const LATE_STEPS: u64 = 2;
 /// The length of a step in the 15-minute history.
 pub const STEP: Duration = Duration::from_secs(10);
-/// The number of steps in that history.
+/// The number of steps in the 15-minute history.
 pub const STEPS: usize = 90;
 
 /// The recorded calls of one caller and destination.
@@ -36,7 +36,7 @@ pub struct Observed {
     pub steps: Vec<(u32, u32)>,
 }
 
-/// All edges.
+/// The history of all edges.
 #[derive(Debug, Default)]
 pub(super) struct History {
     edges: HashMap<Edge, Box<Rings>>,

@@ -72,7 +72,7 @@ impl Running {
 /// The orders for one sidecar.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ordered {
-    /// Its taps.
+    /// The sidecar's taps.
     pub taps: Vec<Tap>,
     /// The log filter that overrides the settings.
     pub logged: Option<LogFilter>,

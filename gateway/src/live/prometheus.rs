@@ -14,17 +14,17 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::STEPS;
 use crate::fetch::{ANSWER_WITHIN, GetError, connector, get_over};
 
-/// How many hours a chart can cover.
+/// The time ranges that a chart can cover, in hours.
 pub const RANGES: [u32; 4] = [1, 6, 24, 7 * 24];
-/// The shortest time over which a rate is taken: Prometheus' usual interval is a minute, and a rate needs two samples.
+/// The shortest `rate()` window, in seconds. Prometheus usually scrapes once a minute, and a rate needs two samples.
 const RATE_OVER_MIN: u64 = 150;
-/// The longest answer. One has [`STEPS`] numbers for each cluster.
+/// The largest response, in bytes. A response has [`STEPS`] numbers for each cluster.
 const ANSWER_LEN_MAX: usize = 4 << 20;
 
-/// Why there are no charts.
+/// The error of a Prometheus query.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// The URL is neither HTTP nor HTTPS.
+    /// The URL has no host, or one that is not a valid TLS server name.
     #[error("it is neither an address of HTTP nor of HTTPS")]
     Address,
     /// The connection failed.
@@ -63,7 +63,7 @@ struct Series {
     values: Vec<(f64, String)>,
 }
 
-/// The calls of a service in the last `hours`, by the cluster that responded, in [`STEPS`] steps.
+/// Returns the calls to a service in the last `hours`, by the cluster that responded, in [`STEPS`] steps.
 ///
 /// # Errors
 /// [`QueryError`].
@@ -92,12 +92,12 @@ fn as_number(seconds: u64) -> f64 {
     seconds as f64
 }
 
-/// The seconds of one step.
+/// Returns the length of one step, in seconds.
 fn step(hours: u32) -> u64 {
     u64::from(hours) * 3600 / STEPS as u64
 }
 
-/// Calls a second in each step, by cluster. `which`: further conditions.
+/// Returns the calls per second in each step, by cluster. `which` has further label matchers, each after a comma.
 async fn query(
     server: &Uri,
     service: &ServiceName,
@@ -122,7 +122,7 @@ async fn query(
             let place = (at - as_number(start)) / as_number(step);
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a float saturates")]
             let place = rates.get_mut(place.round() as usize);
-            // Without any call, a rate is NaN.
+            // A value that is not finite, such as NaN, counts as no calls.
             if let (Some(place), Some(rate)) = (place, rate.parse::<f64>().ok().filter(|rate| rate.is_finite())) {
                 *place = rate;
             }

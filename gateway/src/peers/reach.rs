@@ -16,19 +16,19 @@ use tokio_util::sync::CancellationToken;
 
 /// The polling interval. A stream that opens and breaks between two polls does not count.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a cluster may take. New gateways, and those that come back, try every quarter of a second.
+/// How long a cluster may take to open its stream before it is reported. New and returning gateways try every 250 ms.
 const REACHES_WITHIN: Duration = Duration::from_secs(30);
 
 /// The open health streams of other gateways, by cluster. Clones share them.
 #[derive(Clone, Default)]
 pub struct Watchers(Arc<Mutex<BTreeMap<ClusterName, usize>>>);
 
-/// One stream, as long as it lives.
+/// A guard that counts one stream until dropped.
 pub(super) struct Watching(Watchers, ClusterName);
 
 impl Watchers {
-    /// Starts with no streams. Also returns the clusters that answer this gateway but do not reach it, updated until
-    /// `shutdown`.
+    /// Starts the detection, with no streams counted. Also returns a channel with the clusters that answer this gateway
+    /// but cannot connect to it, updated until `shutdown`.
     #[must_use]
     pub fn start(
         own: &ClusterName,

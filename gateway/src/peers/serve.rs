@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 use super::{HEARTBEAT, Watchers};
 use crate::quotas::Quotas;
 
-/// Updates that may wait for a slow peer. It gets fewer, newer ones instead of more.
+/// The most updates queued for a slow peer. Further changes are merged while the queue is full.
 const WAITING_MAX: usize = 4;
 
 /// Reports this cluster's capacity to other gateways.
@@ -51,7 +51,7 @@ impl HealthService {
     }
 }
 
-/// Returns this cluster's offer. Its capacity shrinks gradually while it drains.
+/// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
 fn offered(view: &View, now: UnixMillis) -> Offered {
     let remaining =
         |since, capacity: &Capacity| Capacity { ready: drain::remaining(capacity.ready, since, now), ..*capacity };
@@ -86,7 +86,7 @@ fn offered(view: &View, now: UnixMillis) -> Offered {
     }
 }
 
-/// Services that have not more than `limit` together, by `count`, with a fair share for each namespace.
+/// Selects services whose `count` sums to at most `limit`, with a fair share for each namespace.
 fn within_limit<T>(
     all: &OrdMap<ServiceName, Arc<[T]>>,
     limit: usize,

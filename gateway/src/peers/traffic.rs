@@ -37,7 +37,7 @@ use crate::sidecars::{Attached, own_proxies};
 
 /// The timeout of one gateway's answer, so that a slow gateway does not delay the others.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
-/// The largest answer.
+/// The largest answer of one gateway, in bytes.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// The most entries that are kept of all answers together.
 const CALLS_MAX: usize = 50_000;
@@ -46,9 +46,9 @@ const CALLS_MAX: usize = 50_000;
 pub struct TrafficService {
     /// The calls that this gateway knows.
     pub live: Live,
-    /// Its sidecars.
+    /// The sidecars that are attached to this gateway.
     pub attached: Attached,
-    /// Its own name and cluster.
+    /// This gateway's cluster and name.
     pub own: (ClusterName, Label),
     /// The registry, which names the administering clusters.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -160,7 +160,7 @@ impl OtherGateways {
         Self { handle, own, cluster }
     }
 
-    /// Asks all gateways of the clusters that `is_asked`.
+    /// Queries all other gateways of the clusters that `is_asked` selects, concurrently.
     async fn ask<T, F: Future<Output = Option<Vec<T>>> + Send>(
         &self,
         is_asked: impl Fn(&ClusterName) -> bool,
@@ -190,7 +190,7 @@ impl OtherGateways {
         collected
     }
 
-    /// The recent calls that they know.
+    /// Returns the recent calls that the other gateways report.
     pub async fn recent(&self, with_history: bool) -> Answers<Observed> {
         let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
             let answer = client.recent(RecentRequest { with_history }).await.ok()?.into_inner();
@@ -202,7 +202,7 @@ impl OtherGateways {
         collected
     }
 
-    /// The sidecars that are attached to other gateways of the own cluster.
+    /// Returns the sidecars that are attached to other gateways of this cluster.
     pub async fn sidecars(&self) -> Answers<Proxy> {
         let question = |mut client: TrafficClient<Channel>, _| async move {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
@@ -211,7 +211,7 @@ impl OtherGateways {
         self.ask(|cluster| *cluster == self.cluster, question).await
     }
 
-    /// Begins a tap at the other gateways of the own cluster, or goes on with it.
+    /// Starts or continues a tap at the other gateways of this cluster.
     pub async fn watch(&self, service: &ServiceName, tap: &Tap) -> Answers<Watched> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = WatchRequest { service: service.to_string(), tap: Some(tap.clone()) };
@@ -248,8 +248,8 @@ impl OtherGateways {
     }
 }
 
-/// Decodes calls if a gateway of `cluster` can know them: its data planes made them, or received them from clients
-/// without an identity.
+/// Decodes calls that a gateway of `cluster` reported. Accepts only calls that the cluster's data planes made, or
+/// received from clients without an identity.
 fn read(History { calls, counts, failed }: History, cluster: &str) -> Option<Observed> {
     let (edge, present) = decode_calls(&calls?).ok()?;
     let reporter = if edge.source.is_empty() { &edge.cluster } else { &edge.source_cluster };

@@ -25,10 +25,10 @@ use crate::quotas::Quotas;
 /// The pause between attempts to reconnect to a gateway that is down.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often a stream that broke is opened again before the gateway counts as down: a channel may need one failure to
-/// notice that its connection is gone. A gateway that was killed refuses at once.
+/// The retries for reopening a broken stream before the gateway counts as down. A gRPC channel may need one failure to
+/// notice that its connection is gone. A gateway that was killed refuses each retry at once.
 const REOPENINGS: u32 = 2;
-/// The pause between those reopenings.
+/// The pause between those retries.
 const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
 /// Watches every other gateway of the registry.
@@ -111,7 +111,7 @@ struct Peer {
 
 impl Peer {
     async fn follow(self, dialer: Dialer) {
-        // Openings that may fail before the gateway counts as down.
+        // The remaining attempts to open the stream that may fail before the gateway counts as down.
         let mut lenient = 0;
         loop {
             match timeout(SILENCE_MAX, self.open(&dialer)).await {

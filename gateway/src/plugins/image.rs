@@ -1,5 +1,5 @@
-//! A program in a registry of images, by the OCI distribution protocol. Three forms are in use: an artifact whose layer is the program, and
-//! images for containers, whose last layer is an archive with `plugin.wasm`.
+//! Pulls a program from an image registry, by the OCI distribution protocol. Three formats are in use: an artifact
+//! whose layer is the program, and OCI and Docker images, whose last layer is an archive with `plugin.wasm`.
 
 use std::io::Read;
 
@@ -17,7 +17,7 @@ use super::{PROGRAM_LEN_MAX, REDIRECTS_MAX, redirected};
 use crate::fetch::{FetchError, Outside};
 
 const MANIFEST_LEN_MAX: usize = 1024 * 1024;
-/// Manifests that are understood: of images, and of lists with one image for each platform.
+/// The accepted manifest types: image manifests, and lists with one image for each platform.
 const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, \
                          application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json";
 /// The name of the program in an archive.
@@ -61,7 +61,7 @@ struct Token {
     access_token: Option<String>,
 }
 
-/// An image's registry and repository, and its tag or digest.
+/// Splits an image name into its registry, its repository, and its tag or digest.
 fn parts(image: &str) -> (String, String, &str) {
     let (name, reference) = match image.split_once('@') {
         Some((name, digest)) => {
@@ -79,7 +79,7 @@ fn parts(image: &str) -> (String, String, &str) {
     }
 }
 
-/// A registry, with the token that it wants.
+/// A client for an image registry, with the bearer token once the registry has asked for one.
 struct Registry<'a> {
     outside: &'a Outside,
     token: Option<String>,
@@ -116,7 +116,7 @@ impl Registry<'_> {
         Err(FetchError::Content("the registry sends on and on".to_owned()))
     }
 
-    /// The manifest of a tag or digest, and its SHA-256.
+    /// Fetches the manifest of a tag or digest. Also returns the manifest's SHA-256.
     async fn manifest(&mut self, base: &str, reference: &str) -> Result<(Manifest, Digest), FetchError> {
         let text = self.get(format!("{base}/manifests/{reference}"), MANIFESTS, MANIFEST_LEN_MAX).await?;
         check(reference, &text)?;
@@ -142,7 +142,7 @@ impl Registry<'_> {
     }
 }
 
-/// The program, and the SHA-256 of the image.
+/// Pulls the program from `image`. Also returns the image's SHA-256.
 pub(super) async fn program(image: &str, outside: &Outside) -> Result<(Bytes, Digest), FetchError> {
     let (host, repository, reference) = parts(image);
     let mut registry = Registry { outside, token: None };
@@ -164,7 +164,7 @@ pub(super) async fn program(image: &str, outside: &Outside) -> Result<(Bytes, Di
     Ok((program?, image))
 }
 
-/// The layer with the program: the one of WebAssembly, which may have its configuration beside it, or the last one.
+/// Returns the layer with the program: the WebAssembly layer, which a configuration layer may follow, or else the last.
 fn program_layer(layers: &[Layer]) -> Option<&Layer> {
     layers.iter().find(|layer| layer.media_type.contains("wasm")).or(layers.last())
 }
@@ -180,7 +180,7 @@ fn check(reference: &str, content: &[u8]) -> Result<(), FetchError> {
 }
 
 fn unpack(archive: impl Read) -> Result<Bytes, FetchError> {
-    // An archive can be much smaller than what it contains.
+    // Limit the unpacked size, which can be much larger than the compressed archive.
     let mut archive = Archive::new(archive.take(2 * PROGRAM_LEN_MAX as u64));
     for entry in archive.entries()? {
         let entry = entry?;

@@ -1,4 +1,4 @@
-//! The health checks that services ask for. An instance that fails them has failed on all its ports.
+//! Active health checks that services configure. An instance that fails them counts as failed on all its ports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,17 +15,17 @@ use tokio_util::sync::CancellationToken;
 
 /// The interval of polling for due checks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long an answer may take.
+/// The timeout of a check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Checks under way at once.
+/// The most concurrent checks.
 const AT_ONCE: usize = 64;
-/// Instances that are checked.
+/// The most instances that are checked.
 const INSTANCES_MAX: usize = 4_096;
 
 /// An instance that is checked.
 struct Target {
     check: Arc<HealthCheck>,
-    /// All its ports, which fail together.
+    /// All ports of the instance, which fail together.
     ports: Vec<SocketAddr>,
 }
 

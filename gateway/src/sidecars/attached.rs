@@ -21,19 +21,19 @@ use tokio_util::sync::CancellationToken;
 /// number. A workload with more instances needs more gateways.
 pub(crate) const PER_WORKLOAD_MAX: usize = 1_024;
 
-/// After this long without a sign of life, a sidecar counts as silent: two reports are missing.
+/// A sidecar counts as silent after this long without a report, which is two report intervals.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Sidecars that stopped answering, and how long they are listed.
+/// The most sidecars that stay listed after they stopped answering, and for how long.
 const LOST_MAX: usize = 1_024;
 const LOST_FOR: Duration = Duration::from_secs(15 * 60);
-/// The longest version of software that is kept.
+/// The most characters that are kept of a sidecar's version string.
 const SOFTWARE_LEN_MAX: usize = 32;
 
-/// The attached sidecars. Clones share them. Each connection can have two of them at most.
+/// The attached sidecars. Clones share them. The stream limit of a connection bounds how many it can attach.
 #[derive(Clone, Default)]
 pub struct Attached {
     seats: Arc<Mutex<Seats>>,
-    /// The key of the authority that must certify every sidecar; `None` while any will do.
+    /// The key of the authority that must certify every sidecar; `None` while any authority is accepted.
     issuer: watch::Sender<Option<Digest>>,
 }
 
@@ -43,8 +43,8 @@ struct Seats {
     taken: BTreeMap<u64, Sidecar>,
     /// The number of entries in `taken` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
-    /// Sidecars whose stream has ended, with the start of their silence. A sidecar that then closes its connection has
-    /// left; the others have stopped answering.
+    /// Sidecars whose stream has ended, with the start of their silence. One that then closes its connection has shut
+    /// down; the others have stopped answering.
     ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, Proof)>,
 }
 
@@ -92,11 +92,12 @@ pub struct AttachedSidecar {
     pub identity: SpiffeId,
     /// The workload's address.
     pub address: IpAddr,
-    /// For how long it has been attached.
+    /// How long the sidecar has been attached.
     pub attached_for: Duration,
-    /// How long ago it acknowledged a view, or was sent the first one that it did not acknowledge. `None` if it has the latest.
+    /// How long the sidecar has lagged: since its last acknowledgement, or since the first view that it did not
+    /// acknowledge. `None` if it has the latest view.
     pub behind_for: Option<Duration>,
-    /// When its certificate ends, if it has one.
+    /// The expiry of the sidecar's certificate, if it has one.
     pub certificate_ends: Option<SystemTime>,
     /// Its software version, if reported.
     pub software: Option<Box<str>>,
@@ -122,7 +123,7 @@ struct Sidecar {
     roots: Arc<[Vec<u8>]>,
     /// The key of the authority that signed its last certificate on this stream.
     issuer: Option<Digest>,
-    /// Identifies the sidecar in its `Observe` stream.
+    /// The secret that identifies the sidecar in its `Observe` stream and in requests for programs.
     ticket: Digest,
     software: Option<Box<str>>,
     /// The time of the last report on its `Observe` stream.
@@ -172,7 +173,8 @@ impl Requirement {
 }
 
 impl Attached {
-    /// Registers a sidecar that just attached; `None` when its workload has [`PER_WORKLOAD_MAX`].
+    /// Registers a sidecar that just attached. Returns `None` if its workload already has [`PER_WORKLOAD_MAX`]
+    /// sidecars.
     pub(crate) fn register(
         &self,
         identity: SpiffeId,
@@ -268,7 +270,8 @@ impl Attached {
         u32::try_from(watchable).unwrap_or(u32::MAX)
     }
 
-    /// Asks every sidecar, also those that come later, for a certificate of the authority with that key.
+    /// Asks every sidecar, including future ones, to get a certificate from the authority with the key `issuer`. `None`
+    /// ends the requirement.
     pub fn ask_for(&self, issuer: Option<Digest>) {
         self.issuer.send_if_modified(|known| {
             let news = *known != issuer;
@@ -313,12 +316,12 @@ impl Seat {
         self.attached.seats().taken.get_mut(&self.number).map(note);
     }
 
-    /// The sidecar acknowledged a view with these roots.
+    /// Records that the sidecar acknowledged a view with these roots.
     pub(crate) fn trusts(&self, roots: Arc<[Vec<u8>]>) {
         self.note(|sidecar| sidecar.roots = roots);
     }
 
-    /// The sidecar was sent the view of this generation.
+    /// Records that the sidecar was sent the view of this generation.
     pub(crate) fn sent(&self, generation: u64) {
         self.note(|sidecar| {
             sidecar.sent = generation;
@@ -326,12 +329,12 @@ impl Seat {
         });
     }
 
-    /// The sidecar acknowledged a view.
+    /// Records that the sidecar acknowledged the view of this generation.
     pub(crate) fn acknowledged(&self, generation: u64) {
         self.note(|sidecar| sidecar.behind_since = (generation < sidecar.sent).then(Instant::now));
     }
 
-    /// The sidecar was given a certificate of the authority with this key.
+    /// Records that the sidecar got a certificate from the authority with the key `issuer`.
     pub(crate) fn certified(&self, issuer: Digest, ends: SystemTime) {
         self.note(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
     }
@@ -353,7 +356,7 @@ impl Seat {
         }
     }
 
-    /// Cancelled when the sidecar is to be detached.
+    /// Returns a token that is cancelled when the sidecar is to be detached.
     pub(crate) fn detached(&self) -> CancellationToken {
         self.detach.clone()
     }
@@ -361,7 +364,7 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        // Ends its `Observe` stream too.
+        // Cancelling also ends the sidecar's `Observe` stream.
         self.detach.cancel();
         self.attached.seats().leave(self.number, &self.proof);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Entries at most, because any client of the control port can cause one.
+/// The most entries. A limit is needed because any client of the control port can cause one.
 const ENTRIES_MAX: usize = 256;
 /// How long a refusal is reported. A refused sidecar retries every few seconds.
 const REPORTED_FOR: Duration = Duration::from_secs(20);

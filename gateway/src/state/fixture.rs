@@ -79,7 +79,7 @@ fn apply(registry: &mut Registry, origin: &str, command: Command) -> Result<Outc
     registry.apply(&Entry::new(origin.parse().expect("valid"), SystemTime::now().into(), command))
 }
 
-/// us-east founded, us-west joined; both export shop/reviews.
+/// Returns a registry that us-east founded and us-west joined. Both export shop/reviews.
 fn agreed() -> Registry {
     let federation = "acme.mesh".parse().expect("valid");
     let mut registry = Registry::default();
@@ -144,7 +144,7 @@ fn source() -> SourceState {
     }
 }
 
-/// us-east leads and votes alone; us-west is three entries behind.
+/// Returns replicas with us-east as the leader and only voter, and us-west three entries behind.
 fn replicas() -> Replicas {
     let replica = |node, votes, lag, heard_ms_ago| ReplicaView {
         node,
@@ -163,7 +163,7 @@ fn replicas() -> Replicas {
     }
 }
 
-/// us-west is up, with three of four instances.
+/// Returns a table in which us-west is up, with three of four instances ready.
 fn peers() -> PeerTable {
     let capacity = Capacity { ready: 3, total: 4 };
     let west = PeerHealth {
@@ -175,7 +175,7 @@ fn peers() -> PeerTable {
     PeerTable::unit(2, west)
 }
 
-/// The one virtual address, which is not routed to the machine.
+/// Returns listeners whose only virtual address is unbound, because it is not routed to the machine.
 fn served() -> BoundListeners {
     let address = ([10, 11, 0, 1], 80).into();
     BoundListeners { bound: 0, unbound: BTreeMap::from([(address, "not available".to_owned())]) }

@@ -1,4 +1,4 @@
-//! The admin API's responses, computed from one reading of the watched state. Pure: the reading includes the time.
+//! The admin API's responses, computed from a snapshot of the watched state. Pure: the snapshot includes the time.
 
 mod clusters;
 mod exports;
@@ -50,20 +50,20 @@ pub(crate) struct Reading {
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
     empty_services: Vec<ServiceName>,
-    /// Clusters that answer this gateway and do not reach it.
+    /// Clusters that answer this gateway but cannot connect to it.
     unreaching: BTreeSet<ClusterName>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
     /// Objects that refer to something which cannot be fetched.
     unfetched: BTreeMap<ObjectKey, Problem>,
     /// The plug-ins of this gateway.
     plugins: BTreeMap<NamespacedName, PluginState>,
-    /// Attached sidecars that run plug-ins without Landlock.
+    /// The number of attached sidecars that run plug-ins without Landlock.
     sidecars_without_landlock: usize,
     replicas: ReplicasReader,
 }
 
 impl AdminState {
-    /// Takes a reading.
+    /// Takes a snapshot of the watched state.
     pub(crate) fn read(&self, now: UnixMillis) -> Reading {
         let snapshot = self.snapshots.borrow().clone();
         Reading {

@@ -1,4 +1,4 @@
-//! The locality of each cluster, as an info metric. Joining with it saves a label on the series of other metrics.
+//! The locality of each cluster, as an info metric. Queries join with it, so other metrics need no locality labels.
 
 use isthmus_api::Clusters;
 use prometheus_client::encoding::EncodeLabelSet;

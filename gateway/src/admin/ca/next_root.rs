@@ -1,8 +1,9 @@
 //! Creates or checks the next root of a rotation.
 //!
-//! For a new root, the gateway that gets the request creates the key, seals it to the keepers, and does not store it.
-//! This gateway has to be a keeper, so that the key is never in the memory of another one. The command line seals the
-//! key of an operator's own root, and an offline root comes without its key.
+//! For a new root, the gateway that gets the request creates the key, seals it to the keepers (the gateways that hold
+//! the root's key), and does not store it. This gateway has to be a keeper, so that the key is never in the memory of a
+//! gateway that is not one. The command line seals the key of an operator's own root, and an offline root comes without
+//! its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,7 +30,7 @@ impl Reading {
         self.registry.federation().ok_or_else(|| Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 
-    /// The members that shall keep a root's key.
+    /// Returns the gateways to which a root's key must be sealed.
     fn keeping(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         let keepers = self.registry.keepers(&self.status.voters.iter().copied().collect());
         self.registry.members().filter(move |(id, _)| keepers.contains(id))
@@ -87,7 +88,7 @@ fn check_keeps(reading: &Reading) -> Result<(), Failure> {
     ))
 }
 
-/// A new root, sealed to its keepers.
+/// Creates a root, and seals its key to the keepers.
 fn new(reading: &Reading) -> Result<Root, Failure> {
     check_keeps(reading)?;
     let failed = |error: IdentityError| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());

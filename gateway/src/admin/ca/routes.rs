@@ -1,4 +1,4 @@
-//! The routes for roots: read-only ones on both surfaces, and mutating ones on the socket.
+//! The routes for roots: read-only ones on both admin listeners, and mutating ones on the socket.
 
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
@@ -11,7 +11,8 @@ use isthmus_model::command::{Command, Outcome};
 use crate::admin::failure::{Failure, read_json};
 use crate::state::{AdminState, Reading};
 
-/// The largest request for a rotation: a certificate and envelopes for more gateways than ever vote, in hexadecimal.
+/// The largest rotation request. It fits a certificate and a sealed key for more gateways than can be voters, in
+/// hexadecimal.
 const NEXT_ROOT_BYTES_MAX: usize = 64 * 1024;
 
 /// The read-only routes.

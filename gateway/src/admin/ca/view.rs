@@ -83,7 +83,7 @@ impl Reading {
         (names(unsigned), names(missing))
     }
 
-    /// Counts the open tokens that pin a root other than the signing one, which their gateways present or soon will.
+    /// Counts the open tokens that pin a root other than the signing root, which gateways present or soon will.
     fn outdated_tokens(&self) -> usize {
         let Some(issuer) = self.registry.trust().map(|trust| trust.issuer().key) else { return 0 };
         let open = |token: &&Token| token_state(token, self.now) == TokenState::Open;

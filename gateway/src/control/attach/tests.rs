@@ -1,4 +1,4 @@
-//! The control service over its socket, with a sidecar that is only a stream.
+//! Tests of the control service over its socket, with a bare gRPC stream as the sidecar.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,13 +19,13 @@ use tonic::transport::Endpoint;
 use super::*;
 use crate::control::bind;
 
-/// More than any step takes; a test that waits this long has failed.
+/// The timeout of every step. A test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The workload address that sidecars claim.
 const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
 
-/// A gateway's control service, and what it knows.
+/// A running control service, with handles to its state.
 struct TestServer {
     view: watch::Sender<Arc<View>>,
     attached: Attached,
@@ -52,7 +52,7 @@ fn authority() -> ClusterAuthority {
     ClusterAuthority::new(key, signed).expect("matches")
 }
 
-/// Returns a gateway's view at that revision of the registry.
+/// Returns a gateway's view with `roots`, at `revision` of the registry.
 fn knowing(roots: &[u8], revision: u64) -> Arc<View> {
     let epoch = Epoch { revision, ..Epoch::default() };
     let roots = roots.iter().map(|root| vec![*root]).collect();
@@ -63,7 +63,7 @@ fn knowing(roots: &[u8], revision: u64) -> Arc<View> {
 impl TestServer {
     fn start(known: Arc<View>) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        // The test's own user: that of a file that it made.
+        // The owner of the new directory is the user that runs the test.
         let uid = std::fs::metadata(dir.path()).expect("there").uid();
         let users = Users::from([(uid, "shop/reviews".parse().expect("valid"))]);
         let config = ControlSocketConfig { path: dir.path().join("control.sock"), workloads: users.clone() };
@@ -98,7 +98,7 @@ impl TestServer {
         self.greeted(Hello { known_revision: revision, rules_form: FORM, ..Hello::default() }).await
     }
 
-    /// Attaches a sidecar that says `hello`.
+    /// Attaches a sidecar that sends `hello`.
     async fn greeted(&self, hello: Hello) -> Sidecar {
         let path = self.socket.clone();
         let connect = tower::service_fn(move |_| {
@@ -136,7 +136,7 @@ impl Sidecar {
         message.expect("served").expect("open").message.expect("something")
     }
 
-    /// The next update's roots and revision, and acknowledges it.
+    /// Acknowledges the next update, and returns its roots and revision.
     async fn roots(&mut self) -> (Vec<Vec<u8>>, u64) {
         let ToSidecar::Update(Update { generation, roots: Some(Roots { der, revision, .. }), .. }) = self.next().await
         else {

@@ -1,4 +1,4 @@
-//! The port behind a load balancer: client addresses, and the limits that connections count against.
+//! Tests of the port behind a load balancer: client addresses, and the limits that connections count against.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,15 +16,15 @@ use tonic::transport::server::Connected;
 use super::*;
 use crate::fixture::gateway_and_client;
 
-/// Listed as a load balancer.
+/// An address that is configured as a load balancer.
 const BALANCER: [u8; 4] = [127, 0, 0, 2];
-/// Not listed.
+/// An address that is not configured as a load balancer.
 const SOMEBODY: [u8; 4] = [127, 0, 0, 3];
-/// How long anything may take that is expected to happen.
+/// The timeout for anything that is expected to happen.
 const SOON: Duration = Duration::from_secs(20);
-/// How many connections of one source may be pending, and one more.
+/// One more than the limit on pending connections per source.
 const TOO_MANY: usize = 513;
-/// How many of all sources may be.
+/// The limit on pending connections of all sources together.
 const PENDING_MAX: usize = 1_024;
 
 /// A running port.
@@ -50,7 +50,7 @@ impl Port {
         Self { address, metrics, newcomers, client, shutdown }
     }
 
-    /// A connection from `source` that begins with `words`.
+    /// Connects from `source` and sends `words`.
     async fn connect(&self, source: [u8; 4], words: &[u8]) -> TcpStream {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind((source, 0).into()).expect("an address of the loopback");
@@ -160,7 +160,7 @@ async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connectio
         crowd.push(port.connect(BALANCER, &version_1(hostile)).await);
     }
     port.until("its oldest to make room", |port| port.failed(Reason::Displaced) == 1).await;
-    // A good client that was there before the crowd, and one that comes now.
+    // Both connections of the good client succeed: a new one, and the one from before the flood.
     port.handshake(BALANCER, &version_1(good)).await.expect("a handshake");
     assert_eq!(port.newcomer().await, IpAddr::from(good));
     let name = ServerName::try_from("join.acme.mesh").expect("a name");

@@ -1,4 +1,4 @@
-//! The export rules, and the problems that they mean for the own cluster.
+//! The export rules, and the problems with this cluster's exports.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use isthmus_model::registry::exporters::ExportScope;
 
 use super::Reading;
 
-/// Services that one notice names.
+/// The most services that one notice names.
 const NAMED_MAX: usize = 5;
 
 impl Reading {
@@ -20,7 +20,7 @@ impl Reading {
         ExportRules { rules: self.registry.export_rules().iter().map(rule).collect() }
     }
 
-    /// Services that the own cluster exports, and may not.
+    /// Returns a problem for each service that this cluster tries to export against an export rule.
     pub(crate) fn forbidden_exports(&self) -> Vec<api::Problem> {
         let own = &self.config.cluster;
         let exported = self.source.catalog.services.iter().filter(|(_, service)| service.exported);

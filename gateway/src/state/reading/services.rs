@@ -22,7 +22,7 @@ pub(crate) enum NotFound {
         "{0} is unknown here: no cluster exports it, and this cluster does not have it; see `isthmus service list`"
     )]
     Service(ServiceName),
-    /// The service has other ports.
+    /// The service does not have the port.
     #[error("{service} has no port {port}; it has {ports}")]
     Port {
         /// The service.
@@ -154,10 +154,10 @@ impl Reading {
     }
 }
 
-/// The share of each destination in all requests, per mille. That of another cluster counts for its gateways.
+/// Each destination's share of all requests, per mille. Another cluster's share is keyed by its gateways' addresses.
 type Shares = BTreeMap<UpstreamKey, u32>;
 
-/// Each level's share, divided among its destinations by weight.
+/// Divides each level's share among its destinations, by weight.
 fn shares(plan: &LocalityPlan, port: u16) -> Shares {
     let mut shares = Shares::new();
     for level in &plan.levels {
