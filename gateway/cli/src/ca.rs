@@ -4,7 +4,6 @@ mod create;
 mod rotate;
 mod show;
 
-
 use clap::Subcommand;
 use isthmus_api::{Clusters, ca as api};
 use isthmus_model::name::{ClusterName, FederationDomain};
