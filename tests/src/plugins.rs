@@ -40,7 +40,7 @@ fn compile() -> Option<PathBuf> {
         command.env("RUSTC", rustc);
     }
     // These variables apply only to the tests' own build.
-    for variable in ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "RUSTUP_TOOLCHAIN", "RUSTC_WRAPPER"] {
+    for variable in ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "RUSTUP_TOOLCHAIN", "RUSTC_WRAPPER", "RUSTC_BOOTSTRAP"] {
         command.env_remove(variable);
     }
     let built = command

@@ -149,7 +149,6 @@ impl Command {
         match self {
             Self::Setup(args) => args.takes_namespace(),
             Self::Token(command) => command.takes_namespace(),
-            Self::ExportRule(command) => command.takes_namespace(),
             _ => matches!(
                 self,
                 Self::Top(_)

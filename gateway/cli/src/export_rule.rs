@@ -42,8 +42,8 @@ pub(super) enum Command {
     /// Let only these clusters export a namespace or a service; others lose their exports. Replaces an earlier rule
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
-        /// A namespace, NAMESPACE/SERVICE, or a service with -n
-        scope: String,
+        /// A namespace, or NAMESPACE/SERVICE
+        scope: ExportScope,
         /// The clusters
         #[arg(required = true)]
         clusters: Vec<ClusterName>,
@@ -51,35 +51,19 @@ pub(super) enum Command {
     /// Delete a rule
     #[command(after_help = DELETE_EXAMPLES)]
     Delete {
-        /// A namespace, NAMESPACE/SERVICE, or a service with -n
-        scope: String,
+        /// A namespace, or NAMESPACE/SERVICE
+        scope: ExportScope,
     },
-}
-
-impl Command {
-    pub(crate) fn takes_namespace(&self) -> bool {
-        !matches!(self, Self::List)
-    }
 }
 
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     let rule = match command {
         Command::List => return asker.show("/v1/exporters", table).await,
-        Command::Create { scope, clusters } => {
-            ExportRule { scope: parse(asker, &scope)?, clusters: clusters.into_iter().collect() }
-        }
-        Command::Delete { scope } => ExportRule { scope: parse(asker, &scope)?, clusters: Default::default() },
+        Command::Create { scope, clusters } => ExportRule { scope, clusters: clusters.into_iter().collect() },
+        Command::Delete { scope } => ExportRule { scope, clusters: Default::default() },
     };
     let answer = asker.client.post("/v1/exporters", &rule).await?;
     asker.print(answer, |answer: &ExportRuleSet| if answer.changed { "changed\n" } else { "unchanged\n" }.to_owned())
-}
-
-/// Parses a scope. Without `-n`, a single label is a namespace.
-fn parse(asker: &Asker, scope: &str) -> Result<ExportScope, CliError> {
-    match asker.namespace.0 {
-        Some(_) => asker.namespace.qualify(scope),
-        None => scope.parse().map_err(|error| CliError::Usage(format!("{scope:?}: {error}"))),
-    }
 }
 
 fn table(rules: &ExportRules) -> String {

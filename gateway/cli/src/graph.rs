@@ -28,7 +28,7 @@ pub(super) struct Args {
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let service = asker.namespace.qualify_any(args.service.as_deref())?;
-    show_calls(asker, |traffic| text(service.as_ref(), args.dot, traffic)).await
+    show_calls(asker, service.as_ref(), |traffic| text(service.as_ref(), args.dot, traffic)).await
 }
 
 fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) -> String {

@@ -37,7 +37,11 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
     match command {
         Command::List { workload } => {
             let workload: Option<WorkloadName> = asker.namespace.qualify_any(workload.as_deref())?;
-            asker.list("/v1/proxies", "proxies", &["workload"], |answer| table(workload.as_ref(), answer)).await
+            let table = |answer: &Proxies| table(workload.as_ref(), answer);
+            match workload {
+                Some(_) => asker.show("/v1/proxies", table).await,
+                None => asker.list("/v1/proxies", "proxies", &["workload"], table).await,
+            }
         }
         Command::Show { workload } => {
             let request = ViewRequest { workload: asker.namespace.qualify(&workload)? };

@@ -77,7 +77,7 @@ fn word_positions(arguments: &[OsString]) -> Vec<usize> {
     while let Some((position, argument)) = rest.next() {
         if GLOBAL.contains(&&*argument) {
             rest.next();
-        } else if !argument.starts_with('-') && argument != "help" {
+        } else if !argument.starts_with('-') {
             positions.push(position);
         }
     }
@@ -85,12 +85,16 @@ fn word_positions(arguments: &[OsString]) -> Vec<usize> {
 }
 
 fn replace(arguments: &mut Vec<OsString>, former: &Spelling, present: &Spelling) {
-    let positions = word_positions(arguments);
-    let Some(positions) = positions.get(..former.words.len()) else { return };
-    if !positions.iter().zip(&former.words).all(|(position, word)| arguments[*position] == *word) {
+    let mut positions = word_positions(arguments);
+    // `help` may stand before any word of a command. It has to stay before the last one, or it would be an argument.
+    let is_help = |position: &usize| arguments[*position] == "help";
+    let wants_help = positions.iter().take(former.words.len()).any(is_help);
+    positions.truncate(former.words.len() + usize::from(wants_help));
+    let words = positions.iter().filter(|position| !is_help(position)).map(|position| &arguments[*position]);
+    if !words.eq(former.words.iter().copied()) {
         return;
     }
-    let mut added = present.words.clone();
+    let mut added: Vec<&str> = wants_help.then_some("help").into_iter().chain(present.words.iter().copied()).collect();
     match former.flag {
         Some(flag) => {
             let rest = |argument: &OsString| {
@@ -105,7 +109,7 @@ fn replace(arguments: &mut Vec<OsString>, former: &Spelling, present: &Spelling)
             }
             arguments.splice(at..=at, present.flag.map(|flag| OsString::from_iter([flag.into(), value])));
         }
-        None => added.extend(present.flag),
+        None => added.extend(present.flag.filter(|_| !wants_help)),
     }
     for position in positions.iter().rev() {
         arguments.remove(*position);
@@ -157,6 +161,9 @@ mod tests {
             ("setup undo --data --print", "setup --undo --data --dry-run"),
             ("setup sidecar shop/a --print", "setup sidecar shop/a --dry-run"),
             ("help endpoints", "help service show"),
+            ("service help remove", "help service delete"),
+            ("cluster help unfence", "help cluster fence"),
+            ("service add help", "service create help"),
         ] {
             assert_eq!(modern(former), present);
         }

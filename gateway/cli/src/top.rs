@@ -36,7 +36,9 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let service = asker.namespace.qualify_any(args.service.as_deref())?;
     let stays = !args.once && asker.output == Output::Table && stdout().is_terminal();
     let clear = if stays { CLEAR } else { "" };
-    let show = async || show_calls(asker, |traffic| format!("{clear}{}", table(service.as_ref(), traffic))).await;
+    let show = async || {
+        show_calls(asker, service.as_ref(), |traffic| format!("{clear}{}", table(service.as_ref(), traffic))).await
+    };
     show().await?;
     if !stays {
         return Ok(());
@@ -49,9 +51,16 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
 }
 
-/// Prints the recent calls from or to the namespace of `-n`, or all.
-pub(super) async fn show_calls(asker: &Asker, table: impl FnOnce(&TrafficReport) -> String) -> Result<(), CliError> {
-    asker.list("/v1/traffic", "calls", &["source", "service"], table).await
+/// Prints the recent calls. Unless the command names a `service`, `-n` keeps those from or to its namespace.
+pub(super) async fn show_calls(
+    asker: &Asker,
+    service: Option<&ServiceName>,
+    table: impl FnOnce(&TrafficReport) -> String,
+) -> Result<(), CliError> {
+    match service {
+        Some(_) => asker.show("/v1/traffic", table).await,
+        None => asker.list("/v1/traffic", "calls", &["source", "service"], table).await,
+    }
 }
 
 /// Whether the service gets or makes the calls.

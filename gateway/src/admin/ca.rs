@@ -53,7 +53,7 @@ fn under_way(registry: &Registry) -> Option<&Root> {
 fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, Failure> {
     if next.is_some_and(|next| !next_root::is_such(root, next)) {
         let message = format!(
-            "a rotation to another root is under way, {}: finish it with `isthmus ca rotate`, or give it up with --abort",
+            "a rotation to another root is under way, {}: finish it with `isthmus ca rotate`, or give it up with --undo",
             root.key
         );
         return Err(Failure::new(StatusCode::CONFLICT, message));

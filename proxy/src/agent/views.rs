@@ -81,7 +81,7 @@ impl Views {
         match &self.trusted {
             Some(known) if next.epoch < known.epoch => {
                 if (&next.roots, &next.denied) != (&known.roots, &known.denied) {
-                    warn!(received = ?next.epoch, known = ?known.epoch, "the gateway tells older roots or denials: the later ones stay");
+                    warn!(told = ?next.epoch, known = ?known.epoch, "the gateway tells older roots or denials: the later ones stay");
                 }
                 (next.roots, next.denied, next.epoch) = (known.roots.clone(), known.denied.clone(), known.epoch);
                 Ok(None)

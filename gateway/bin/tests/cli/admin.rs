@@ -140,7 +140,7 @@ async fn changes_go_over_the_socket_and_not_over_the_port() {
 #[tokio::test]
 async fn export_rules_are_created_listed_and_deleted() {
     let served = TestServer::start().await;
-    assert_eq!(served.run("export-rule create reviews us-east -n shop").await, "changed\n");
+    assert_eq!(served.run("export-rule create shop/reviews us-east").await, "changed\n");
     assert_eq!(served.run("export-rule list").await, "SCOPE         MAY BE EXPORTED BY\nshop/reviews  us-east\n");
     assert_eq!(served.run("export-rule delete shop/reviews").await, "changed\n");
     assert!(!served.run("export-rule list").await.contains("shop"));
