@@ -187,7 +187,7 @@ impl Drop for Slot {
     }
 }
 
-/// What happens to an HTTP/1 connection after an exchange.
+/// The fate of an HTTP/1 connection after an exchange.
 pub(super) enum Next {
     /// It returns to the pool, for any client.
     Shared(Arc<ConnectionPool>),
