@@ -136,7 +136,7 @@ struct Chains {
     /// Leaf and intermediate.
     chain: Vec<CertificateDer<'static>>,
     own: PrivateKey,
-    /// The same key, in the form that rustls takes.
+    /// The private key, in the form that rustls takes.
     key: PrivateKeyDer<'static>,
 }
 

@@ -22,7 +22,7 @@ pub(super) struct Credentials {
     pub(super) window: Window,
     /// The leaf, the intermediate if any, and the key, as a client presents them.
     pub(super) certified: Arc<CertifiedKey>,
-    /// The same key, for [`ExportedSvid`](super::ExportedSvid): it cannot be read back from rustls's signer.
+    /// The private key, for [`ExportedSvid`](super::ExportedSvid): it cannot be read back from rustls's signer.
     pub(super) key: PrivateKey,
 }
 

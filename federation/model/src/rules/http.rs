@@ -184,7 +184,7 @@ pub struct Rule {
     pub action: Action,
     /// The timeout until the response begins. `None` means no timeout.
     pub timeout: Option<Duration>,
-    /// The same timeout for each attempt.
+    /// The timeout of each attempt.
     pub attempt_timeout: Option<Duration>,
     /// The retry policy. `None` uses the default behaviour.
     pub retry: Option<Retry>,
