@@ -50,9 +50,14 @@ fuzz TARGET="" SECONDS="60":
     {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus --test fuzz -- {{TARGET}} --nocapture
     {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus-sources --lib -- document::{{TARGET}} --nocapture
 
-# Packages for Debian and Ubuntu, and a tarball, in target/packages
+# Record the profile with which the sidecar of packages, images and benchmarks is optimized (docs/benchmarks.md)
+profile:
+    deploy/packages/sidecar record
+
+# Packages for Debian and Ubuntu, and a tarball, in target/packages; after `just profile`
 packages:
-    cargo build --locked --profile dist -p isthmus -p isthmus-proxy -p isthmus-wasm
+    cargo build --locked --profile dist -p isthmus -p isthmus-wasm
+    deploy/packages/sidecar
     deploy/packages/build
 
 # Follow the manual on four machines with these packages (root, systemd-container)
@@ -65,7 +70,7 @@ try-install:
 
 # Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, what it weighs, what trust costs; `just bench ready` runs one
 bench *NAMES:
-    cargo build --profile dist -p isthmus-proxy
+    deploy/packages/sidecar
     cargo bench --profile dist -p isthmus -p isthmus-identity {{prepend('--bench ', NAMES)}}
 
 # Mixed load for so many minutes while something always comes or goes: what grows, and what fails that should not (docs/benchmarks.md)
@@ -78,5 +83,5 @@ soak-kubernetes IMAGE NEXT_IMAGE MINUTES="120":
 
 # The data plane beside Envoy, HAProxy and nginx, whichever are installed (docs/benchmarks.md); `just bench-peers pair hop` runs some
 bench-peers *ARGS:
-    cargo build --profile dist -p isthmus-proxy
+    deploy/packages/sidecar
     cargo bench --profile dist -p isthmus --bench peers -- {{ARGS}}

@@ -1,10 +1,12 @@
 # The image of gateways and sidecars:
-#   docker build -f deploy/Dockerfile -t isthmus:0.2.0 .
-FROM rust:1-bookworm AS build
+#   just profile && docker build -f deploy/Dockerfile -t isthmus:0.2.0 .
+# The sidecar's profile is used only if it was recorded with this compiler.
+FROM rust:1.95.0-bookworm AS build
 WORKDIR /source
 COPY . .
 # The demo needs no image.
-RUN cargo build --locked --profile dist --no-default-features -p isthmus -p isthmus-proxy -p isthmus-wasm
+RUN cargo build --locked --profile dist --no-default-features -p isthmus -p isthmus-wasm \
+    && deploy/packages/sidecar
 
 FROM debian:bookworm-slim
 # nft redirects the connections of pods with a sidecar.

@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep};
 use super::callgrind;
 use super::stage::{Stage, TLS};
 
+/// The environment variable that names another binary of the sidecar.
+const SIDECAR: &str = "SIDECAR";
 /// The gateway's binary; the sidecar's is beside it.
 const BINARY: &str = env!("CARGO_BIN_EXE_isthmus");
 /// The label of Isthmus's rows.
@@ -148,8 +150,8 @@ impl Cluster {
         );
         let file = format!("{workload}.yaml");
         fs::write(self.directory.join(&file), config)?;
-        let own = Path::new(BINARY).with_file_name("isthmus-proxy");
-        let spawn = if own.is_file() {
+        let beside = Some(Path::new(BINARY).with_file_name("isthmus-proxy")).filter(|beside| beside.is_file());
+        let spawn = if let Some(own) = std::env::var_os(SIDECAR).map(PathBuf::from).or(beside) {
             mode.spawn(workload, &own, &self.directory)
         } else {
             println!("  isthmus-proxy is not beside isthmus, so that sidecars are `isthmus proxy`");

@@ -14,7 +14,7 @@ use crate::rounds::take_turns;
 use crate::stage::{GRPC, Stage, hosts, open};
 use crate::table::{Tables, judge_processor};
 
-const PROCESSOR_MAX: f64 = 0.45;
+const PROCESSOR_MAX: f64 = 0.32;
 const SERVICE: &str = "greet";
 
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
@@ -31,7 +31,7 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
     open(&peers, async |peer| h2load::probe(h2load, stage.directory(), peer, call).await).await?;
     let load = async |peer: &_, duration| h2load::run(h2load, stage.directory(), peer, call, duration).await;
     let rows = take_turns(&peers, load).await?;
-    judge_processor(report, "grpc: CPU a call for Envoy's (aim 0.40)", &rows, &[ENVOY], PROCESSOR_MAX);
+    judge_processor(report, "grpc: CPU a call for Envoy's (aim 0.25)", &rows, &[ENVOY], PROCESSOR_MAX);
     tables.add("grpc: unary calls over HTTP/2 through two sidecars, mutual TLS between", "call", rows);
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::rounds::take_turns;
 use crate::stage::{HTTP, Stage, hosts, open_to_http};
 use crate::table::{Tables, judge_p99, judge_processor};
 
-const PROCESSOR_MAX: f64 = 0.35;
+const PROCESSOR_MAX: f64 = 0.28;
 const P99_MAX: f64 = 0.80;
 const SERVICE: &str = "echo";
 
@@ -34,7 +34,7 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
     open_to_http(&peers, SERVICE).await?;
     let host = format!("{}:{HTTP}", host(SERVICE));
     let rows = take_turns(&peers, async |peer, duration| wrk::run(wrk, peer, (&host, &[]), duration).await).await?;
-    judge_processor(report, "pair: CPU a request for Envoy's (aim 0.30)", &rows, &[ENVOY], PROCESSOR_MAX);
+    judge_processor(report, "pair: CPU a request for Envoy's (aim 0.25)", &rows, &[ENVOY], PROCESSOR_MAX);
     judge_p99(report, "pair: p99 for Envoy's", &rows, ENVOY, P99_MAX);
     tables.add("pair: HTTP/1.1, mutual TLS with HTTP/2 between two sidecars", "request", rows);
     Ok(())
