@@ -15,7 +15,10 @@ use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
 use kube::Client;
 use kube::api::{ApiResource, GroupVersionKind};
 use kube::client::Body;
-pub use sidecar::{SIDECAR_CONTAINER, SIDECAR_USER, container_index, declines_sidecar, other_mesh, unsuitable};
+pub use sidecar::{
+    INCLUDED_NETWORKS, INCLUDED_PORTS, ISTIO_INJECT, LINKERD_INJECT, OTHER_MESHES, SIDECAR_CONTAINER, SIDECAR_USER,
+    SKIPPED, container_index, declines_sidecar, other_mesh, unsuitable,
+};
 
 /// The namespace of everything that the chart creates.
 pub const NAMESPACE: &str = isthmus_sources::GATEWAY_NAMESPACE;

@@ -11,7 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use isthmus_config::OutboundPolicy;
 use isthmus_config::kube::{
-    SIDECAR_CONTAINER, SIDECAR_USER, container_index, declines_sidecar, other_mesh, unsuitable,
+    ISTIO_INJECT, LINKERD_INJECT, SIDECAR_CONTAINER, SIDECAR_USER, container_index, declines_sidecar, other_mesh,
+    unsuitable,
 };
 use isthmus_model::name::TrustDomain;
 use isthmus_model::registry::token::Digest;
@@ -43,6 +44,10 @@ const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
 const SCRAPING: &str = "prometheus.io/";
 /// The annotation by which Kiali recognizes pods with a sidecar.
 const KIALI_MARK: &str = "sidecar.istio.io/status";
+/// The annotations for which the webhooks of Istio and Linkerd leave a pod alone. The API server calls webhooks in the
+/// order of their names, and so this one first. A namespace then moves by one label, and keeps the other mesh's. Istio's
+/// label would do too, but a workload's selector may contain it.
+const DECLINING: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
 /// The annotation whose value `none` omits the redirection, for namespaces where Pod Security forbids it.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
 
@@ -94,7 +99,7 @@ impl Sidecars {
                 _ if !is_whole => Injection::Patch(repair),
                 // The other mesh's webhook ran after this one.
                 Some(other) => Injection::Left(format!(
-                    "{other} was added beside {SIDECAR_CONTAINER}, and the two break each other's connections: label the namespace for one mesh only"
+                    "{other} was added beside {SIDECAR_CONTAINER}, and the two break each other's connections: remove the label {ISTIO_INJECT} from the pod, or label the namespace for one mesh only"
                 )),
                 None => Injection::Done,
             };
@@ -126,7 +131,8 @@ impl Sidecars {
         let metadata = &pod["metadata"];
         let label = (SIDECAR_LABEL, INBOUND_PORT.to_string());
         put_entries(&mut patch, "/metadata/labels", &metadata["labels"], vec![label]);
-        let annotations = self.annotations(&metadata["annotations"]);
+        let mut annotations = self.annotations(&metadata["annotations"]);
+        annotations.extend(DECLINING.map(|(name, value)| (name, value.to_owned())));
         put_entries(&mut patch, "/metadata/annotations", &metadata["annotations"], annotations);
         Injection::Patch(patch.into())
     }

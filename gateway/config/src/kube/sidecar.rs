@@ -1,4 +1,4 @@
-//! The conditions under which a pod can have a sidecar.
+//! The conditions under which a pod can have a sidecar, and the annotations that it follows.
 
 use serde_json::Value;
 
@@ -9,9 +9,43 @@ pub const SIDECAR_CONTAINER: &str = "isthmus-proxy";
 /// The user that the sidecar runs as; its connections are not redirected.
 pub const SIDECAR_USER: i64 = 1337;
 /// Istio's label, and annotation, for pods.
-const ISTIO_INJECT: &str = "sidecar.istio.io/inject";
+pub const ISTIO_INJECT: &str = "sidecar.istio.io/inject";
+/// Linkerd's annotation for pods and namespaces.
+pub const LINKERD_INJECT: &str = "linkerd.io/inject";
 /// Sidecars of other meshes. Two in one pod would redirect each other.
-const OTHER_MESHES: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
+pub const OTHER_MESHES: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
+
+/// Each flag of `isthmus-proxy redirect`, with the annotations whose lists it gets.
+pub const SKIPPED: [(&str, [&str; 3]); 3] = [
+    (
+        "--skip-port",
+        [
+            "isthmus.dev/skip-inbound-ports",
+            "traffic.sidecar.istio.io/excludeInboundPorts",
+            "config.linkerd.io/skip-inbound-ports",
+        ],
+    ),
+    (
+        "--skip-to-port",
+        [
+            "isthmus.dev/skip-outbound-ports",
+            "traffic.sidecar.istio.io/excludeOutboundPorts",
+            "config.linkerd.io/skip-outbound-ports",
+        ],
+    ),
+    (
+        "--skip-to",
+        [
+            "isthmus.dev/skip-outbound-cidrs",
+            "traffic.sidecar.istio.io/excludeOutboundIPRanges",
+            "config.linkerd.io/skip-subnets",
+        ],
+    ),
+];
+/// Istio's list of the ports that are redirected: `*` means all, and an empty one none.
+pub const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
+/// The same for networks.
+pub const INCLUDED_NETWORKS: &str = "traffic.sidecar.istio.io/includeOutboundIPRanges";
 
 /// The index of the container `name` in a list of a pod's specification.
 #[must_use]
@@ -38,7 +72,7 @@ pub fn declines_sidecar(metadata: &Value) -> bool {
         Some("disabled") => true,
         _ => {
             istio.is_some_and(|wanted| wanted.eq_ignore_ascii_case("false"))
-                || annotations["linkerd.io/inject"] == "disabled"
+                || annotations[LINKERD_INJECT] == "disabled"
         }
     }
 }

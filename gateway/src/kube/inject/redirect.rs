@@ -2,38 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use isthmus_config::kube::{INCLUDED_NETWORKS, INCLUDED_PORTS, SKIPPED};
 use serde_json::Value;
-
-/// Each flag, with the annotations whose lists it gets.
-const SKIPPED: [(&str, [&str; 3]); 3] = [
-    (
-        "--skip-port",
-        [
-            "isthmus.dev/skip-inbound-ports",
-            "traffic.sidecar.istio.io/excludeInboundPorts",
-            "config.linkerd.io/skip-inbound-ports",
-        ],
-    ),
-    (
-        "--skip-to-port",
-        [
-            "isthmus.dev/skip-outbound-ports",
-            "traffic.sidecar.istio.io/excludeOutboundPorts",
-            "config.linkerd.io/skip-outbound-ports",
-        ],
-    ),
-    (
-        "--skip-to",
-        [
-            "isthmus.dev/skip-outbound-cidrs",
-            "traffic.sidecar.istio.io/excludeOutboundIPRanges",
-            "config.linkerd.io/skip-subnets",
-        ],
-    ),
-];
-/// Istio's lists of what is redirected: `*` means all, and an empty one nothing.
-const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
-const INCLUDED_NETWORKS: &str = "traffic.sidecar.istio.io/includeOutboundIPRanges";
 
 /// Returns the arguments. The program refuses invalid values, so the pod does not start with less protection.
 pub(super) fn arguments(annotations: &Value, ipv6: bool) -> Vec<String> {

@@ -45,6 +45,8 @@ fn the_sidecar_starts_before_the_pods_own_init_containers() {
         "/metadata/annotations/prometheus.io~1scrape true",
         "/metadata/annotations/prometheus.io~1port 15022",
         "/metadata/annotations/prometheus.io~1path /metrics",
+        "/metadata/annotations/sidecar.istio.io~1inject false",
+        "/metadata/annotations/linkerd.io~1inject disabled",
     ];
     assert_eq!(paths(injected), expected);
 }
