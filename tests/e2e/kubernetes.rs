@@ -13,6 +13,7 @@ mod joining;
 mod listeners;
 mod machines;
 mod mesh;
+mod migrate;
 mod monitoring;
 mod outages;
 mod outbound;

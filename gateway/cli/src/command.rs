@@ -25,6 +25,9 @@ pub(crate) enum Command {
     /// Add sidecars to the workloads of a manifest, where the webhook cannot do it
     #[command(after_help = kube::inject::EXAMPLES)]
     Inject(kube::inject::Args),
+    /// Plan the move of a Kubernetes cluster from Istio or Linkerd
+    #[command(subcommand, after_help = kube::migrate::EXAMPLES)]
+    Migrate(kube::migrate::Command),
     /// Take a Kubernetes cluster out of the federation, and remove its gateways
     #[command(after_help = kube::uninstall::EXAMPLES)]
     Uninstall(kube::uninstall::Args),
@@ -151,7 +154,8 @@ impl Command {
             Self::Token(command) => command.takes_namespace(),
             _ => matches!(
                 self,
-                Self::Top(_)
+                Self::Migrate(_)
+                    | Self::Top(_)
                     | Self::Graph(_)
                     | Self::Tap(_)
                     | Self::Explain(_)
@@ -174,6 +178,7 @@ impl Command {
             Self::Install(args) => block_on(kube::install::run(context, args)),
             Self::Check(args) => block_on(kube::check::run(context, output, args)),
             Self::Inject(args) => block_on(kube::inject::run(&asker.client, &args)),
+            Self::Migrate(kube::migrate::Command::Plan) => block_on(kube::migrate::run(asker, context)),
             Self::Uninstall(args) => block_on(kube::uninstall::run(context, args)),
             Self::Init(args) => init::run(&args, output),
             Self::Setup(args) => block_on(setup::run(asker, args)),

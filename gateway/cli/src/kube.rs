@@ -3,6 +3,7 @@
 pub(super) mod check;
 pub(super) mod inject;
 pub(super) mod install;
+pub(super) mod migrate;
 mod statuses;
 pub(super) mod uninstall;
 

@@ -11,6 +11,7 @@ mod index;
 mod named;
 mod route_hosts;
 mod saved;
+mod survey;
 mod watch;
 
 use std::collections::BTreeSet;
@@ -32,6 +33,7 @@ use isthmus_model::name::NamespacedName;
 use isthmus_model::traffic::TrafficPolicy;
 use kube::{Client, Config};
 use saved::Saved;
+pub use survey::{Remark, Survey};
 use tokio::sync::{mpsc, watch as channel};
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep, timeout};
@@ -67,34 +69,14 @@ impl Source {
         config.default_retry = false;
         tracing::info!(server = %config.cluster_url, "reading services from the Kubernetes API");
         let client = Client::try_from(config).map_err(|error| cluster(&error))?;
-        let (changes, changed) = mpsc::channel(CHANGES_MAX);
-        let index = Index::new(options.trusted.clone()).sharing(options.ingress_services);
-        let (stop, watcher) = (CancellationToken::new(), Watcher { client, options, changes });
+        let (stop, saved) = (CancellationToken::new(), Saved::new(file));
         // Also stops the watches if this future is dropped while it waits.
         let guard = stop.clone().drop_guard();
-        let saved = Saved::new(file);
         let before = saved.load().unwrap_or_default();
-        for kind in CUSTOM {
-            let watching = watcher.clone().custom(kind, has_any(&before, kind));
-            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
-        }
-        for part in Part::ALL {
-            let is_of_part = |gateway: &IngressGateway| gateway.parent.is_some() == (part == Part::ListenerSet);
-            let mut own = before.gateways.iter().filter(|(name, _)| name_in_istio(name).is_none());
-            let watching = watcher.clone().ingress(part, own.any(|(_, gateway)| is_of_part(gateway)));
-            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
-        }
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().services()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().slices()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().namespaces()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().imports()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().pods()));
-        let (named, wanted) = channel::channel(None);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.named(wanted)));
-        let mut following = Following::new(index, changed, saved, named);
+        let mut following = Following::start(client, options, &before, &stop);
         let first = following.first(before).await;
         let (publisher, state) = channel::channel(Arc::new(SourceState::first(first)));
-        tokio::spawn(stop.run_until_cancelled_owned(following.publish(publisher)));
+        tokio::spawn(stop.run_until_cancelled_owned(following.publish(saved, publisher)));
         Ok(Self::new(state, guard))
     }
 }
@@ -152,25 +134,40 @@ struct Following {
     changed: mpsc::Receiver<Change>,
     /// The kinds that have not been listed yet.
     awaited: BTreeSet<Watched>,
-    saved: Saved,
     /// The ConfigMaps and Secrets to read, once the objects that name them have been listed.
     named: channel::Sender<Option<BTreeSet<ObjectKey>>>,
 }
 
 impl Following {
-    fn new(
-        index: Index,
-        changed: mpsc::Receiver<Change>,
-        saved: Saved,
-        named: channel::Sender<Option<BTreeSet<ObjectKey>>>,
-    ) -> Self {
+    /// Starts the watches, which run until `stop`. The kinds that `before` has are expected to be served.
+    fn start(client: Client, options: ReadOptions, before: &LocalCatalog, stop: &CancellationToken) -> Self {
+        let (changes, changed) = mpsc::channel(CHANGES_MAX);
+        let index = Index::new(options.trusted.clone()).sharing(options.ingress_services);
+        let watcher = Watcher { client, options, changes };
+        for kind in CUSTOM {
+            let watching = watcher.clone().custom(kind, has_any(before, kind));
+            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+        }
+        for part in Part::ALL {
+            let is_of_part = |gateway: &IngressGateway| gateway.parent.is_some() == (part == Part::ListenerSet);
+            let mut own = before.gateways.iter().filter(|(name, _)| name_in_istio(name).is_none());
+            let watching = watcher.clone().ingress(part, own.any(|(_, gateway)| is_of_part(gateway)));
+            tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
+        }
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().services()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().slices()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().namespaces()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().imports()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().pods()));
+        let (named, wanted) = channel::channel(None);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.named(wanted)));
         let others = [Kind::Service, Kind::EndpointSlice, Kind::ConfigMap];
         let objects = CUSTOM.into_iter().chain(others).map(Watched::Objects);
         let awaited = objects
             .chain([Watched::Pods, Watched::Namespaces, Watched::Imports])
             .chain(Part::ALL.map(Watched::Ingress))
             .collect();
-        Self { index, changed, awaited, saved, named }
+        Self { index, changed, awaited, named }
     }
 
     /// Returns the initial state from the API server. After [`LIST_WITHIN`], returns the saved catalog `before`
@@ -231,7 +228,7 @@ impl Following {
     }
 
     /// Publishes the catalog whenever it changes. The saved catalog stays until every kind has been listed.
-    async fn publish(mut self, publisher: channel::Sender<Arc<SourceState>>) {
+    async fn publish(mut self, mut saved: Saved, publisher: channel::Sender<Arc<SourceState>>) {
         let mut save = interval(SAVE_EVERY);
         loop {
             let is_listed = self.awaited.is_empty();
@@ -243,13 +240,13 @@ impl Following {
             tokio::select! {
                 gathered = self.gather() => if !gathered { return },
                 _ = save.tick(), if is_listed => {
-                    let (mut saved, catalog) = (self.saved, self.index.catalog());
+                    let catalog = self.index.catalog();
                     let saving = spawn_blocking(move || {
                         saved.save(&catalog);
                         saved
                     });
-                    let Ok(saved) = saving.await else { return };
-                    self.saved = saved;
+                    let Ok(returned) = saving.await else { return };
+                    saved = returned;
                 }
             }
         }

@@ -55,8 +55,8 @@ pub use catalog::{OLDER_TLS_POLICY, WITHOUT_AUTHORITY, WITHOUT_GRANT};
 pub use check::{Checked, GroupKind, Reference, Target, check};
 pub use kube::{
     CONTROLLER, Detached, GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS,
-    INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, SERVES, SHARED_SERVICE, SIDECAR_LABEL,
-    detached, name_in_istio, of_istio, of_set,
+    INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE,
+    SIDECAR_LABEL, Survey, detached, name_in_istio, of_istio, of_set,
 };
 pub use object::SHARE_LOST;
 pub use object::backend_tls::NO_CONFIG_MAP;

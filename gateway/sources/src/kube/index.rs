@@ -392,6 +392,11 @@ impl Index {
     /// Returns the current problems. Problems of Services and their slices are included only for exported services,
     /// because a cluster has many others.
     pub(super) fn problems(&self) -> Problems {
+        self.problems_up_to(PROBLEMS_MAX)
+    }
+
+    /// As [`problems`](Self::problems), with another limit, which must not be lower.
+    pub(super) fn problems_up_to(&self, limit: usize) -> Problems {
         let mut problems = Problems::default();
         let mut failures: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (watched, reason) in &self.failures {
@@ -400,11 +405,11 @@ impl Index {
         for (reason, watched) in failures {
             let watched = watched.join(", ");
             let reason = format!("the Kubernetes API does not list {watched}: {reason}; the last known state stays");
-            problems.push(PROBLEMS_MAX, Problem::of_source(&reason));
+            problems.push(limit, Problem::of_source(&reason));
         }
         if self.is_full {
             let reason = format!("the limit of {OBJECTS_MAX} objects or pods is reached: further ones are not used");
-            problems.push(PROBLEMS_MAX, Problem::of_source(&reason));
+            problems.push(limit, Problem::of_source(&reason));
         }
         let about = |key: &ObjectKey, severity, reason: &str| Problem {
             object: Some(key.clone()),
@@ -429,7 +434,7 @@ impl Index {
         let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
         of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason)));
         // Object status is derived from these problems, so one namespace must not crowd out those of another.
-        let room = SharedLimit { limit: PROBLEMS_MAX - problems.list.len(), unit: "problems" };
+        let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
         let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
         problems.suppressed += of_objects.len() - shown.len();
         let shown = shown.into_iter().map(|number: usize| of_objects[number]);

@@ -137,7 +137,7 @@ async fn other_mesh(client: &Client) -> Result<Option<Finding>, kube::Error> {
         .map(ResourceExt::name_any)
         .find(|name| ["istio-", "linkerd-"].iter().any(|mesh| name.starts_with(mesh)));
     let what = |name| format!("another mesh adds sidecars in this cluster ({name})");
-    Ok(other.map(|name| warning(what(name), "label each namespace for one of the two only")))
+    Ok(other.map(|name| warning(what(name), "`isthmus migrate plan` says how to move its namespaces")))
 }
 
 #[cfg(test)]

@@ -1,0 +1,160 @@
+//! Reads what a cluster has of other meshes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use isthmus_config::kube::NAMESPACE;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, Secret, Service};
+use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::discovery::{self, Scope};
+use kube::{Api, Client, ResourceExt};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::workload::{Workload, entries};
+use crate::CliError;
+use crate::kube::{failed, running};
+
+const OBJECTS_PER_PAGE: u32 = 500;
+/// The ends of the API groups whose objects meshes follow.
+const GROUPS: [&str; 4] = [".istio.io", "linkerd.io", ".smi-spec.io", "gateway.networking.k8s.io"];
+/// Istio's namespace, unless istiod runs elsewhere.
+pub(super) const ISTIO_NAMESPACE: &str = "istio-system";
+const DEFAULT_REVISION: &str = "default";
+
+/// A control plane of another mesh.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(super) struct ControlPlane {
+    pub(super) mesh: &'static str,
+    pub(super) namespace: String,
+    pub(super) revision: String,
+    pub(super) version: String,
+}
+
+impl ControlPlane {
+    /// Returns the control plane that a pod belongs to.
+    fn of(pod: &Value) -> Option<Self> {
+        let labels = &pod["metadata"]["labels"];
+        let (mesh, container) = match (labels["app"].as_str(), labels["linkerd.io/control-plane-component"].as_str()) {
+            (Some("istiod"), _) => ("Istio", "discovery"),
+            (_, Some("identity")) => ("Linkerd", "identity"),
+            _ => return None,
+        };
+        let image =
+            pod["spec"]["containers"].as_array()?.iter().find(|one| one["name"] == container)?["image"].as_str()?;
+        let tag = image.split('@').next()?.rsplit('/').next()?.split_once(':');
+        Some(Self {
+            mesh,
+            namespace: pod["metadata"]["namespace"].as_str()?.to_owned(),
+            revision: labels["istio.io/rev"].as_str().unwrap_or(DEFAULT_REVISION).to_owned(),
+            version: tag.map_or("of an unknown version", |(_, tag)| tag).to_owned(),
+        })
+    }
+}
+
+/// The contents of a namespace.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) metadata: Value,
+    /// By kind and name.
+    pub(super) workloads: BTreeMap<String, Workload>,
+    /// The objects of meshes, and the Services that configure one.
+    pub(super) objects: Vec<Value>,
+}
+
+/// The parts of a cluster that a move depends on.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    pub(super) namespaces: BTreeMap<String, Contents>,
+    pub(super) control_planes: BTreeSet<ControlPlane>,
+    /// Istio's MeshConfig, or null.
+    pub(super) mesh_config: Value,
+    /// The names and labels of the Secrets in Istio's namespace; `None` if the user may not list them.
+    pub(super) secrets: Option<BTreeMap<String, BTreeMap<String, String>>>,
+    /// The configuration of the gateways, if Isthmus is installed.
+    pub(super) installed: Option<Value>,
+}
+
+impl Inventory {
+    pub(super) async fn read(client: &Client) -> Result<Self, CliError> {
+        let mut inventory = Self::default();
+        let all = ListParams::default;
+        list(client, &ApiResource::erase::<Namespace>(&()), all(), |one| inventory.add(one)).await?;
+        list(client, &ApiResource::erase::<Pod>(&()), running(), |one| inventory.add(one)).await?;
+        list(client, &ApiResource::erase::<Service>(&()), all(), |one| inventory.add(one)).await?;
+        let groups = client.list_api_groups().await.map_err(|error| failed("cannot list the API groups", &error))?;
+        for group in groups.groups.iter().filter(|group| GROUPS.iter().any(|end| group.name.ends_with(end))) {
+            let kinds = discovery::group(client, &group.name).await;
+            let kinds =
+                kinds.map_err(|error| failed(format_args!("cannot list the kinds of {}", group.name), &error))?;
+            for (resource, capabilities) in kinds.resources_by_stability() {
+                if capabilities.scope == Scope::Namespaced && capabilities.supports_operation("list") {
+                    list(client, &resource, all(), |one| inventory.add(one)).await?;
+                }
+            }
+        }
+        // During an upgrade by revisions, the default one is in force for most.
+        let istios = inventory.control_planes.iter().filter(|plane| plane.mesh == "Istio");
+        let (namespace, name) = match istios.min_by_key(|plane| plane.revision != DEFAULT_REVISION) {
+            Some(plane) if plane.revision == DEFAULT_REVISION => (plane.namespace.clone(), "istio".to_owned()),
+            Some(plane) => (plane.namespace.clone(), format!("istio-{}", plane.revision)),
+            None => (ISTIO_NAMESPACE.to_owned(), "istio".to_owned()),
+        };
+        inventory.mesh_config = yaml(client, &namespace, &name, "mesh").await?.unwrap_or_default();
+        inventory.installed = yaml(client, NAMESPACE, "isthmus-config", "gateway.yaml").await?;
+        let secrets = Api::<Secret>::namespaced(client.clone(), &namespace).list_metadata(&all()).await.ok();
+        inventory.secrets = secrets.map(|all| all.iter().map(|one| (one.name_any(), one.labels().clone())).collect());
+        Ok(inventory)
+    }
+
+    /// Adds an object of any kind. Only a summary of pods is kept.
+    pub(super) fn add(&mut self, mut object: Value) {
+        let metadata = &object["metadata"];
+        let namespace = metadata["namespace"].as_str().or(metadata["name"].as_str()).unwrap_or_default();
+        let contents = self.namespaces.entry(namespace.to_owned()).or_default();
+        let is_for_linkerd = |field: &str| entries(&metadata[field]).any(|(name, _)| name.contains("linkerd.io/"));
+        match object["kind"].as_str() {
+            Some("Namespace") => contents.metadata = object["metadata"].take(),
+            Some("Pod") => {
+                self.control_planes.extend(ControlPlane::of(&object));
+                contents.workloads.entry(Workload::name(&object)).or_default().add(&object);
+            }
+            Some("Service") if !is_for_linkerd("labels") && !is_for_linkerd("annotations") => {}
+            _ => contents.objects.push(object),
+        }
+    }
+}
+
+/// Calls `see` with each object of a kind.
+async fn list(
+    client: &Client,
+    resource: &ApiResource,
+    selection: ListParams,
+    mut see: impl FnMut(Value),
+) -> Result<(), CliError> {
+    let api: Api<DynamicObject> = Api::all_with(client.clone(), resource);
+    let mut page = selection.limit(OBJECTS_PER_PAGE);
+    loop {
+        let list = api.list(&page).await;
+        let list = list.map_err(|error| failed(format_args!("cannot list {}", resource.plural), &error))?;
+        for mut object in list.items {
+            object.metadata.managed_fields = None;
+            let mut object = json!(object);
+            // The items of built-in kinds do not say what they are.
+            (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(resource.kind));
+            see(object);
+        }
+        match list.metadata.continue_.filter(|token| !token.is_empty()) {
+            Some(token) => page = page.continue_token(&token),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Reads the YAML document at `key` of a ConfigMap, if there is one.
+async fn yaml(client: &Client, namespace: &str, name: &str, key: &str) -> Result<Option<Value>, CliError> {
+    let what = format!("cannot read the ConfigMap {namespace}/{name}");
+    let map = Api::<ConfigMap>::namespaced(client.clone(), namespace).get_opt(name).await;
+    let text = map.map_err(|error| failed(&what, &error))?.and_then(|map| map.data?.remove(key));
+    let document = text.map(|text| serde_saphyr::from_str(&text)).transpose();
+    document.map_err(|error| CliError::Failed(format!("{what}: {error}")))
+}

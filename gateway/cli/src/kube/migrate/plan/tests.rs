@@ -1,0 +1,131 @@
+use serde_json::json;
+
+use super::*;
+
+/// A pod of the Deployment `name`, with a container of a mesh.
+fn pod(namespace: &str, name: &str, sidecar: &Value) -> Value {
+    let owner = json!({ "kind": "ReplicaSet", "name": format!("{name}-5d8f"), "controller": true });
+    json!({
+        "kind": "Pod",
+        "metadata": { "namespace": namespace, "labels": { "pod-template-hash": "5d8f" }, "ownerReferences": [owner] },
+        "spec": { "containers": [{ "name": name }, sidecar] },
+    })
+}
+
+fn istio(namespace: &str, name: &str) -> Value {
+    let user = json!({ "runAsUser": 1337 });
+    pod(namespace, name, &json!({ "name": "istio-proxy", "args": ["proxy", "sidecar"], "securityContext": user }))
+}
+
+fn object(api_version: &str, kind: &str, namespace: &str, spec: &Value) -> Value {
+    json!({ "apiVersion": api_version, "kind": kind, "metadata": { "namespace": namespace, "name": "a" }, "spec": spec })
+}
+
+fn plan(objects: Vec<Value>, is_installed: bool) -> Plan {
+    let installed = is_installed.then(|| json!({}));
+    let mut inventory = Inventory { installed, secrets: Some(BTreeMap::new()), ..Inventory::default() };
+    for object in objects {
+        inventory.add(object);
+    }
+    let translation = Translation::new(&Value::Null, None).expect("valid");
+    Plan::new("it's", &inventory, &translation, &Survey::default(), None)
+}
+
+#[test]
+fn namespaces_with_the_fewest_changes_move_first() {
+    let mut tuned = istio("books", "shelf");
+    tuned["metadata"]["annotations"] = json!({
+        "sidecar.istio.io/proxyCPU": "1",
+        "sidecar.istio.io/status": "{}",
+        "traffic.sidecar.istio.io/excludeInboundPorts": "22",
+    });
+    let objects = vec![
+        istio("auth", "login"),
+        object("networking.istio.io/v1alpha3", "EnvoyFilter", "auth", &json!({})),
+        tuned,
+        istio("shop", "reviews"),
+        istio("shop", "reviews"),
+        object("networking.istio.io/v1", "VirtualService", "shop", &json!({})),
+        pod("istio-system", "ingress", &json!({ "name": "istio-proxy", "args": ["proxy", "router"] })),
+        pod("kube-system", "dns", &json!({ "name": "other" })),
+    ];
+    let expected = r"Cluster it's
+  no control plane of Istio or Linkerd runs in it
+
+1. Namespace shop
+  Workloads:
+    Deployment reviews: 2 with Istio's sidecar
+  Works unchanged:
+    VirtualService a
+
+2. Namespace books
+  Workloads:
+    Deployment shelf: 1 with Istio's sidecar
+  Works differently:
+    Deployment shelf
+      the annotation sidecar.istio.io/proxyCPU has no effect
+
+3. Namespace auth
+  Workloads:
+    Deployment login: 1 with Istio's sidecar
+  Replace:
+    EnvoyFilter a
+      kind EnvoyFilter (networking.istio.io/v1alpha3) is not supported: a is not used; there is no Envoy to configure; a WasmPlugin can change requests and responses
+
+Namespace istio-system: no pod to move
+  Workloads:
+    Deployment ingress: 1 of the other mesh itself
+
+Next:
+  kubectl --context 'it'\''s' label namespace shop --overwrite isthmus.dev/inject=enabled
+  kubectl --context 'it'\''s' -n shop rollout restart deployment,statefulset,daemonset
+  # To move back, restart them again after: kubectl --context 'it'\''s' label namespace shop isthmus.dev/inject-
+";
+    assert_eq!(plan(objects, true).to_string(), expected);
+}
+
+#[test]
+fn the_first_step_is_the_installation() {
+    assert!(plan(vec![istio("shop", "reviews")], false).next[1].starts_with("isthmus install"));
+}
+
+#[test]
+fn policies_that_need_mutual_tls_are_named_before_the_move() {
+    let source = |field: &str| json!({ "rules": [{ "from": [{ "source": { field: ["a"] } }] }] });
+    for (kind, spec, is_named) in [
+        ("PeerAuthentication", json!({ "mtls": { "mode": "STRICT" } }), true),
+        ("PeerAuthentication", json!({ "mtls": { "mode": "PERMISSIVE" } }), false),
+        ("AuthorizationPolicy", source("principals"), true),
+        ("AuthorizationPolicy", source("requestPrincipals"), false),
+    ] {
+        let plan = plan(vec![istio("shop", "reviews"), object("security.istio.io/v1", kind, "books", &spec)], true);
+        assert_eq!(plan.next[0].starts_with("# First relax"), is_named, "{spec}");
+        assert_eq!(plan.namespaces[1].findings.different.len(), usize::from(is_named), "{spec}");
+    }
+}
+
+#[test]
+fn an_ambient_namespace_leaves_ambient_mode() {
+    let mut ambient = pod("shop", "reviews", &json!({ "name": "other" }));
+    ambient["metadata"]["annotations"] = json!({ "ambient.istio.io/redirection": "enabled" });
+    let plan = plan(vec![ambient], true);
+    assert!(plan.namespaces[0].findings.different[0].reasons[0].contains("ambient mode"));
+    assert!(plan.next[0].ends_with("isthmus.dev/inject=enabled istio.io/dataplane-mode-"), "{plan}");
+}
+
+#[test]
+fn protections_and_settings_of_linkerd_must_be_replaced() {
+    let policy = json!({ "name": "LINKERD2_PROXY_INBOUND_DEFAULT_POLICY", "value": "deny" });
+    let mut service = object("v1", "Service", "shop", &json!({}));
+    service["metadata"]["annotations"] = json!({ "retry.linkerd.io/http": "5xx" });
+    let objects = vec![
+        pod("shop", "reviews", &json!({ "name": "linkerd-proxy", "env": [policy] })),
+        service,
+        object("policy.linkerd.io/v1beta3", "Server", "shop", &json!({})),
+        object("policy.linkerd.io/v1alpha1", "MeshTLSAuthentication", "shop", &json!({})),
+    ];
+    let plan = plan(objects, true);
+    let replaced: Vec<&str> = plan.namespaces[0].findings.replace.iter().map(|one| one.object.as_str()).collect();
+    assert_eq!(replaced, ["Deployment reviews", "Service a", "Server a", "MeshTLSAuthentication a"]);
+    assert_eq!(plan.next[0], "# First replace: Deployment reviews.");
+}

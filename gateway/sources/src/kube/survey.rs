@@ -1,0 +1,160 @@
+//! One look at a cluster in which no gateway may run yet: the problems that a gateway would report.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_model::catalog::{IngressGateway, LocalCatalog};
+use isthmus_model::name::NamespacedName;
+use kube::Client;
+use serde_json::Value;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::gateways::{Part, Record};
+use super::index::Change;
+use super::{Following, GATEWAY_NAMESPACE, INGRESS, of_istio, of_set};
+use crate::object::{Kind, ObjectKey, ReadOptions, Subject, subject};
+use crate::problem::Severity;
+
+/// The time limit for listing everything. 50,000 pods take 10 seconds.
+const LIST_WITHIN: Duration = Duration::from_secs(120);
+/// More problems than the index's objects can have.
+const PROBLEMS_MAX: usize = 1 << 24;
+const GATEWAY_API: &str = "gateway.networking.k8s.io/";
+/// The class of Gateways for which Istio runs an ingress, and the beginning of its other classes' names.
+const ISTIO_CLASS: &str = "istio";
+const WAYPOINT_CLASS: &str = "istio-waypoint";
+
+/// A statement about an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remark {
+    /// An error if the object is not followed, a warning if it is followed differently.
+    pub severity: Severity,
+    /// The difference, and what to do about it.
+    pub reason: String,
+}
+
+impl Remark {
+    /// A remark about an object that is not followed.
+    pub fn error(reason: impl Into<String>) -> Self {
+        Self { severity: Severity::Error, reason: reason.into() }
+    }
+
+    /// A remark about an object that is followed differently.
+    pub fn warning(reason: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, reason: reason.into() }
+    }
+}
+
+/// A cluster's objects as a gateway would read them. Gateways of Istio's class count as its own.
+#[derive(Debug, Default)]
+pub struct Survey {
+    catalog: Arc<LocalCatalog>,
+    remarks: BTreeMap<ObjectKey, Vec<Remark>>,
+}
+
+impl Survey {
+    /// Reads the cluster with a gateway's watches, and changes nothing in it.
+    ///
+    /// # Errors
+    /// If a kind cannot be listed. The survey would then take some objects for absent.
+    pub async fn of(client: Client, options: ReadOptions) -> Result<Self, String> {
+        let stop = CancellationToken::new();
+        let _guard = stop.clone().drop_guard();
+        let mut following = Following::start(client, options, &LocalCatalog::default(), &stop);
+        let listing = async {
+            while !following.awaited.is_empty()
+                && let Some(change) = following.changed.recv().await
+            {
+                if let Change::Failed(watched, Some(reason)) = &change {
+                    return Err(format!("cannot list and watch {watched}: {reason}"));
+                }
+                following.take(change);
+            }
+            Ok(())
+        };
+        let late = |_| format!("the Kubernetes API has not listed the objects within {} s", LIST_WITHIN.as_secs());
+        timeout(LIST_WITHIN, listing).await.map_err(late)??;
+        let mut index = following.index;
+        let class = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().expect("a label"), name: ISTIO_CLASS.into() };
+        index.apply(Change::Ingress(Part::GatewayClass, class, Some(Record::Class(Ok(None)))));
+        let mut survey = Self { catalog: index.catalog(), remarks: BTreeMap::new() };
+        for problem in index.problems_up_to(PROBLEMS_MAX).list {
+            let Some(object) = problem.object else { return Err(problem.reason) };
+            let remark = Remark { severity: problem.severity, reason: problem.reason };
+            survey.remarks.entry(object).or_default().push(remark);
+        }
+        Ok(survey)
+    }
+
+    /// Returns the remarks about an object of the cluster; `None` if it is a Gateway of a third party.
+    #[must_use]
+    pub fn judge(&self, manifest: &Value) -> Option<Vec<Remark>> {
+        let is_of_gateway_api = manifest["apiVersion"].as_str().is_some_and(|version| version.starts_with(GATEWAY_API));
+        if is_of_gateway_api && (manifest["kind"] == "Gateway" || manifest["kind"] == "ListenerSet") {
+            return self.gateway(manifest);
+        }
+        let key = match subject(manifest) {
+            Ok(Subject::Known(key)) => key,
+            Ok(Subject::List(_) | Subject::Unused) => return Some(Vec::new()),
+            Ok(Subject::Foreign(kind)) => {
+                return Some(vec![Remark::error(format!("{kind} is not read: docs/migrate.md says what replaces it"))]);
+            }
+            Ok(Subject::Unknown(error) | Subject::Broken(_, error)) | Err(error) => {
+                return Some(vec![Remark::error(error.reason)]);
+            }
+        };
+        let mut remarks = self.remarks.get(&key).cloned().unwrap_or_default();
+        if key.kind == Kind::IstioGateway
+            && let Some(gateway) = self.catalog.gateways.get(&of_istio(&key.namespace, &key.name))
+        {
+            remarks.push(Remark::warning(format!(
+                "it is served at the address of the Service {GATEWAY_NAMESPACE}/isthmus-ingress too: move its hosts there by DNS"
+            )));
+            remarks.extend(certificates(gateway));
+        }
+        Some(remarks)
+    }
+
+    /// Judges a Gateway or a ListenerSet of the Gateway API.
+    fn gateway(&self, manifest: &Value) -> Option<Vec<Remark>> {
+        let text = |field: &str| manifest["metadata"][field].as_str();
+        let name = NamespacedName { namespace: text("namespace")?.parse().ok()?, name: text("name")?.to_owned() };
+        let mut remarks = match manifest["spec"]["gatewayClassName"].as_str() {
+            Some(ISTIO_CLASS) => vec![Remark::warning(format!(
+                "apply a copy with gatewayClassName: {INGRESS}, add that to the parentRefs of its routes, and move its hosts by DNS"
+            ))],
+            Some(WAYPOINT_CLASS) => {
+                let reason = "sidecars do a waypoint's work, and follow the policies that name it";
+                return Some(vec![Remark::warning(reason)]);
+            }
+            Some(class) if class.starts_with(ISTIO_CLASS) => {
+                return Some(vec![Remark::error("clusters are joined by `isthmus install --join-via`")]);
+            }
+            _ => Vec::new(),
+        };
+        let name = if manifest["kind"] == "ListenerSet" { of_set(&name.namespace, &name.name) } else { name };
+        let gateway = self.catalog.gateways.get(&name)?;
+        remarks.extend(gateway.refused.iter().map(|refusal| Remark::error(refusal.to_string())));
+        for listener in &gateway.listeners {
+            let refusals = listener.protocol.as_ref().err().into_iter().chain(&listener.unresolved);
+            remarks.extend(refusals.map(|refusal| Remark::error(format!("{}: {refusal}", listener.name))));
+        }
+        remarks.extend(certificates(gateway));
+        Some(remarks)
+    }
+}
+
+/// Names the Secrets of a gateway's listeners. Istio may have read them from another namespace.
+fn certificates(gateway: &IngressGateway) -> Option<Remark> {
+    let mut secrets: Vec<String> =
+        gateway.listeners.iter().flat_map(|listener| &listener.secrets).map(ToString::to_string).collect();
+    secrets.sort();
+    secrets.dedup();
+    let reason = format!(
+        "it needs the certificates in the Secrets {}; its status has the command that lets the gateways read them",
+        secrets.join(", ")
+    );
+    (!secrets.is_empty()).then(|| Remark::warning(reason))
+}

@@ -1,0 +1,54 @@
+//! The plan for a namespace that runs in another mesh.
+
+use serde_json::Value;
+
+use super::Clusters;
+
+/// The pod stands for one of Istio's. It is never scheduled, which the plan does not need.
+const LEGACY: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: legacy}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web, namespace: legacy, labels: {app: web}}
+spec:
+  schedulingGates: [{name: example.com/never}]
+  containers: [{name: web, image: web}, {name: istio-proxy, image: proxyv2, args: [proxy, sidecar]}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: legacy}
+spec: {selector: {app: web}, ports: [{name: http, port: 80}]}
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: plain, namespace: legacy}
+spec: {hosts: [web], http: [{timeout: 1s, route: [{destination: {host: web}}]}]}
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: tuned, namespace: legacy}
+spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnection: 1}}}}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: login, namespace: legacy}
+spec: {action: CUSTOM, provider: {name: unknown}, rules: [{}]}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_sorts_objects_as_the_gateways_judge_them() {
+    let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
+    east.apply(LEGACY).await;
+    let plan = east.isthmus(["migrate", "plan", "-n", "legacy", "-o", "json"]).await;
+    east.kubectl(["delete", "namespace", "legacy"], "").await;
+    let plan: Value = serde_json::from_str(&plan).expect("JSON");
+    let namespace = &plan["namespaces"][0];
+    assert_eq!(namespace["workloads"]["Pod web"]["istio"], 1, "{plan:#}");
+    assert_eq!(namespace["unchanged"][0], "VirtualService plain", "{plan:#}");
+    assert!(namespace["different"].to_string().contains("maxRequestsPerConnection"), "{plan:#}");
+    assert_eq!(namespace["replace"][0]["object"], "AuthorizationPolicy login", "{plan:#}");
+    assert!(plan["next"].to_string().contains("label namespace legacy"), "{plan:#}");
+}
