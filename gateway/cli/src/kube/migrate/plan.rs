@@ -176,7 +176,7 @@ impl NamespacePlan {
                 remarks.extend(linkerd_settings(&object["metadata"]));
                 if needs_identities(object) {
                     remarks.push(Remark::warning(
-                        "it needs mutual TLS, and calls between the two meshes are in plaintext: it refuses them, or takes them for anonymous",
+                        "it needs mutual TLS, and calls between the two meshes are in plaintext: they fail, or have no identity",
                     ));
                 }
                 plan.findings.add(name, &remarks);
@@ -231,11 +231,12 @@ fn linkerd_settings(metadata: &Value) -> Vec<Remark> {
     all.filter_map(remark).collect()
 }
 
-/// Whether an object is a policy that depends on the callers' certificates.
+/// Whether an object is a policy that demands mutual TLS, or depends on the callers' certificates.
 fn needs_identities(object: &Value) -> bool {
     let has = |word: &&str| object["spec"].to_string().contains(&format!("\"{word}\""));
     match object["kind"].as_str() {
         Some("PeerAuthentication") => has(&"STRICT"),
+        Some("DestinationRule") => has(&"ISTIO_MUTUAL"),
         Some("AuthorizationPolicy") => IDENTITIES.iter().any(has),
         _ => false,
     }

@@ -95,10 +95,12 @@ fn policies_that_need_mutual_tls_are_named_before_the_move() {
     for (kind, spec, is_named) in [
         ("PeerAuthentication", json!({ "mtls": { "mode": "STRICT" } }), true),
         ("PeerAuthentication", json!({ "mtls": { "mode": "PERMISSIVE" } }), false),
+        ("DestinationRule", json!({ "trafficPolicy": { "tls": { "mode": "ISTIO_MUTUAL" } } }), true),
         ("AuthorizationPolicy", source("principals"), true),
         ("AuthorizationPolicy", source("requestPrincipals"), false),
     ] {
-        let plan = plan(vec![istio("shop", "reviews"), object("security.istio.io/v1", kind, "books", &spec)], true);
+        let version = if kind == "DestinationRule" { "networking.istio.io/v1" } else { "security.istio.io/v1" };
+        let plan = plan(vec![istio("shop", "reviews"), object(version, kind, "books", &spec)], true);
         assert_eq!(plan.next[0].starts_with("# First relax"), is_named, "{spec}");
         assert_eq!(plan.namespaces[1].findings.different.len(), usize::from(is_named), "{spec}");
     }
