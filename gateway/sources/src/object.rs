@@ -46,7 +46,7 @@ use isthmus_model::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use authorization_policy::PolicyRecord;
+pub(crate) use authorization_policy::{PolicyRecord, WITHOUT_PROVIDER};
 pub(crate) use backend_tls::BackendTlsRecord;
 pub(crate) use destination_rule::{DestinationRecord, RuleHost, SubsetRecord};
 pub(crate) use endpoint_slice::{Instance, Readiness, SliceRecord};

@@ -17,6 +17,9 @@ use serde_json::Value;
 use super::target::{LabelSelector, Target, TargetRef};
 use super::{FieldError, ReadOptions};
 
+/// The end of the warning about a policy whose provider is not configured.
+pub(crate) const WITHOUT_PROVIDER: &str = "requests that match the rules are denied";
+
 /// The annotation of a policy that is counted and logged, but not enforced.
 const DRY_RUN: &str = "istio.io/dry-run";
 
@@ -99,9 +102,7 @@ pub(crate) fn convert(
             let name = provider.map(|provider| provider.name).unwrap_or_default();
             let action = options.providers.get(&name).map(|authorizer| Action::Custom(Arc::clone(authorizer)));
             if action.is_none() {
-                let reason = format!(
-                    "the gateway's extensionProviders have no provider {name:?}: requests that match the rules are denied"
-                );
+                let reason = format!("the gateway's extensionProviders have no provider {name:?}: {WITHOUT_PROVIDER}");
                 warnings.push(FieldError::about(if name.is_empty() { "CUSTOM" } else { &name }, reason));
             }
             (action.unwrap_or(Action::Deny), rules)
