@@ -14,7 +14,7 @@ use crate::rounds::take_turns;
 use crate::stage::{HTTP, Stage, hosts, open_to_http};
 use crate::table::{Tables, judge_processor};
 
-const PROCESSOR_MAX: f64 = 1.1;
+const PROCESSOR_MAX: f64 = 1.0;
 const SERVICE: &str = "plain";
 /// The headers that a browser sends besides `Host`.
 const FIELDS: [&str; 10] = [
@@ -45,8 +45,8 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
     open_to_http(&peers, SERVICE).await?;
     let host = format!("{}:{HTTP}", host(SERVICE));
     for (fields, title, what) in [
-        (&[][..], "hop: HTTP/1.1 through one proxy", "hop: CPU a request for HAProxy's (aim 1.00)"),
-        (&FIELDS, "hop: the same with ten header fields", "hop: the same with ten header fields (aim 1.00)"),
+        (&[][..], "hop: HTTP/1.1 through one proxy", "hop: CPU a request for HAProxy's (aim 0.85)"),
+        (&FIELDS, "hop: the same with ten header fields", "hop: the same with ten header fields (aim 0.85)"),
     ] {
         let ask = async |peer: &Peer, duration| wrk::run(wrk, peer, (&host, fields), duration).await;
         let rows = take_turns(&peers, ask).await?;

@@ -14,7 +14,7 @@ use crate::stage::{ECHO, FLOOD, Stage, hosts, open};
 use crate::table::{Tables, judge_processor};
 
 const MESSAGE_MAX: f64 = 0.60;
-const BULK_MAX: f64 = 0.90;
+const BULK_MAX: f64 = 0.70;
 
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
     let stage = Stage::new()?;
@@ -30,7 +30,7 @@ pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &m
     judge_processor(report, "tcp: CPU a message for Envoy's (aim 0.50)", &rows, &[ENVOY], MESSAGE_MAX);
     tables.add("tcp: a small message to and fro, as HTTP/2 CONNECT through two sidecars", "message", rows);
     let rows = take_turns(&peers, tcp::bulk).await?;
-    judge_processor(report, "tcp: CPU a GiB for Envoy's (aim 0.80)", &rows, &[ENVOY], BULK_MAX);
+    judge_processor(report, "tcp: CPU a GiB for Envoy's (aim 0.60)", &rows, &[ENVOY], BULK_MAX);
     tables.add("tcp: bulk, as HTTP/2 CONNECT through two sidecars", "GiB", rows);
     Ok(())
 }
