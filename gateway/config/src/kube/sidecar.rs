@@ -44,7 +44,7 @@ pub const SKIPPED: [(&str, [&str; 3]); 3] = [
 ];
 /// Istio's list of the ports that are redirected: `*` means all, and an empty one none.
 pub const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
-/// The same for networks.
+/// Istio's list of the networks that are redirected, in the same form.
 pub const INCLUDED_NETWORKS: &str = "traffic.sidecar.istio.io/includeOutboundIPRanges";
 
 /// The index of the container `name` in a list of a pod's specification.
