@@ -35,7 +35,8 @@ fn lines(text: &str) -> u32 {
 
 fn holds(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
-        return assert!(read("shop.yaml", bytes, &ReadOptions::default()).unreadable);
+        let may_be_utf16 = matches!(bytes, [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..]) && bytes.len().is_multiple_of(2);
+        return assert!(read("shop.yaml", bytes, &ReadOptions::default()).unreadable || may_be_utf16);
     };
     let reading = reading(text);
     let there = 1..=lines(text);
@@ -56,8 +57,10 @@ fn escaped(json: &str) -> String {
     json.chars().map(escape).collect()
 }
 
+/// Returns the keys of the invalid objects. The name of a nameless one is a hash of its text, which is left out.
 fn keys(reading: &Reading) -> BTreeSet<ObjectKey> {
-    reading.broken.keys().cloned().collect()
+    let name = |key: &ObjectKey| if key.name.starts_with("unreadable-") { String::new() } else { key.name.clone() };
+    reading.broken.keys().map(|key| ObjectKey { name: name(key), ..key.clone() }).collect()
 }
 
 /// Asserts that a single document means the same in JSON.

@@ -129,7 +129,10 @@ async fn ours(method: &Method, bytes: &[u8], step: usize) -> Option<Message> {
 async fn hypers(method: &Method, bytes: &[u8]) -> Option<Message> {
     let (near, far) = duplex(ROOM);
     tokio::spawn(answer(bytes.to_vec(), bytes.len().max(1), far));
-    let (mut send, connection) = hyper::client::conn::http1::handshake(TokioIo::new(near)).await.ok()?;
+    let mut client = hyper::client::conn::http1::Builder::new();
+    // A proxy accepts these spaces and removes them (RFC 9112 §5.1).
+    client.allow_spaces_after_header_name_in_responses(true);
+    let (mut send, connection) = client.handshake(TokioIo::new(near)).await.ok()?;
     tokio::spawn(connection);
     let request = Request::builder().method(method).body(Empty::<Bytes>::new()).expect("a request");
     response(send.send_request(request).await.ok()?).await

@@ -132,6 +132,14 @@ fn files_are_read_as_editors_on_any_system_write_them() {
 }
 
 #[test]
+fn utf16_that_is_cut_off_within_a_unit_is_unreadable() {
+    let text = format!("\u{feff}{}", service("a"));
+    let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let reading = read("shop.yaml", &bytes[..bytes.len() - 1], &ReadOptions::default());
+    assert!(reading.unreadable && reading.accepted.is_empty(), "{reading:?}");
+}
+
+#[test]
 fn what_the_api_server_lists_is_read_as_a_list() {
     let text = "apiVersion: v1\nkind: ServiceList\nitems:\n- metadata: {name: a}\n  spec: {ports: [{port: 80}]}\n";
     assert_eq!(names(&read_text(text)), ["a"]);
