@@ -21,6 +21,9 @@ use tokio::time::{Instant, timeout_at};
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a certificate is missing: it may be about to be issued.
 const MISSING_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a problem is still reported after it was last seen. Only the leader writes the status, and by then the other
+/// gateways have looked again too.
+const REPORTED_FOR: Duration = Duration::from_secs(2 * MISSING_INTERVAL.as_secs() + 1);
 const OBJECTS: SharedLimit = SharedLimit { limit: PublicCertificates::MAX, unit: "certificates" };
 /// The entries of an object: the name in Kubernetes, and that in Istio's generic Secrets.
 const CHAIN: [&str; 2] = ["tls.crt", "cert"];
@@ -41,6 +44,18 @@ impl UnusableSecrets {
     pub(in crate::kube) fn all_authorities(&self, listener: &IngressListener) -> Option<&str> {
         let reasons = listener.clients.as_ref()?.authorities.iter().map(|authority| self.authorities.get(authority));
         Some(reasons.collect::<Option<Vec<_>>>()?.first().map_or("no authority of clients is named", |reason| reason))
+    }
+}
+
+/// The problems of objects, each with the time at which it was last seen.
+struct Recent<K>(BTreeMap<K, (String, Instant)>);
+
+impl<K: Clone + Ord> Recent<K> {
+    /// Records the problems `found`, and returns those to report.
+    fn report(&mut self, found: BTreeMap<K, String>, now: Instant) -> BTreeMap<K, String> {
+        self.0.retain(|_, (_, seen)| now < *seen + REPORTED_FOR);
+        self.0.extend(found.into_iter().map(|(object, reason)| (object, (reason, now))));
+        self.0.iter().map(|(object, (reason, _))| (object.clone(), reason.clone())).collect()
     }
 }
 
@@ -82,13 +97,18 @@ impl Certificates {
         publish: watch::Sender<Arc<UnusableSecrets>>,
     ) {
         let mut look_at = Instant::now();
+        let (mut secrets, mut authorities) = (Recent(BTreeMap::new()), Recent(BTreeMap::new()));
         loop {
             let current = view.borrow_and_update().clone();
             let (wanted, mut seen, is_due) =
                 (chains(&current), current.ingress_ports.clone(), look_at <= Instant::now());
             drop(current);
             self.read(&wanted, is_due).await;
-            let unusable = self.check(&wanted);
+            let (found, now) = (self.check(&wanted), Instant::now());
+            let unusable = UnusableSecrets {
+                secrets: secrets.report(found.secrets, now),
+                authorities: authorities.report(found.authorities, now),
+            };
             ports.present(self.make(&wanted));
             look_at = if is_due { Instant::now() + LOOK_INTERVAL } else { look_at };
             let next = if unusable == UnusableSecrets::default() {
@@ -242,4 +262,19 @@ impl Certificates {
 
 fn certificate<'a>(secret: &NamespacedName, [chain, key]: &'a [Vec<u8>; 2]) -> Certificate<'a> {
     Certificate { name: secret.to_string().into(), chain, key }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_reported_until_every_gateway_has_looked_again() {
+        let (mut recent, seen) = (Recent(BTreeMap::new()), Instant::now());
+        let missing = BTreeMap::from([("wildcard", "there is no Secret".to_owned())]);
+        assert_eq!(recent.report(missing.clone(), seen), missing);
+        // The Secret may have appeared just before this gateway's next look, and just after that of another one.
+        assert_eq!(recent.report(BTreeMap::new(), seen + 2 * MISSING_INTERVAL), missing);
+        assert!(recent.report(BTreeMap::new(), seen + 3 * MISSING_INTERVAL).is_empty());
+    }
 }
