@@ -31,12 +31,15 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
+use tokio::time::timeout;
 
 use crate::federation::host;
 use crate::workload::service_export;
 
 /// How long anything may take on busy machines.
 const SOON: Duration = Duration::from_secs(180);
+/// The longest run of a command. Many of kubectl's have no limit of their own, and one that hangs would stop all tests.
+const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 
 /// A Service whose pod answers with the headers that it gets, and a client's pod.
 const REVIEWS: &str = r#"
@@ -206,7 +209,7 @@ impl Kubernetes {
 
     fn command<'a>(&self, program: &str, args: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = Command::new(program);
-        command.env("KUBECONFIG", &self.config).args(["--context", &self.context]).args(args);
+        command.env("KUBECONFIG", &self.config).args(["--context", &self.context]).args(args).kill_on_drop(true);
         command
     }
 
@@ -215,7 +218,8 @@ impl Kubernetes {
         let mut command = self.command(program, args);
         let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it is installed");
         running.stdin.take().expect("piped").write_all(input.as_bytes()).await.expect("read");
-        let output = running.wait_with_output().await.expect("it ran");
+        let output = timeout(COMMAND_WITHIN, running.wait_with_output()).await;
+        let output = output.map_err(|_| &command).expect("it ends in time").expect("it ran");
         assert!(output.status.success(), "{command:?}");
         String::from_utf8(output.stdout).expect("text")
     }

@@ -1,18 +1,33 @@
 //! Signed changes: the registry's leader cannot write in the name of another cluster.
 
+use std::path::Path;
+
 use futures_util::future::join_all;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Applied, LogEntry};
-use isthmus_federation::store::{self, Disk};
+use isthmus_federation::store::{self, Disk, LogStore, OpenError, StateMachine};
 use isthmus_model::command::{Command, Entry, Refusal, Signature};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftStateMachine};
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 
-use super::{Gateway, export, founder, joined, set_export};
+use super::{Gateway, SOON, export, founder, joined, set_export};
 
 /// Concurrent writes: more than the number of signatures that the registry remembers for one gateway.
 const WRITES: usize = 200;
+
+/// Opens the registry of a stopped gateway. openraft's `shutdown` does not wait for the task of the state machine, which
+/// holds the file.
+async fn open_when_released(path: &Path) -> (LogStore, StateMachine) {
+    let deadline = Instant::now() + SOON;
+    loop {
+        match store::open(path, &Disk::Real) {
+            Err(OpenError::InUse { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
+            result => return result.expect("opens"),
+        }
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_cannot_write_for_another_cluster() {
@@ -44,7 +59,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     east.stop().await;
 
     // Apply entries as a leader with modified software would send them.
-    let (mut log, mut machine) = store::open(&east_place.data().registry(), &Disk::Real).expect("opens");
+    let (mut log, mut machine) = open_when_released(&east_place.data().registry()).await;
     let entries = log.try_get_log_entries(..).await.expect("read");
     let is_wests = |entry: &&Entry| entry.origin == west_place.name.cluster;
     let writes = entries

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::{http, wait_until};
 use isthmus_tests::skip;
 use serde_json::{Value, json};
@@ -79,8 +80,9 @@ async fn few_and_a_thousand_services_stay_readable() {
         let names = &names[1_000 - count..];
         let calling = async {
             loop {
-                for name in names {
-                    client.send_many(name, 0..1).await;
+                // Each first call waits for a view from the gateway, and calls at the same time share one.
+                for some in names.chunks(20) {
+                    join_all(some.iter().map(|name| client.send_many(name, 0..1))).await;
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

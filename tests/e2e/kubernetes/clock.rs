@@ -23,7 +23,8 @@ impl Kubernetes {
     /// Replaces both gateways at once, by a `kubectl` command that changes their StatefulSet.
     async fn replace_gateways<'a>(&self, change: impl IntoIterator<Item = &'a str>) {
         self.kubectl(["-n", SYSTEM].into_iter().chain(change), "").await;
-        self.kubectl(["-n", SYSTEM, "delete", "pod"].into_iter().chain(GATEWAYS), "").await;
+        // kubectl 1.34 can miss that a pod was recreated, and then waits forever (kubernetes/kubernetes#135562).
+        self.kubectl(["-n", SYSTEM, "delete", "pod", "--wait=false"].into_iter().chain(GATEWAYS), "").await;
         self.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
     }
 

@@ -23,8 +23,7 @@ pub(super) struct Door {
 impl Door {
     pub(super) async fn to(cluster: &Kubernetes) -> Self {
         let mut proxy = cluster.command("kubectl", ["proxy", "--port=0"]);
-        let mut proxy =
-            proxy.kill_on_drop(true).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("kubectl runs");
+        let mut proxy = proxy.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("kubectl runs");
         let mut line = String::new();
         BufReader::new(proxy.stdout.as_mut().expect("piped")).read_line(&mut line).await.expect("a line");
         let server: SocketAddr = line.split_whitespace().last().and_then(|word| word.parse().ok()).expect("an address");

@@ -15,6 +15,9 @@ use super::{Clusters, Kubernetes, SOON};
 const LEFT_WITHIN: f64 = 3.0;
 /// Where pods have a sidecar, and where not.
 const NAMESPACES: [&str; 2] = ["pods", "outside"];
+/// The CPU request of an application, and of its sidecar: together that of a gateway. A busy node shares its time by
+/// requests, and a pod with much less than its neighbours misses its probes.
+const CPU: &str = "50m";
 
 /// The output of `calls.py`.
 #[derive(Debug, Deserialize)]
@@ -70,8 +73,10 @@ impl Clusters {
         [meshed, outside]
     }
 
-    /// Runs and exports a service with so many pods, and waits until both clients reach it.
+    /// Replaces the pods of earlier tests by those of a new service, exports it, and waits until both clients reach it.
     async fn run(&self, name: &str, replicas: u32, delay: &str, labels: Value) {
+        // The node has no room for the pods of all tests.
+        self.east.kubectl(["-n", "pods", "delete", "deployments", "--all"], "").await;
         self.east.apply_all(&[deployment(name, name, replicas, delay, labels), service(name), export(name)]).await;
         self.west.apply_all(&NAMESPACES.map(client)).await;
         self.east.roll_out(name).await;
@@ -123,6 +128,7 @@ fn deployment(name: &str, app: &str, replicas: u32, delay: &str, labels: Value) 
         "name": "application", "image": "python:3-slim",
         "command": ["python3", "-c", include_str!("pods/application.py"), delay],
         "readinessProbe": { "httpGet": { "path": "/ready", "port": 8080 }, "periodSeconds": 1, "failureThreshold": 1 },
+        "resources": { "requests": { "cpu": CPU } },
     });
     let mut all = json!({ "app": app, "deployment": name });
     for (label, value) in labels.as_object().into_iter().flatten() {
@@ -134,7 +140,7 @@ fn deployment(name: &str, app: &str, replicas: u32, delay: &str, labels: Value) 
             "replicas": replicas,
             "selector": { "matchLabels": { "deployment": name } },
             "template": {
-                "metadata": { "labels": all },
+                "metadata": { "labels": all, "annotations": { "isthmus.dev/sidecar-cpu": CPU } },
                 "spec": { "terminationGracePeriodSeconds": 15, "containers": [container] },
             },
         },
