@@ -12,8 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `ext_proc.proto` imports `ext_authz.proto`.
     let processing = tonic_prost_build::configure().extern_path(".envoy.service.auth.v3", "crate::ext_authz");
     processing.compile_fds(protox::compile(["proto/ext_proc.proto"], ["proto"])?)?;
-    let others =
-        ["ext_authz", "observe", "otlp", "peer", "grpc_health", "workload"].map(|name| format!("proto/{name}.proto"));
+    let others = ["ext_authz", "observe", "otlp", "peer", "grpc_health", "istio_ca", "workload"]
+        .map(|name| format!("proto/{name}.proto"));
     let others = protox::compile(others, ["proto"])?;
     tonic_prost_build::configure().compile_fds(others)?;
     // `Bytes` fields let bodies and headers pass through without copying.

@@ -8,16 +8,17 @@ mod inputs;
 use std::sync::Arc;
 
 use anyhow::Context;
-use inputs::{bind_east_west, enroll, options, places, services, view_inputs};
+use inputs::{bind_east_west, data_plane, enroll, options, places, services, view_inputs};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::{NotHandedOver, Replica, addresses, exports, publish, serve, signing};
 use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_model::health::PeerTable;
 use isthmus_model::view::View;
+use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
 use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::unix::UnixServer;
-use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_sources::{Source, SourceState};
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
@@ -33,7 +34,7 @@ use crate::east_west::{EastWestListener, Named};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::own_identity::OwnIdentity;
-use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers};
+use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor};
 use crate::plugins::Programs;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
@@ -72,6 +73,8 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
     gateway.hand_over().await;
     if in_pod {
         tokio::time::sleep(kube::LEAVE_AFTER).await;
+    } else {
+        wait_for_successor(gateway.replica.handle(), &gateway.parts.view, &gateway.peers).await;
     }
     shutdown.cancel();
     gateway.finish().await;
@@ -82,6 +85,7 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
 struct Gateway {
     replica: Replica,
     parts: Parts,
+    peers: watch::Receiver<Arc<PeerTable>>,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
     /// The source of services, which watches the manifests or the Kubernetes API until dropped.
@@ -139,9 +143,7 @@ impl Gateway {
         let inputs = view_inputs(&config, &handle, &catalog, &peers, failed);
         let view = publish::start(inputs, shutdown.clone());
 
-        let mut metrics = MetricsRegistry::default();
-        let plane_metrics = Arc::new(Metrics::register_at_gateway(&mut metrics));
-        let plane = DataPlane::of_gateway(view.clone(), identity, plane_metrics, config.client_limits);
+        let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
         let vips = Vips::new(plane.clone(), places(&config, &catalog), config.trusted_proxies.clone());
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(quotas.clone().keep(plane.clone())));
         let parts = Parts { config: config.clone(), view, plane, quotas, tasks, shutdown };
@@ -153,7 +155,7 @@ impl Gateway {
             registry: handle.registry(),
             status: handle.status(),
             source: source.state(),
-            peers,
+            peers: peers.clone(),
             vips: vips.served(),
             replicas: Arc::new(move || replicating.view()),
             refused: RefusedSidecars::default(),
@@ -179,7 +181,7 @@ impl Gateway {
         parts.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
         parts.serve_operators(admin, state, metrics).await?;
         parts.announce();
-        Ok(Self { replica, parts, leaving, _source: source })
+        Ok(Self { replica, parts, peers, leaving, _source: source })
     }
 
     /// Hands the Raft leadership, if held, and the writing of Kubernetes objects to another gateway. Serving continues.

@@ -6,6 +6,7 @@
 
 mod reach;
 mod serve;
+mod successor;
 mod traffic;
 mod watch;
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 pub use reach::Watchers;
 pub use serve::HealthService;
+pub use successor::wait_for_successor;
 pub use traffic::{Answers, OtherGateways, TrafficService};
 pub use watch::PeerWatcher;
 

@@ -91,6 +91,7 @@ impl AdminState {
         Some(Injector {
             pod: self.pod.clone()?,
             domain: self.config.site().trust_domain(),
+            istio: self.config.istio.clone(),
             registry: self.registry.clone(),
             status: self.status.clone(),
         })

@@ -25,6 +25,7 @@ use crate::agent::{Agent, AgentHandle};
 use crate::app_health::AppHealthChecks;
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
+use crate::istiod::Istiod;
 use crate::listeners::{BoundListener, ClientSources, Role};
 use crate::log;
 use crate::metrics::Metrics;
@@ -204,14 +205,17 @@ impl Sidecar {
         let agent = Agent::start(config.agent, metrics.clone(), agent_shutdown.clone());
         // The agent has not run yet. This guard stops it if an address cannot be bound.
         let undo = agent_shutdown.clone().drop_guard();
-        let plane = DataPlane::of_sidecar(&agent, metrics.clone(), config.place, config.about);
+        let istiod = config.istio.map(|istio| Istiod::start(istio, &mut registry, &agent_shutdown));
+        let plane = DataPlane::of_sidecar(&agent, metrics.clone(), config.place, config.about, istiod.clone());
         let sources = Arc::new(ClientSources::new(config.outbound_sources));
         let is_redirected = !config.service_cidrs.is_empty();
         let role =
             Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
         let outbound = BoundListener::bind(config.outbound, plane.clone(), role);
         let outbound = outbound.map_err(failed("outbound"))?;
-        let status = match StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), health_checks) {
+        let status =
+            StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), istiod, health_checks);
+        let status = match status {
             Ok(status) => Some(status),
             Err(error) if config.metrics_optional => {
                 warn!(address = %config.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
@@ -351,6 +355,7 @@ mod tests {
             application_address: any.ip(),
             metrics: any,
             workload_api: None,
+            istio: None,
             health_checks: BTreeMap::new(),
             drain: Duration::from_secs(1),
             log: Targets::new(),

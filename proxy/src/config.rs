@@ -19,6 +19,7 @@
 //! workload_api:                         # the SPIFFE Workload API; default: none
 //!   socket: /run/isthmus/workload.sock  # an absolute path
 //!   uids: [1000]                        # users that get the certificate; default: the sidecar's own
+//! istio: {address: HOST:PORT}           # istiod, for mutual TLS with the sidecars of Istio; default: none
 //! drain_seconds: 5                      # at most
 //! log: info                             # or target=level pairs: info,isthmus_proxy=debug
 //! ```
@@ -26,6 +27,7 @@
 //! Unknown fields are errors. Nothing is read from the environment.
 
 mod introduction;
+pub mod istio;
 pub mod section;
 pub mod tree;
 mod workload_api;
@@ -46,6 +48,7 @@ pub use workload_api::WorkloadApiConfig;
 
 use crate::agent::AgentConfig;
 use crate::app_health::AppHealthCheck;
+use crate::istiod::IstioConfig;
 use crate::listeners::OutboundPolicy;
 use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use crate::observe::peer::WorkloadNames;
@@ -98,6 +101,8 @@ pub struct SidecarConfig {
     pub metrics_optional: bool,
     /// The SPIFFE Workload API, which gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
+    /// The way to istiod, if the cluster also runs Istio.
+    pub istio: Option<IstioConfig>,
     /// The application health checks, by container and kind.
     pub health_checks: BTreeMap<String, AppHealthCheck>,
     /// The time that requests have to finish after a signal.
@@ -164,6 +169,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let state_dir = top.value("state_dir", text);
     let state_dir = state_dir.map_or_else(|| path.with_extension("state"), |given| beside.join(given));
     let workload_api = top.optional_section("workload_api", workload_api::read);
+    let istio = top.optional_section("istio", |section| istio::read(section, beside));
     let health_checks =
         top.section("probes", |health_checks| health_checks.named_sections(health_check)).into_iter().collect();
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
@@ -192,6 +198,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
         metrics: metrics?,
         metrics_optional,
         workload_api,
+        istio,
         health_checks,
         drain,
         log,
@@ -270,6 +277,7 @@ impl fmt::Display for SidecarConfig {
             Some(workload_api) => write!(f, "{workload_api}")?,
             None => writeln!(f, "# workload_api: not served")?,
         }
+        self.istio.iter().try_for_each(|istio| istio.fmt(f))?;
         writeln!(f, "drain_seconds: {}", self.drain.as_secs())?;
         writeln!(f, "log: {}", Quoted(&self.log))
     }
@@ -332,7 +340,8 @@ mod tests {
         let text = format!(
             "token: {token}\ngateways: [\"[::1]:15012\"]\nworkload_address: ::1\nmetrics: 127.0.0.1:15020\n\
              state_dir: /var/lib/sidecar\noutbound_sources: [172.17.0.0/16, \"fd00::7\"]\ninbound_mode: permissive\napplication_address: 127.0.0.1\n\
-             workload_api:\n  socket: /run/isthmus/workload.sock\n  uids: [1001, 1000]\ndrain_seconds: 3\nlog: warn,isthmus_proxy=debug\n"
+             workload_api:\n  socket: /run/isthmus/workload.sock\n  uids: [1001, 1000]\nistio: {{address: \"istiod:15012\", cluster_id: a}}\n\
+             drain_seconds: 3\nlog: warn,isthmus_proxy=debug\n"
         );
         let config = parse(&text).expect("valid");
         let printed = config.to_string();
@@ -349,6 +358,7 @@ mod tests {
             (again.metrics, again.agent.identity_file, again.log),
             (config.metrics, config.agent.identity_file, config.log)
         );
+        assert!(again.istio.is_some() && again.istio == config.istio);
         assert_eq!(again.workload_api, config.workload_api);
         let callers = again.workload_api.expect("served").callers;
         assert_eq!(callers, Callers::Uids([1000, 1001].into()));
@@ -453,6 +463,7 @@ mod tests {
                 "sidecar.yaml:5: `workload_api.uids`: it stands",
             ),
             (with("workload_api:\n  socket: /run/s\n  uids: [-1]"), "sidecar.yaml:5: `workload_api.uids`: write a"),
+            (with("istio: {address: istiod}"), "sidecar.yaml:3: `istio.address`: write istiod's host and port"),
             (with("gateways: []"), "sidecar.yaml:3: `gateways` is empty"),
             (with("probes: {web/ready: {port: 80, headers: [a]}}"), "`probes.web/ready.headers` takes a list of pairs"),
             (with("gateway_socket: /x"), "more than one of token, token_file"),

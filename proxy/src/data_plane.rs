@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::catalog::{Place, Preference};
 use isthmus_model::locality::plan::{Lookup, LookupKey};
@@ -16,6 +17,7 @@ use isthmus_model::view::{Service, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use crate::agent::{ANSWER_WITHIN, AgentHandle};
+use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::net::limits::ClientLimits;
 use crate::observe::Observer;
@@ -26,6 +28,7 @@ use crate::rate_limit::RateLimiter;
 use crate::rate_limit::federated::FederatedLimits;
 use crate::upstream::balance::Balancer;
 use crate::upstream::external::ExternalServices;
+use crate::upstream::istio::{IstioPools, IstioServer};
 use crate::upstream::names::Names;
 use crate::upstream::over_tls::TlsApplications;
 use crate::upstream::{application, session};
@@ -83,6 +86,7 @@ struct Shared {
     sessions: session::Pool,
     applications: application::Pool,
     tls_applications: TlsApplications,
+    istio: Option<IstioPools>,
     names: Names,
     external_services: ExternalServices,
     /// Permits for mirrored requests.
@@ -99,6 +103,7 @@ struct Options {
     names: Option<WorkloadNames>,
     place: Place,
     clients: Option<ClientLimits>,
+    istiod: Option<Istiod>,
 }
 
 impl DataPlane {
@@ -120,20 +125,27 @@ impl DataPlane {
         identity: LiveIdentity,
         metrics: Arc<Metrics>,
         clients: ClientLimits,
+        istiod: Option<Istiod>,
     ) -> Self {
-        Self::with(view, identity, metrics, Options { clients: Some(clients), ..Options::default() })
+        Self::with(view, identity, metrics, Options { clients: Some(clients), istiod, ..Options::default() })
     }
 
     /// The data plane of a sidecar at `place`.
     #[must_use]
-    pub fn of_sidecar(agent: &AgentHandle, metrics: Arc<Metrics>, place: Place, names: Option<WorkloadNames>) -> Self {
+    pub fn of_sidecar(
+        agent: &AgentHandle,
+        metrics: Arc<Metrics>,
+        place: Place,
+        names: Option<WorkloadNames>,
+        istiod: Option<Istiod>,
+    ) -> Self {
         let AgentHandle { view, demand, identity, .. } = agent.clone();
-        let options = Options { demand: Some(demand), agent: Some(agent.clone()), names, place, clients: None };
+        let options = Options { demand: Some(demand), agent: Some(agent.clone()), names, place, clients: None, istiod };
         Self::with(view, identity, metrics, options)
     }
 
     fn with(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>, options: Options) -> Self {
-        let Options { demand, agent, names, place, clients } = options;
+        let Options { demand, agent, names, place, clients, istiod } = options;
         let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
         let balancer = Balancer::new(metrics.clone(), place);
         let applications = application::Pool::default();
@@ -154,6 +166,7 @@ impl DataPlane {
             sessions,
             applications,
             tls_applications: TlsApplications::default(),
+            istio: istiod.map(IstioPools::new),
             names: Names::default(),
             external_services: ExternalServices::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
@@ -272,6 +285,22 @@ impl DataPlane {
     /// Connections to applications that speak TLS themselves.
     pub(crate) fn tls_applications(&self) -> &TlsApplications {
         &self.0.tls_applications
+    }
+
+    /// The certificate from istiod, if the cluster also runs Istio.
+    pub(crate) fn istiod(&self) -> Option<&Istiod> {
+        self.0.istio.as_ref().map(IstioPools::istiod)
+    }
+
+    /// Whether a call that begins here may use the certificate from istiod. Of a gateway's calls, only those with the mark
+    /// of its `ingress` may: through its forward proxy or a plug-in, anybody would pass Istio's `STRICT` mode.
+    pub(crate) fn vouches_to_istio(&self, ingress: Option<&HeaderValue>) -> bool {
+        self.0.agent.is_some() || ingress.is_some()
+    }
+
+    /// Connections to a sidecar of Istio. `None` if this data plane is not set up for Istio, and calls it in plaintext.
+    pub(crate) fn istio_pool(&self, server: Option<&IstioServer>) -> Option<application::Pool> {
+        Some(self.0.istio.as_ref()?.get(server?))
     }
 
     /// The resolver for external hosts.

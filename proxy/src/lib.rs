@@ -6,7 +6,7 @@
 //! and the pools.
 //!
 //! A sidecar gets its view and identity through [`agent`]; [`workload_api`] hands the identity to applications that do
-//! their TLS themselves.
+//! their TLS themselves. Beside Istio, [`istiod`] keeps a second certificate.
 
 pub mod agent;
 pub mod app;
@@ -15,6 +15,7 @@ pub mod config;
 pub mod data_plane;
 pub mod fair_queue;
 pub mod http;
+pub mod istiod;
 pub mod listeners;
 pub mod log;
 pub mod metrics;

@@ -8,12 +8,14 @@
 //! | ingress | address | the backend of a route | written anew |
 //! | inbound port of a sidecar | SPIFFE ID | server name and `:authority` | passed on, with `X-Forwarded-Client-Cert` |
 //! | inbound port, in plaintext | address | original port | written anew |
+//! | inbound port, from a sidecar of Istio | SPIFFE ID | original port | as inbound |
 //! | east-west port, for instances without a sidecar | SPIFFE ID | server name and `:authority` | as inbound |
 //!
 //! The `X-Forwarded-*` fields from a proxy that the operator trusts are kept.
 
 mod external;
 mod ingress;
+mod istio;
 mod serve;
 
 use std::net::SocketAddr;
@@ -77,7 +79,7 @@ impl BoundListener {
     }
 
     /// Refuses peers while the sidecar is not `ready`. In strict mode the port is closed, so that the gateway's probe fails and the
-    /// instance gets no requests. In permissive mode it stays open for plaintext clients.
+    /// instance gets no requests. In permissive mode it stays open for plaintext clients, once the policies are known.
     #[must_use]
     pub fn while_ready(self, ready: watch::Receiver<bool>) -> Self {
         let is_strict = matches!(&self.role, Role::Inbound(workload) if workload.inbound == Inbound::Strict);

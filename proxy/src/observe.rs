@@ -17,7 +17,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 use pairs::{Called, End, Pair, PairKey, Pairs, Protocol, Reporter};
 use peer::WorkloadNames;
 use telemetry::Telemetry;
@@ -101,6 +101,12 @@ impl Observer {
     /// An instance of the own cluster without a sidecar: only its cluster is known.
     pub(crate) fn local_instance(&self) -> End {
         End { cluster: self.identity.id().map(|id| id.trust_domain.cluster), ..End::default() }
+    }
+
+    /// An instance with a sidecar of Istio, which is in the own cluster.
+    pub(crate) fn istio_instance(&self, workload: &WorkloadName) -> End {
+        let id = self.identity.id().map(|own| SpiffeId::workload(own.trust_domain, workload.clone()));
+        id.map(|id| End::of(id, None)).unwrap_or_default()
     }
 }
 

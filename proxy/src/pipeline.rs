@@ -47,6 +47,7 @@ use authorize::LocalEndpoints;
 use authorize::ext_authz::{self, Verdict};
 pub(crate) use connection::{Connection, Scope};
 use filter::{Called, Variables};
+use forward::Servers;
 use http::header::ORIGIN;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response, Uri};
@@ -112,7 +113,7 @@ async fn stages(
     let served = match &connection.scope {
         Scope::Authority | Scope::Redirected(_) | Scope::Port(..) => call(connection, exchange, record).await,
         Scope::Routes(arrival) => Box::pin(enter::enter(connection, arrival, exchange, record)).await,
-        Scope::Session(..) | Scope::Plaintext(_) => land(connection, exchange, record).await,
+        Scope::Session(..) | Scope::Application(_) => land(connection, exchange, record).await,
     };
     let mut response = match exchange.extensions.take() {
         Some(extensions) => Box::pin(extensions.respond(exchange, served)).await?,
@@ -294,9 +295,11 @@ async fn land(
     if record.is_dry_run {
         return Box::pin(dry_run::answer(&connection.plane, &endpoints)).await;
     }
-    let LocalEndpoints { addresses, protocol, tls, idle_timeout, permitted } = endpoints;
+    let LocalEndpoints { addresses, protocol, tls, idle_timeout, istio, permitted } = endpoints;
+    let servers = Servers { addresses: &addresses, protocol, tls: tls.as_ref(), idle_timeout, istio: Some(&istio) };
     if exchange.is_connect {
-        return Box::pin(tunnel::connect_to_address(connection, &addresses, protocol, None, exchange, record.pair()))
+        let istio = |address| servers.istio_pool(&connection.plane, address);
+        return Box::pin(tunnel::connect_to_address(connection, &addresses, protocol, &istio, exchange, record.pair()))
             .await;
     }
     record.set_application(addresses[0]);
@@ -320,16 +323,7 @@ async fn land(
         Scope::Session(session, _) => session.service.host(),
         _ => addresses[0].to_string(),
     };
-    let mut response = Box::pin(forward::to_application(
-        connection,
-        &addresses,
-        protocol,
-        tls.as_ref(),
-        idle_timeout,
-        exchange,
-        &host,
-    ))
-    .await?;
+    let mut response = Box::pin(forward::to_application(connection, &servers, exchange, &host)).await?;
     ext_authz::add(response.headers_mut(), &added);
     Ok(response)
 }
@@ -346,9 +340,9 @@ fn authorize_landing(
             record.other.cluster = Some(session.peer.id().trust_domain.cluster.clone());
             authorize::of_session(connection, session, *site, exchange)
         }
-        Scope::Plaintext(target) => {
+        Scope::Application(target) => {
             target.services.first().inspect(|service| record.set_service(service, 0));
-            let endpoints = target.authorize(&connection.plane, connection.peer.address(), Some(exchange))?;
+            let endpoints = target.authorize(connection, Some(exchange))?;
             connection.note_plaintext();
             Ok(endpoints)
         }

@@ -24,6 +24,7 @@ use crate::agent::AgentState;
 use crate::app_health::AppHealthChecks;
 use crate::http::server::Answering;
 use crate::http::{Body, Received, h1};
+use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::metrics::exposition::expose;
 use crate::net::accept::accept_each;
@@ -44,6 +45,7 @@ pub(super) struct StatusListener {
     registry: Registry,
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
+    istiod: Option<Istiod>,
     health_checks: AppHealthChecks,
 }
 
@@ -54,6 +56,7 @@ impl StatusListener {
         metrics: Arc<Metrics>,
         mut registry: Registry,
         state: watch::Receiver<AgentState>,
+        istiod: Option<Istiod>,
         health_checks: AppHealthChecks,
     ) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
@@ -61,7 +64,7 @@ impl StatusListener {
         let listener = TcpListener::from_std(listener)?;
         let local = listener.local_addr()?;
         registry.register_collector(Box::new(AgentMetrics(state.clone())));
-        Ok(Self { listener, local, registry, metrics, state, health_checks })
+        Ok(Self { listener, local, registry, metrics, state, istiod, health_checks })
     }
 
     pub(super) fn local_addr(&self) -> SocketAddr {
@@ -69,12 +72,11 @@ impl StatusListener {
     }
 
     /// Serves until `shutdown`. Reports not ready once `draining` is cancelled.
-    pub(super) async fn serve(mut self, draining: CancellationToken, shutdown: CancellationToken) {
-        let (registry, metrics) = (self.registry, self.metrics);
-        let status =
-            Arc::new(Status { registry, metrics, state: self.state, draining, health_checks: self.health_checks });
+    pub(super) async fn serve(self, draining: CancellationToken, shutdown: CancellationToken) {
+        let Self { mut listener, registry, metrics, state, istiod, health_checks, .. } = self;
+        let status = Arc::new(Status { registry, metrics, state, istiod, draining, health_checks });
         let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
-        accept_each(&mut self.listener, &shutdown, async |stream, peer| {
+        accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
             let (connection, pending) = (connection(status.clone(), stream), entry.pend());
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
@@ -107,6 +109,7 @@ struct Status {
     registry: Registry,
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
+    istiod: Option<Istiod>,
     draining: CancellationToken,
     health_checks: AppHealthChecks,
 }
@@ -140,7 +143,7 @@ impl Status {
         if self.draining.is_cancelled() {
             return Some("draining".to_owned());
         }
-        state.lacking(SystemTime::now())
+        state.lacking(SystemTime::now()).or_else(|| self.istiod.as_ref()?.lacking())
     }
 }
 
@@ -216,9 +219,15 @@ mod tests {
         let (draining, shutdown) = (CancellationToken::new(), CancellationToken::new());
         let mut registry = Registry::default();
         let metrics = Arc::new(Metrics::register(&mut registry));
-        let bound =
-            StatusListener::bind(([127, 0, 0, 1], 0).into(), metrics, registry, watched, AppHealthChecks::default())
-                .expect("a port");
+        let bound = StatusListener::bind(
+            ([127, 0, 0, 1], 0).into(),
+            metrics,
+            registry,
+            watched,
+            None,
+            AppHealthChecks::default(),
+        )
+        .expect("a port");
         let address = bound.local_addr();
         let serving = tokio::spawn(bound.serve(draining.clone(), shutdown.clone()));
 

@@ -4,6 +4,7 @@ pub mod application;
 pub mod balance;
 pub mod dial;
 pub(crate) mod external;
+pub(crate) mod istio;
 pub(crate) mod names;
 pub(crate) mod over_tls;
 pub mod pool;

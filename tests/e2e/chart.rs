@@ -31,7 +31,7 @@ networkPolicy: false
 withoutConfigMaps: true
 "#,
     r#"
-config: {federation: acme.mesh, cluster: us-west, locality: us-west-2, opaque_ports: [9042]}
+config: {federation: acme.mesh, cluster: us-west, locality: us-west-2, opaque_ports: [9042], istio: {address: "istiod:15012"}}
 eastWest: {annotations: {note: "a<b & \"c\" {{ .Values }}\n# ü"}}
 "#,
 ];

@@ -3,6 +3,7 @@
 mod external;
 mod policies;
 mod routes;
+mod side_by_side;
 
 use std::ffi::OsString;
 use std::fs;
@@ -46,7 +47,7 @@ fn object(kind: &str, name: &str, spec: &str) -> String {
     let version = match kind {
         "HTTPRoute" => "gateway.networking.k8s.io/v1",
         "WasmPlugin" => "extensions.istio.io/v1alpha1",
-        "AuthorizationPolicy" | "RequestAuthentication" => "security.istio.io/v1",
+        "AuthorizationPolicy" | "PeerAuthentication" | "RequestAuthentication" => "security.istio.io/v1",
         _ => "networking.istio.io/v1",
     };
     let (namespace, name) = name.split_once('/').expect("namespace/name");

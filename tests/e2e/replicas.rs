@@ -9,7 +9,7 @@ use tokio::time::{interval, timeout};
 
 use crate::federation::{Cluster, SOON, host, metric, port, settled, start};
 use crate::load::Load;
-use crate::workload::{Client, Mesh, Offer, TCP, Workload, answers_from};
+use crate::workload::{Client, Mesh, Offer, TCP, Workload, answers_from, manifests};
 
 /// The longest that an idle gateway may take to stop, including the transfer of the registry's leadership.
 const STOPS_WITHIN: Duration = Duration::from_secs(8);
@@ -61,6 +61,30 @@ async fn a_rolling_restart_of_every_gateway_loses_no_request() {
         let report = load.stop().await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
+    let [east, mut west] = start(["us-east", "us-west"]).await;
+    let mut late = Cluster::new(west.name, "gateway: gw-2");
+    late.start(Some(&west.join_token(west.name).await));
+    late.ready().await;
+    for gateway in [&east, &west, &late] {
+        settled(gateway, 2).await;
+    }
+    let _ratings = Workload::run(&west, "ratings", 21, Mesh::None, Offer::Exported).await;
+    let client = Client::run(&east, "productpage", 30).await;
+    answers_from(client.outbound(), "ratings", "us-west").await;
+    let load = Load::start(client.outbound(), "ratings", 64);
+
+    // The second gateway gets the manifest only while the first is stopping.
+    west.process().terminate().expect("it runs");
+    load.goes_on(16).await;
+    late.write("ratings.yaml", &manifests("ratings", &[west.host(21)], Mesh::None, Offer::Exported));
+    assert!(west.process().wait(SOON).await.success(), "{}", west.process().stderr());
+    load.goes_on(32).await;
+    let report = load.stop().await;
+    assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -97,6 +97,7 @@ impl Offered {
                 silent: BTreeSet::new(),
                 secondary: false,
                 unconfirmed: false,
+                istio_ports: BTreeSet::new(),
                 place: None,
                 labels: None,
             }

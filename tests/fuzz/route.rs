@@ -100,6 +100,7 @@ impl World {
             silent: BTreeSet::new(),
             secondary: false,
             unconfirmed: false,
+            istio_ports: BTreeSet::new(),
             place: None,
             labels: None,
         };

@@ -90,7 +90,7 @@ const FLOORS: [(&str, &[&str]); 3] = [
             "observe plugins",
             "metrics",
             "net",
-            "agent http",
+            "agent http istiod",
             "upstream",
             "app_health data_plane",
             "pipeline",

@@ -117,12 +117,22 @@ spec:
 {{- if .Values.storage.backupClaim }}
             - {name: backups, mountPath: /backups}
 {{- end }}
+{{- if .Values.config.istio }}
+            - {name: istio, mountPath: /var/run/secrets/isthmus-istio, readOnly: true}
+{{- end }}
       volumes:
         - name: config
           configMap: {name: isthmus-config}
 {{- if .Values.storage.backupClaim }}
         - name: backups
           persistentVolumeClaim: {claimName: {{ .Values.storage.backupClaim | toJson }}}
+{{- end }}
+{{- if .Values.config.istio }}
+        - name: istio
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 43200, audience: istio-ca}
+              - configMap: {name: istio-ca-root-cert, optional: true}
 {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -110,6 +110,7 @@ fn instances_of_headless_services_have_names() {
         silent: Default::default(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: Default::default(),
         place: None,
         labels: None,
     };

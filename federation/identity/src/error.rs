@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::{FederationDomain, NameError, TrustDomain};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 
 use crate::certificate::CERTIFICATE_LEN_MAX;
 use crate::request::CSR_LEN_MAX;
@@ -206,6 +206,24 @@ pub enum VerifyError {
     /// The peer has a valid identity, but not the expected one.
     #[error("the peer is {0}, which is not who was called")]
     Unexpected(SpiffeId),
+    /// A peer with a certificate of Istio is not the workload that was called.
+    #[error("the peer is {found}, and {called} was called")]
+    OtherWorkload {
+        /// The workload in its certificate.
+        found: WorkloadName,
+        /// The workload that the endpoint should have.
+        called: WorkloadName,
+    },
+    /// A certificate of Istio that names no workload of Istio's trust domain.
+    #[error(
+        "the peer is {uri:?}, not spiffe://{domain}/ns/NAMESPACE/sa/ACCOUNT with names of letters, digits and hyphens"
+    )]
+    NoIstioWorkload {
+        /// The URI in its certificate.
+        uri: String,
+        /// Istio's trust domain.
+        domain: String,
+    },
     /// At first contact, the server's root is not the one that the token pins.
     #[error("the server's root does not match the token: it is another federation, or something is intercepting")]
     RootMismatch,

@@ -123,7 +123,7 @@ pub fn certificate_pem(der: &[u8]) -> String {
     encode_pem("CERTIFICATE", der).to_string()
 }
 
-fn encode_pem(label: &str, der: &[u8]) -> Zeroizing<String> {
+pub(crate) fn encode_pem(label: &str, der: &[u8]) -> Zeroizing<String> {
     let body = Zeroizing::new(BASE64.encode(der));
     let mut text = Zeroizing::new(String::with_capacity(body.len() + body.len() / PEM_LINE_LEN + 2 * label.len() + 40));
     text.push_str(&format!("-----BEGIN {label}-----\n"));

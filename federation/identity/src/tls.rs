@@ -15,6 +15,7 @@ mod export;
 mod former;
 mod guarded;
 mod ingress;
+mod istio;
 mod peer;
 mod pinned;
 mod public;
@@ -30,7 +31,7 @@ use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 use std::time::SystemTime;
 
 use isthmus_model::spiffe::SpiffeId;
-use rustls::client::Resumption;
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::server::NoServerSessionStorage;
@@ -42,6 +43,7 @@ pub use export::ExportedSvid;
 pub use former::FormerIdentity;
 pub use guarded::Guarded;
 pub use ingress::{ClientAuthorities, IngressTls, IngressTlsOptions};
+pub use istio::{IstioCredentials, istio_request};
 pub use peer::Peer;
 pub use pinned::pinned_client_config;
 pub use public::{Certificate, PublicCertificates, Reading};
@@ -218,7 +220,8 @@ impl LiveIdentity {
     /// server that satisfies `expected`.
     #[must_use]
     pub fn client_config(&self, expected: Expected, alpn: &[&[u8]]) -> Arc<ClientConfig> {
-        client_config(Arc::new(LiveServerVerifier { identity: self.clone(), expected }), Some(self), alpn)
+        let verifier = Arc::new(LiveServerVerifier { identity: self.clone(), expected });
+        client_config(verifier, Some(Arc::new(LiveCredentials(self.clone()))), alpn)
     }
 
     fn state(&self) -> Arc<State> {
@@ -240,14 +243,18 @@ impl fmt::Debug for LiveIdentity {
     }
 }
 
-fn client_config(judge: Arc<dyn JudgesServer>, own: Option<&LiveIdentity>, alpn: &[&[u8]]) -> Arc<ClientConfig> {
+fn client_config(
+    judge: Arc<dyn JudgesServer>,
+    own: Option<Arc<dyn ResolvesClientCert>>,
+    alpn: &[&[u8]],
+) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&version::TLS13])
         .expect("the provider has TLS 1.3 suites")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ServerVerifier(judge)));
     let mut config = match own {
-        Some(identity) => builder.with_client_cert_resolver(Arc::new(LiveCredentials(identity.clone()))),
+        Some(own) => builder.with_client_cert_resolver(own),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = protocols(alpn);

@@ -94,6 +94,9 @@ pub struct Endpoint {
     pub ports: BTreeMap<u16, u16>,
     /// The port of the sidecar's inbound listener on `address`; `None` when the workload has none.
     pub sidecar_port: Option<u16>,
+    /// The service ports on which a sidecar of Istio expects mutual TLS. Empty if the workload has none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub istio_ports: BTreeSet<u16>,
     /// The identity that the workload runs as.
     pub workload: WorkloadName,
     /// `conditions.ready`: whether it accepts new traffic.
@@ -121,6 +124,12 @@ impl Endpoint {
     #[must_use]
     pub fn accepts_traffic(&self) -> bool {
         self.ready && !self.secondary
+    }
+
+    /// Whether it expects mutual TLS: it has a sidecar, ours or Istio's.
+    #[must_use]
+    pub fn is_in_mesh(&self) -> bool {
+        self.sidecar_port.is_some() || !self.istio_ports.is_empty()
     }
 
     /// Whether the endpoint accepts new traffic on `port` and has not failed its probes there.
@@ -430,6 +439,7 @@ mod tests {
             silent: BTreeSet::new(),
             secondary: false,
             unconfirmed: false,
+            istio_ports: BTreeSet::new(),
             place: None,
             labels: None,
         };

@@ -327,7 +327,7 @@ impl View {
     pub fn instance(&self, address: SocketAddr) -> Option<(&Arc<Service>, &ServicePort)> {
         let own = self.services.values().find_map(|service| {
             let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == address.ip());
-            let ports = &there.find(|endpoint| endpoint.sidecar_port.is_some())?.ports;
+            let ports = &there.find(|endpoint| endpoint.is_in_mesh())?.ports;
             let (number, _) = ports.iter().find(|(_, port)| **port == address.port())?;
             Some((service, service.port(*number)?))
         });

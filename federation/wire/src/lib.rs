@@ -3,8 +3,8 @@
 //! [`peer`] and [`control`] are generated from `proto/`. Everything that a peer sends passes through a conversion of
 //! this crate before other code sees it: [`view`] for a sidecar's configuration, [`health`] for the health stream
 //! between gateways, [`quota`] for federation-wide rate limits, and [`telemetry`] for the telemetry of data planes. An
-//! [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`] and [`ext_proc`] are third-party
-//! protocols.
+//! [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`], [`ext_proc`] and
+//! [`istio_ca`] are third-party protocols.
 
 pub mod error;
 mod field;
@@ -66,6 +66,12 @@ pub mod plugin {
 #[allow(missing_docs, clippy::pedantic, unreachable_pub)]
 pub mod grpc_health {
     tonic::include_proto!("grpc.health.v1");
+}
+
+/// The certificate service of istiod.
+#[allow(missing_docs, clippy::pedantic, unreachable_pub)]
+pub mod istio_ca {
+    tonic::include_proto!("istio.v1.auth");
 }
 
 /// The SPIFFE Workload API, X.509 profile: messages and service between a sidecar and its application.

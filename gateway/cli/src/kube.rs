@@ -15,15 +15,20 @@ mod settings;
 mod tunnel;
 
 use std::error::Error;
+use std::fmt::Debug;
 
 use isthmus_config::kube::NAMESPACE;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, Config, ResourceExt};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 pub(super) use tunnel::{open as open_tunnel, relay as relay_admin};
 
 use super::CliError;
+
+const OBJECTS_PER_PAGE: u32 = 500;
 
 /// A client of the cluster of `context` in the kubeconfig, or of its current context.
 async fn client(context: Option<&str>) -> Result<Client, String> {
@@ -41,6 +46,33 @@ fn causes(error: &dyn Error) -> String {
 /// Selects pods that have not terminated, which excludes those of finished Jobs.
 fn running() -> ListParams {
     ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed")
+}
+
+/// Calls `see` with each selected object, and keeps only one page of them in memory.
+async fn each_object<K: Clone + Debug + DeserializeOwned>(
+    api: &Api<K>,
+    selection: ListParams,
+    mut see: impl FnMut(K),
+) -> Result<(), kube::Error> {
+    let mut page = selection.limit(OBJECTS_PER_PAGE);
+    loop {
+        let list = api.list(&page).await?;
+        list.items.into_iter().for_each(&mut see);
+        match list.metadata.continue_.filter(|token| !token.is_empty()) {
+            Some(token) => page = page.continue_token(&token),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Returns the Pod Security level in a namespace's `labels`, if it forbids the redirection.
+fn forbids_redirection(labels: &Value) -> Option<&str> {
+    labels["pod-security.kubernetes.io/enforce"].as_str().filter(|level| ["baseline", "restricted"].contains(level))
+}
+
+/// Returns the command that restarts a namespace's workloads.
+fn restart_command(context: &str, namespace: &str) -> String {
+    format!("kubectl --context {context} -n {namespace} rollout restart deployment,statefulset,daemonset")
 }
 
 /// The error for a failed request to the Kubernetes API.

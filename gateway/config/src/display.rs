@@ -57,6 +57,7 @@ impl fmt::Display for GatewayConfig {
         for (network, cluster) in &self.pod_networks {
             writeln!(f, "  {}: {cluster}", quoted(&network.to_string()))?;
         }
+        self.istio.iter().try_for_each(|istio| istio.fmt(f))?;
         writeln!(f, "dns:\n  upstreams: {}", listed(&self.dns.upstreams))?;
         writeln!(f, "  forward_for: {}", listed(&self.dns.forward_for))?;
         writeln!(f, "  configure: {}", self.dns.configure)?;

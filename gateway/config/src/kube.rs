@@ -16,8 +16,8 @@ use kube::Client;
 use kube::api::{ApiResource, GroupVersionKind};
 use kube::client::Body;
 pub use sidecar::{
-    INCLUDED_NETWORKS, INCLUDED_PORTS, ISTIO_INJECT, LINKERD_INJECT, OTHER_MESHES, SIDECAR_CONTAINER, SIDECAR_USER,
-    SKIPPED, container_index, declines_sidecar, other_mesh, unsuitable,
+    INCLUDED_NETWORKS, ISTIO_INJECT, LINKERD_INJECT, OTHER_MESHES, SIDECAR_CONTAINER, SIDECAR_USER, SKIPPED,
+    container_index, declines_sidecar, other_mesh, unsuitable,
 };
 
 /// The namespace of everything that the chart creates.

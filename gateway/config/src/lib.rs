@@ -36,6 +36,7 @@ use isthmus_model::voters::VOTERS_DEFAULT;
 pub use isthmus_proxy::config::section::ConfigError;
 use isthmus_proxy::config::section::read_text;
 pub use isthmus_proxy::config::tree::Problem;
+use isthmus_proxy::istiod::IstioConfig;
 use isthmus_proxy::net::limits::ClientLimits;
 use isthmus_sources::{OwnListeners, ReadOptions};
 pub use objects::{FetchHost, ObjectSettings};
@@ -103,6 +104,9 @@ pub struct GatewayConfig {
     pub egress_sources: Vec<IpNet>,
     /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
+    /// The way to istiod, if the cluster also runs Istio. The sidecars of new pods get it too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub istio: Option<IstioConfig>,
     /// DNS forwarding for names outside the federation.
     pub dns: Dns,
     /// External authorization services.
@@ -387,6 +391,7 @@ impl GatewayConfig {
             trust_domain,
             ingress,
             has_gateways: false,
+            has_istio: self.istio.is_some(),
             ingress_services: self.objects.ingress_services,
             aliases: self.objects.aliases.clone(),
             opaque_ports,

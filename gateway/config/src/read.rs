@@ -10,6 +10,7 @@ use isthmus_dns::server::private_networks;
 use isthmus_model::catalog::OPAQUE_PORTS;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::spiffe::WorkloadName;
+use isthmus_proxy::config::istio;
 use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
 use isthmus_proxy::config::tree::{Located, Problem, Value};
 use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
@@ -76,6 +77,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let trusted = top.list("trusted_proxies", NETWORKS_MAX, proxy).unwrap_or_default();
     let egress_sources = clients(top, "egress_sources");
     let pod_networks = top.section("pod_networks", |section| section.entries(NODES_MAX, network, str::parse));
+    let istio = top.optional_section("istio", |section| istio::read(section, base));
     let dns = top.section("dns", |section| dns(section, listen.as_ref()));
     let providers = providers::read(top);
     let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
@@ -105,6 +107,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         trusted_proxies: trusted.into_iter().map(|network| network.value).collect(),
         egress_sources,
         pod_networks: pod_networks.into_iter().collect(),
+        istio,
         dns,
         providers,
         dashboard: dashboard.is_none_or(|dashboard| dashboard.value),

@@ -5,6 +5,7 @@ mod conflicts;
 mod delegates;
 mod external;
 mod grants;
+mod istio;
 mod joined;
 mod policies;
 mod route_policies;
@@ -34,7 +35,7 @@ use scope::Workloads;
 use tls::BackendTls;
 pub use tls::{OLDER_TLS_POLICY, WITHOUT_AUTHORITY};
 
-use crate::object::{Object, ObjectKey};
+use crate::object::{IstioSidecar, Object, ObjectKey};
 
 /// An error that only shows when several objects are considered together.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,6 +53,7 @@ pub(crate) struct Pod {
     /// The pod's labels, which determine its subsets.
     pub(crate) labels: Arc<BTreeMap<String, String>>,
     pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) istio: Option<IstioSidecar>,
 }
 
 /// Pods by namespace and name. Manifests have no pods: annotations on their EndpointSlices carry this information.

@@ -61,6 +61,7 @@ pub use kube::{
 pub use object::SHARE_LOST;
 pub use object::backend_tls::NO_CONFIG_MAP;
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
+pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 pub use object::{Kind, ObjectKey, SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 pub use problem::{PROBLEMS_MAX, Problem, Severity};
 pub use source::{Source, SourceError, SourceState};

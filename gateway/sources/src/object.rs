@@ -16,6 +16,7 @@ mod health;
 pub(crate) mod http_route;
 mod istio;
 pub(crate) mod istio_gateway;
+mod istio_sidecar;
 mod kinds;
 mod manifest;
 mod options;
@@ -53,6 +54,8 @@ pub(crate) use endpoint_slice::{Instance, Readiness, SliceRecord};
 pub use endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 pub(crate) use extension_policy::ProcessorRecord;
 pub use http_route::SHARE_LOST;
+pub(crate) use istio_sidecar::IstioSidecar;
+pub use istio_sidecar::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 #[cfg(test)]
 pub(crate) use kinds::CATALOG_KINDS;
 pub(crate) use kinds::served;

@@ -1,4 +1,4 @@
-//! The inputs of a gateway's parts, from its configuration: membership, options of the replica, and services.
+//! The inputs of a gateway's parts, from its configuration: membership, options of the replica, services and the data plane.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,12 +9,16 @@ use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
-use isthmus_identity::BearerToken;
+use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{FailedEndpoints, PeerTable};
+use isthmus_model::view::View;
+use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
 use isthmus_proxy::net::preface::LoadBalancers;
+use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_sources::{ReadOptions, Source, SourceState};
+use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -161,4 +165,17 @@ pub(super) fn catalog(
     };
     tasks.spawn(async move { shutdown.run_until_cancelled(follow).await });
     catalog
+}
+
+/// Returns the gateway's data plane, and the registry that has its metrics.
+pub(super) fn data_plane(
+    config: &GatewayConfig,
+    view: watch::Receiver<Arc<View>>,
+    identity: LiveIdentity,
+    shutdown: &CancellationToken,
+) -> (DataPlane, MetricsRegistry) {
+    let mut registry = MetricsRegistry::default();
+    let metrics = Arc::new(Metrics::register_at_gateway(&mut registry));
+    let istiod = config.istio.clone().map(|istio| Istiod::start(istio, &mut registry, shutdown));
+    (DataPlane::of_gateway(view, identity, metrics, config.client_limits, istiod), registry)
 }

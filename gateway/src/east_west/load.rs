@@ -97,6 +97,7 @@ mod tests {
             silent: BTreeSet::new(),
             secondary: false,
             unconfirmed: false,
+            istio_ports: BTreeSet::new(),
             place: None,
             labels: None,
         }

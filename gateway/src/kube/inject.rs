@@ -18,8 +18,9 @@ use isthmus_model::name::TrustDomain;
 use isthmus_model::registry::token::Digest;
 use isthmus_proxy::app_health::{AppHealthCheck, PATH};
 use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
+use isthmus_proxy::istiod::{self, IstioConfig};
 use isthmus_proxy::observe::peer::WorkloadNames;
-use isthmus_sources::SIDECAR_LABEL;
+use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
 use resources::Constraints;
 use serde_json::{Value, json};
 
@@ -35,6 +36,8 @@ const TOKEN_DIRECTORY: &str = "/var/run/secrets/isthmus";
 /// certificate, and any roots that have replaced the one in its arguments.
 const STATE_VOLUME: &str = "isthmus-state";
 const STATE_DIRECTORY: &str = "/var/run/isthmus";
+/// The volume with the token for istiod, and istiod's roots.
+const ISTIO_VOLUME: &str = "isthmus-istio";
 /// The token's lifetime. The kubelet renews it after four fifths.
 const TOKEN_SECONDS: u32 = 12 * 3600;
 /// The address of the gateways' control Service.
@@ -45,8 +48,7 @@ const SCRAPING: &str = "prometheus.io/";
 /// The annotation by which Kiali recognizes pods with a sidecar.
 const KIALI_MARK: &str = "sidecar.istio.io/status";
 /// The annotations for which the webhooks of Istio and Linkerd leave a pod alone. The API server calls webhooks in the
-/// order of their names, and so this one first. A namespace then moves by one label, and keeps the other mesh's. Istio's
-/// label would do too, but a workload's selector may contain it.
+/// order of their names, and so this one first. A namespace then moves by one label, and keeps the other mesh's.
 const DECLINING: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
 /// The annotation whose value `none` omits the redirection, for namespaces where Pod Security forbids it.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
@@ -73,6 +75,8 @@ pub(super) struct Sidecars {
     pub(super) service_cidrs: Vec<String>,
     /// Whether pods are marked for Kiali.
     pub(super) kiali_mark: bool,
+    /// The way to istiod, if the cluster also runs Istio.
+    pub(super) istio: Option<IstioConfig>,
 }
 
 /// The result for one pod.
@@ -110,10 +114,22 @@ impl Sidecars {
         if let Some(reason) = unsuitable(spec) {
             return Injection::Left(format!("no sidecar was added: {reason}"));
         }
+        // Istio obeys this label before any annotation. It cannot be changed, because a workload's selector may contain it.
+        if self.istio.is_some() && pod["metadata"]["labels"][ISTIO_INJECT] == "true" {
+            return Injection::Left(format!(
+                "no sidecar was added: the label {ISTIO_INJECT} asks for Istio's; remove it"
+            ));
+        }
         let annotation = |name: &str| pod["metadata"]["annotations"][name].as_str();
         let (probes, mut patch) = take_over_probes(spec);
         let mut containers = vec![self.proxy(&probes, names(pod).as_ref())];
+        let mut labels = vec![(SIDECAR_LABEL, INBOUND_PORT.to_string())];
         if annotation(REDIRECT_ANNOTATION) != Some("none") {
+            // Istio's clients call the application's port, so only a redirection leads their TLS to the sidecar.
+            let (name, value) = ISTIO_TLS_LABEL;
+            if self.istio.is_some() && pod["metadata"]["labels"][name].is_null() {
+                labels.push((name, value.to_owned()));
+            }
             containers.insert(0, self.redirect(&pod["metadata"]["annotations"]));
         }
         // The first container ends before the second starts, so a quota counts these resources once.
@@ -129,8 +145,7 @@ impl Sidecars {
             put_first(&mut patch, "/spec/imagePullSecrets", known, secrets);
         }
         let metadata = &pod["metadata"];
-        let label = (SIDECAR_LABEL, INBOUND_PORT.to_string());
-        put_entries(&mut patch, "/metadata/labels", &metadata["labels"], vec![label]);
+        put_entries(&mut patch, "/metadata/labels", &metadata["labels"], labels);
         let mut annotations = self.annotations(&metadata["annotations"]);
         annotations.extend(DECLINING.map(|(name, value)| (name, value.to_owned())));
         put_entries(&mut patch, "/metadata/annotations", &metadata["annotations"], annotations);
@@ -174,7 +189,7 @@ impl Sidecars {
         let loopback = if self.ipv6 { IpAddr::from(Ipv6Addr::LOCALHOST) } else { Ipv4Addr::LOCALHOST.into() };
         let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
         // The kubelet fills in the values that only the pod knows.
-        let config = json!({
+        let mut config = json!({
             "service_account": { "token_file": token_file, "root": self.root, "gateway": CONTROL },
             "federation": self.domain.federation,
             "cluster": self.domain.cluster,
@@ -192,6 +207,14 @@ impl Sidecars {
             "inbound_mode": "permissive",
             "probes": probes,
         });
+        let mut mounts = vec![
+            json!({ "name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true }),
+            json!({ "name": STATE_VOLUME, "mountPath": STATE_DIRECTORY }),
+        ];
+        if let Some(istio) = &self.istio {
+            config["istio"] = json!(istio);
+            mounts.push(json!({ "name": ISTIO_VOLUME, "mountPath": istio.directory, "readOnly": true }));
+        }
         json!({
             "name": SIDECAR_CONTAINER,
             "image": self.image,
@@ -219,19 +242,25 @@ impl Sidecars {
                 "capabilities": { "drop": ["ALL"] },
                 "seccompProfile": { "type": "RuntimeDefault" },
             },
-            "volumeMounts": [
-                { "name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true },
-                { "name": STATE_VOLUME, "mountPath": STATE_DIRECTORY },
-            ],
+            "volumeMounts": mounts,
         })
     }
 
     fn volumes(&self) -> Vec<Value> {
         let token = json!({ "path": "token", "expirationSeconds": TOKEN_SECONDS, "audience": audience(&self.domain) });
-        vec![
+        let mut volumes = vec![
             json!({ "name": TOKEN_VOLUME, "projected": { "sources": [{ "serviceAccountToken": token }] } }),
             json!({ "name": STATE_VOLUME, "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" } }),
-        ]
+        ];
+        if self.istio.is_some() {
+            let token =
+                json!({ "path": istiod::TOKEN_FILE, "expirationSeconds": TOKEN_SECONDS, "audience": "istio-ca" });
+            // Optional, so that pods still start after Istio is removed.
+            let roots = json!({ "name": "istio-ca-root-cert", "optional": true });
+            let sources = json!([{ "serviceAccountToken": token }, { "configMap": roots }]);
+            volumes.push(json!({ "name": ISTIO_VOLUME, "projected": { "sources": sources } }));
+        }
+        volumes
     }
 }
 

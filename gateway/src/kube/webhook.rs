@@ -20,6 +20,7 @@ use isthmus_federation::RegistryStatus;
 use isthmus_identity::{CLOCK_SKEW, SelfSigned, certificate_pem, certificate_summary, clock};
 use isthmus_model::name::{Label, TrustDomain};
 use isthmus_model::registry::Registry;
+use isthmus_proxy::istiod::IstioConfig;
 use isthmus_proxy::net::accept::accept_each;
 use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
 use json_patch::Patch;
@@ -77,6 +78,8 @@ pub struct Injector {
     pub pod: InPod,
     /// The cluster's trust domain.
     pub domain: TrustDomain,
+    /// The way to istiod, if the cluster also runs Istio.
+    pub istio: Option<IstioConfig>,
     /// The registry, which has the root of this gateway's certificate.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The status of this gateway's replica.
@@ -158,6 +161,7 @@ impl Injector {
             ipv6: pod.ip.is_ipv6(),
             service_cidrs: service_cidrs.borrow().clone(),
             kiali_mark: pod.sidecar_kiali_mark,
+            istio: self.istio.clone(),
         })
     }
 }

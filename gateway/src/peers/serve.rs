@@ -52,7 +52,7 @@ impl HealthService {
 }
 
 /// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
-fn offered(view: &View, now: UnixMillis) -> Offered {
+pub(super) fn offered(view: &View, now: UnixMillis) -> Offered {
     let remaining =
         |since, capacity: &Capacity| Capacity { ready: drain::remaining(capacity.ready, since, now), ..*capacity };
     let variants = within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());

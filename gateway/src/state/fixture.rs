@@ -62,6 +62,7 @@ fn catalog() -> LocalCatalog {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     };

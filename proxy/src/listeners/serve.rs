@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
+use super::istio;
 use crate::data_plane::DataPlane;
 use crate::http::server::{Answering, PeerKind, SHARED_RECORDS_MAX};
 use crate::http::{Received, h2, reply};
@@ -21,7 +22,7 @@ use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
 use crate::net::socket::{cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::LastPair;
-use crate::pipeline::authorize::{Inbound, LandingSite, PlaintextApplication, Workload};
+use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
 use crate::pipeline::departures::belongs_elsewhere;
 use crate::pipeline::identify::{Peer, PeerSession};
 use crate::pipeline::listener::{Listener, Role, UNREAD_PEER_MAX};
@@ -100,6 +101,10 @@ impl Listener {
                 if workload.inbound == Inbound::Permissive
                     && let Some(original) = original_destination(&accepted.stream)
                 {
+                    if plane.view().generation == 0 {
+                        tracing::debug!(peer = %accepted.peer, "the policies are not known yet: connection closed");
+                        return Box::pin(std::future::ready(()));
+                    }
                     return self.plaintext(plane, workload, original, accepted);
                 }
                 // Until the sidecar is ready, the connection is closed: the peer's handshake fails, and it retries
@@ -162,11 +167,14 @@ impl Listener {
         }
         let (services, protocol) = known.unwrap_or((Vec::new(), AppProtocol::Detect));
         let application = SocketAddr::new(workload.application, original.port());
-        let target = Arc::new(PlaintextApplication { services, address: workload.address, application, protocol });
+        let target = Arc::new(ApplicationPort { services, address: workload.address, application, protocol });
         let peer = Peer::Address(peer.ip().to_canonical());
-        let scope = Scope::Plaintext(target.clone());
+        let scope = Scope::Application(target.clone());
         let connection = self.connection(plane, peer, scope, life, Arc::new(permit));
-        Box::pin(plaintext::serve(connection, target, Box::new(stream)))
+        match connection.plane.istiod().cloned() {
+            Some(istiod) => Box::pin(istio::serve(istiod, connection, target, stream)),
+            None => Box::pin(plaintext::serve(connection, target, Box::new(stream))),
+        }
     }
 
     /// Serves another data plane's connection: the TLS handshake, then the session.

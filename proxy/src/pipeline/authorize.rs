@@ -2,15 +2,18 @@
 //! against the current view: first whether the caller may use the service at all, then the access policies of the
 //! destination workload. At the [`ingress`], the policies of the Gateways apply.
 
+mod application_port;
 pub(super) mod ext_authz;
 pub(super) mod ingress;
 mod judged_request;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use application_port::ApplicationPort;
 use http::{HeaderMap, Request, StatusCode};
 use isthmus_model::authentication::JwtRule;
 use isthmus_model::authorization::{self, AccessRequest, HttpRequest, IngressCaller, Permitted, judge};
@@ -22,7 +25,7 @@ use isthmus_model::rules::http::Scheme;
 use isthmus_model::selection::Selection;
 use isthmus_model::server_tls::ServerTls;
 use isthmus_model::spiffe::{SpiffeId, WorkloadName};
-use isthmus_model::view::{PolicyTarget, View};
+use isthmus_model::view::{PolicyTarget, Service, View};
 use judged_request::JudgedRequest;
 
 use super::authenticate::authenticate;
@@ -30,10 +33,10 @@ use super::identify::PeerSession;
 use super::read::Exchange;
 use super::respond::Error;
 use super::{Connection, Scope};
-use crate::data_plane::DataPlane;
 use crate::http::Received;
 use crate::http::fields::{DeliveryStatus, client_address};
-use crate::http::head::{Authority, BadRequest, HTTP_PORT};
+use crate::http::head::{Authority, HTTP_PORT};
+use crate::upstream::istio::IstioServer;
 
 /// Which callers a sidecar admits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,17 +86,6 @@ pub enum LandingSite {
     Gateway,
 }
 
-/// An application that a client outside the mesh calls in plaintext.
-pub(crate) struct PlaintextApplication {
-    /// The services that are known to be on the port.
-    pub(crate) services: Vec<ServiceName>,
-    /// The address by which the cluster knows the workload.
-    pub(crate) address: IpAddr,
-    /// The application's listening address.
-    pub(crate) application: SocketAddr,
-    pub(crate) protocol: AppProtocol,
-}
-
 /// The endpoints for an authorized call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LocalEndpoints {
@@ -104,6 +96,8 @@ pub(super) struct LocalEndpoints {
     pub(super) tls: Option<Arc<ServerTls>>,
     /// How long an idle connection to the application is kept, if a rule says so.
     pub(super) idle_timeout: Option<Duration>,
+    /// The addresses that have a sidecar of Istio.
+    pub(super) istio: BTreeMap<SocketAddr, IstioServer>,
     /// The policies' remaining requirements: the normalized path, external checks and auditing.
     pub(super) permitted: Permitted,
 }
@@ -172,7 +166,7 @@ pub(super) fn application_port<'a>(
             let own = service.and_then(|service| service.endpoints.iter().find(|own| own.address == workload.address));
             own.and_then(|own| own.ports.get(&called).copied()).unwrap_or(called)
         }
-        Scope::Plaintext(target) => target.application.port(),
+        Scope::Application(target) => target.application.port(),
         _ => called,
     }
 }
@@ -226,7 +220,7 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
                 }
             }
         }
-        Scope::Plaintext(target) => add(PolicyTarget::Workload(own, target.address)),
+        Scope::Application(target) => add(PolicyTarget::Workload(own, target.address)),
         Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {}
     }
     (!rules.is_empty()).then(|| apply(&rules))
@@ -266,7 +260,7 @@ pub(super) fn of_session(
     // A tunnel's content is authorized as opaque bytes.
     let http = (!exchange.is_connect).then_some(&judged as &dyn HttpRequest);
     let call = Call { peer, caller, service, selection, port: called.port, http, own, random };
-    let endpoints = match (call.authorize(&view, site), site) {
+    let mut endpoints = match (call.authorize(&view, site), site) {
         (Err(error), LandingSite::Workload(workload)) if !is_at(&view, service, workload.address) => {
             match connection.listener.departures.last_view(service) {
                 Some(last) => call.authorize_late(&last, &view, workload)?,
@@ -279,6 +273,9 @@ pub(super) fn of_session(
         }
         (authorized, _) => authorized?,
     };
+    if peer.is_gateway() && !plane.vouches_to_istio(exchange.ingress.as_ref()) {
+        endpoints.istio.clear();
+    }
     if exchange.is_connect && endpoints.protocol.is_http() && exchange.is_tls && endpoints.tls.is_none() {
         endpoints.addresses.iter().try_for_each(|address| connection.may_pass_tls(address.port()))?;
     } else if exchange.is_connect && endpoints.protocol.is_http() {
@@ -296,6 +293,15 @@ pub(super) fn of_session(
 fn is_at(view: &View, service: &ServiceName, address: IpAddr) -> bool {
     let service = view.services.get(service);
     service.is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.address == address))
+}
+
+/// Returns the instances of a service's `port` that have a sidecar of Istio.
+fn istio_servers(service: &Service, port: u16) -> BTreeMap<SocketAddr, IstioServer> {
+    let server = |endpoint: &Endpoint| {
+        let server = IstioServer::of(service, port, endpoint)?;
+        Some((SocketAddr::new(endpoint.address, *endpoint.ports.get(&port)?), server))
+    };
+    service.endpoints.iter().filter_map(server).collect()
 }
 
 /// A peer's call to authorize.
@@ -331,9 +337,11 @@ impl Call<'_> {
             LandingSite::Gateway => call.instances(view)?,
         };
         let known = known.ok_or_else(|| membership::Denial::NoSuchPort(service.clone(), port))?;
-        let tls = called.filter(|_| site == LandingSite::Gateway).and_then(|service| service.policy(port).tls.clone());
+        let at_gateway = called.filter(|_| site == LandingSite::Gateway);
+        let tls = at_gateway.and_then(|service| service.policy(port).tls.clone());
         let idle_timeout = called.and_then(|service| service.policy(port).idle_timeout);
-        Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, idle_timeout, permitted })
+        let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
+        Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, idle_timeout, istio, permitted })
     }
 
     /// Authorizes a call of a service that the workload has just left: by `last`, the last view that had it there, and
@@ -409,47 +417,6 @@ impl Call<'_> {
             None => addresses.rotate_left(usize::try_from(random % count).unwrap_or(0)),
         }
         Ok((addresses, permitted))
-    }
-}
-
-impl PlaintextApplication {
-    /// Authorizes a plaintext request, or opaque bytes if there is no request. The caller is unauthenticated.
-    pub(super) fn authorize(
-        &self,
-        plane: &DataPlane,
-        client: Option<IpAddr>,
-        exchange: Option<&Exchange>,
-    ) -> Result<LocalEndpoints, Error> {
-        // A CONNECT that names a host is the application's (`for_others`). Any other would open a tunnel past the policies.
-        if exchange.is_some_and(|exchange| exchange.is_connect) {
-            return Err(BadRequest::NoPort.into());
-        }
-        let (view, own) = (plane.view(), plane.identity().id());
-        let judged = exchange.map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
-        let request = AccessRequest {
-            peer: None,
-            ingress: None,
-            region: None,
-            address: client,
-            client_address: client,
-            destination: Some(self.address),
-            server_name: None,
-            services: &self.services,
-            port: self.application.port(),
-            http: judged.as_ref().map(|judged| judged as &dyn HttpRequest),
-        };
-        let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
-        let permitted = judge(view.access_rules_for(target), &request)?;
-        if exchange.is_none() {
-            only_requests(&permitted)?;
-        }
-        Ok(LocalEndpoints {
-            addresses: vec![self.application],
-            protocol: self.protocol,
-            tls: None,
-            idle_timeout: None,
-            permitted,
-        })
     }
 }
 

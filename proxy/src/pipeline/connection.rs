@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use isthmus_model::name::ServiceName;
+use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::Extent;
 use tokio::time::timeout;
 
 use super::arrival::Arrival;
-use super::authorize::{self, LandingSite, PlaintextApplication};
+use super::authorize::{self, ApplicationPort, LandingSite};
 use super::classify::{DETECT_WITHIN, Detected, Detector};
 use super::identify::{Peer, PeerSession};
 use super::listener::Listener;
@@ -45,8 +46,8 @@ pub(crate) enum Scope {
     Routes(Arc<Arrival>),
     /// The service for which a data plane opened the session.
     Session(Arc<PeerSession>, LandingSite),
-    /// The application beside this sidecar, called in plaintext.
-    Plaintext(Arc<PlaintextApplication>),
+    /// The application beside this sidecar, called at its own port.
+    Application(Arc<ApplicationPort>),
 }
 
 /// A client's connection, or a data plane's session, as its requests see it.
@@ -88,6 +89,15 @@ impl Connection {
     /// Returns the verified certificate of a client from outside.
     pub(super) fn client_certificate(&self) -> Option<&HeaderValue> {
         if let Scope::Routes(arrival) = &self.scope { arrival.certificate.as_ref() } else { None }
+    }
+
+    /// Returns the verified identity of the caller, on the landing side.
+    pub(super) fn caller(&self) -> Option<&SpiffeId> {
+        match (&self.scope, &self.peer) {
+            (Scope::Session(session, _), _) => Some(session.peer.id()),
+            (_, Peer::Istio(_, id)) => Some(id),
+            _ => None,
+        }
     }
 
     /// Whether this is the caller's side.

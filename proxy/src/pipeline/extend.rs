@@ -83,7 +83,7 @@ fn begin(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Ru
 fn is_sent(connection: &Connection) -> Option<bool> {
     match (&connection.peer, &connection.scope) {
         (Peer::OwnWorkload, _) => Some(true),
-        (_, Scope::Session(_, LandingSite::Workload(_)) | Scope::Plaintext(_)) => Some(false),
+        (_, Scope::Session(_, LandingSite::Workload(_)) | Scope::Application(_)) => Some(false),
         _ => None,
     }
 }
@@ -254,10 +254,7 @@ impl Properties for Connection {
         let number = |number: i64| Some(Bytes::copy_from_slice(&number.to_le_bytes()));
         let text = |text: String| Some(Bytes::from(text));
         let own = || self.plane.identity().id().map(|id| id.to_string());
-        let peer = || match &self.scope {
-            Scope::Session(session, _) => Some(session.peer.id().to_string()),
-            _ => None,
-        };
+        let peer = || self.caller().map(ToString::to_string);
         match path {
             b"source\0address" => text(format!("{}:0", self.peer.other_end()?)),
             b"destination\0port" => number(self.listener.port().into()),

@@ -155,6 +155,7 @@ impl ExternalCall {
             silent: Default::default(),
             secondary: false,
             unconfirmed: false,
+            istio_ports: Default::default(),
             place: None,
             labels: None,
         };

@@ -14,6 +14,7 @@ mod mirror;
 mod outgoing;
 mod own_request;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -47,10 +48,11 @@ use crate::http::for_others::strip_response;
 use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
-use crate::upstream::application::AppError;
+use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::PortBalancer;
 use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
+use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
@@ -217,17 +219,37 @@ fn cluster_of<'a>(upstream: &'a Upstream, site: &'a Site) -> &'a ClusterName {
     }
 }
 
-/// Sends a request to the first of `addresses` that accepts it: the application's, or an external host's. `host`
-/// supplies a missing `Host`.
+/// The addresses of an application or an external host, and the way to call them.
+pub(super) struct Servers<'a> {
+    /// Best first.
+    pub(super) addresses: &'a [SocketAddr],
+    pub(super) protocol: AppProtocol,
+    pub(super) tls: Option<&'a Arc<ServerTls>>,
+    pub(super) idle_timeout: Option<Duration>,
+    /// The addresses that have a sidecar of Istio.
+    pub(super) istio: Option<&'a BTreeMap<SocketAddr, IstioServer>>,
+}
+
+impl<'a> Servers<'a> {
+    /// Servers that are called in plaintext.
+    pub(super) fn at(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
+        Self { addresses, protocol, tls: None, idle_timeout: None, istio: None }
+    }
+
+    /// Returns the connections to `address`, if it has a sidecar of Istio.
+    pub(super) fn istio_pool(&self, plane: &DataPlane, address: SocketAddr) -> Option<Pool> {
+        plane.istio_pool(self.istio?.get(&address))
+    }
+}
+
+/// Sends a request to the first of `servers` that accepts it. `host` supplies a missing `Host`.
 pub(super) async fn to_application(
     connection: &Connection,
-    addresses: &[SocketAddr],
-    protocol: AppProtocol,
-    tls: Option<&Arc<ServerTls>>,
-    idle_timeout: Option<Duration>,
+    servers: &Servers<'_>,
     exchange: &mut Exchange,
     host: &(dyn Fn() -> String + Sync),
 ) -> Result<Response<Body>, Error> {
+    let Servers { addresses, protocol, tls, idle_timeout, .. } = *servers;
     let (mut outgoing, received) = Outgoing::new(connection, exchange, protocol, host);
     let over_tls = outgoing.over_tls(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
@@ -243,6 +265,8 @@ pub(super) async fn to_application(
     let first = addresses.iter().find(is_last_used);
     let mut last = Error::unavailable("no instance");
     for address in first.into_iter().chain(addresses.iter().filter(|address| !is_last_used(address))) {
+        let istio = servers.istio_pool(&connection.plane, *address);
+        let applications = istio.as_ref().unwrap_or(applications);
         match applications.send(*address, *is_http2, outgoing.reuse(idle_timeout), body, &|| outgoing.request()).await {
             Ok(mut response) => {
                 if let Some(private) = private {

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use isthmus_identity::clock;
 use isthmus_model::name::ServiceName;
 use isthmus_model::selection::Selection;
+use isthmus_model::spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
@@ -102,6 +103,8 @@ pub(crate) enum Peer {
     /// A workload or gateway of the federation, whose identity is in its [`PeerSession`]. The address is that of the
     /// TCP peer, which may be a gateway in between.
     Mesh(IpAddr),
+    /// A workload of the own cluster with a sidecar of Istio, under its name in the federation.
+    Istio(IpAddr, Arc<SpiffeId>),
     /// A client of which only the address is known.
     Address(IpAddr),
 }
@@ -110,7 +113,7 @@ impl Peer {
     /// The address of the connection's other end; `None` for the sidecar's own workload.
     pub(super) fn other_end(&self) -> Option<IpAddr> {
         match self {
-            Self::Mesh(address) | Self::Address(address) => Some(*address),
+            Self::Mesh(address) | Self::Istio(address, _) | Self::Address(address) => Some(*address),
             Self::OwnWorkload => None,
         }
     }
@@ -119,7 +122,7 @@ impl Peer {
     pub(super) fn address(&self) -> Option<IpAddr> {
         match self {
             Self::Address(address) => Some(*address),
-            Self::OwnWorkload | Self::Mesh(_) => None,
+            Self::OwnWorkload | Self::Mesh(_) | Self::Istio(..) => None,
         }
     }
 }

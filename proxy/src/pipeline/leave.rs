@@ -9,6 +9,7 @@ use isthmus_model::view::Extent;
 
 use super::external::ExternalCall;
 use super::filter::Called;
+use super::forward::Servers;
 use super::observe::Record;
 use super::read::Exchange;
 use super::resolve::Destination;
@@ -29,7 +30,8 @@ pub(super) async fn leave(
             record.set_external(name.clone(), address.port());
             record.set_application(*address);
             let host = || address.to_string();
-            return forward::to_application(connection, &[*address], AppProtocol::Detect, None, None, exchange, &host)
+            let addresses = [*address];
+            return forward::to_application(connection, &Servers::at(&addresses, AppProtocol::Detect), exchange, &host)
                 .await;
         }
         Destination::Service(_) => return Err(Error::unavailable("no external host")),
@@ -56,8 +58,8 @@ pub(super) async fn leave(
     }
     let addresses = call.addresses(plane).await?;
     record.set_application(addresses[0]);
-    forward::to_application(connection, &addresses, call.protocol(), call.port.tls.as_ref(), None, exchange, &host)
-        .await
+    let servers = Servers { tls: call.port.tls.as_ref(), ..Servers::at(&addresses, call.protocol()) };
+    forward::to_application(connection, &servers, exchange, &host).await
 }
 
 /// Answers a CONNECT for an external host, by its routes for connections and with its TLS.
@@ -79,6 +81,7 @@ async fn connect(
     }
     let addresses = call.addresses(plane).await?;
     record.set_application(addresses[0]);
-    tunnel::connect_to_address(connection, &addresses, AppProtocol::Tcp, call.tls(plane)?, exchange, record.pair())
+    let tls = call.tls(plane)?;
+    tunnel::connect_to_address(connection, &addresses, AppProtocol::Tcp, &|_| tls.clone(), exchange, record.pair())
         .await
 }

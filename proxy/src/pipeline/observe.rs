@@ -115,6 +115,11 @@ impl OtherEnd {
 }
 
 impl Connection {
+    /// Returns the end under which the client of an application's own port is counted.
+    pub(super) fn calling_end(&self) -> End {
+        self.caller().map(|caller| End::of_peer(caller, None)).unwrap_or_default()
+    }
+
     /// Returns the ends under which the connection's opaque bytes are counted.
     pub(super) fn ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
         ConnectionEnds {
@@ -180,7 +185,9 @@ impl Record {
         let observer = self.connection.plane.observer();
         match &self.connection.scope {
             Scope::Session(session, site) => session.pair(&self.connection.plane, *site, None, self.protocol()),
-            Scope::Plaintext(_) => observer.incoming(self.protocol(), self.service.clone(), End::default(), false),
+            Scope::Application(_) => {
+                observer.incoming(self.protocol(), self.service.clone(), self.connection.calling_end(), false)
+            }
             Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {
                 let destination = End { cluster: self.other.cluster.clone(), ..End::default() };
                 let find = || observer.outgoing(self.protocol(), self.service.clone(), destination.clone());

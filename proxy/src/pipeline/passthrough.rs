@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::http::server::Protocol as Content;
 use crate::net::copy::{IDLE_MAX, copy_counted};
 use crate::net::socket::connect;
 use crate::observe::Observer;
@@ -105,7 +106,7 @@ impl Passthrough {
                     return match tls {
                         None => copy_counted(client, upstream, IDLE_MAX, counted.bytes()).await,
                         Some(tls) => {
-                            let upstream = tls.secure(upstream, false).await?;
+                            let upstream = tls.secure(upstream, Content::Bytes).await?;
                             Box::pin(copy_counted(client, upstream, IDLE_MAX, counted.bytes())).await
                         }
                     };

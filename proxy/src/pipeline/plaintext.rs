@@ -1,4 +1,5 @@
-//! Inbound plaintext connections in permissive mode: clients without a sidecar, redirected from the application's port.
+//! Inbound connections in permissive mode that were redirected from the application's port: the plaintext of clients
+//! without a sidecar, or what the mutual TLS of Istio's clients carries.
 
 use std::io;
 use std::sync::Arc;
@@ -8,17 +9,17 @@ use isthmus_model::catalog::AppProtocol;
 use tokio::net::TcpStream;
 
 use super::Connection;
-use super::authorize::{LocalEndpoints, PlaintextApplication};
+use super::authorize::{ApplicationPort, LocalEndpoints};
 use super::classify::{Detected, Detector, guarded, only_tls};
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{IDLE_MAX, copy_counted};
 use crate::net::socket::{Prefixed, Stream, connect};
-use crate::observe::pairs::{Called, End, Protocol as CallProtocol};
+use crate::observe::pairs::{Called, Protocol as CallProtocol};
 use crate::upstream::application::CONNECT_WITHIN;
 
 /// Serves a plaintext connection to `target`, as requests or as opaque bytes.
-pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplication>, mut stream: Stream) {
+pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, mut stream: Stream) {
     let detecting = detect(&connection, &target, &mut stream);
     let ended = match connection.while_detecting(detecting).await {
         None => Ok(()),
@@ -41,7 +42,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<PlaintextApplicati
 /// Copies opaque bytes until both sides have ended, starting with `said`, the bytes already read from the application.
 async fn copy(
     connection: &Arc<Connection>,
-    target: &PlaintextApplication,
+    target: &ApplicationPort,
     mut client: Stream,
     said: Bytes,
     application: TcpStream,
@@ -54,7 +55,7 @@ async fn copy(
         client = only_tls(client);
     }
     let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
-    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, End::default(), false);
+    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.calling_end(), false);
     let flow = connection.ends(pair, Some(target.application), port).begin();
     copy_counted(client, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
 }
@@ -63,10 +64,10 @@ async fn copy(
 /// bytes.
 async fn detect(
     connection: &Connection,
-    target: &PlaintextApplication,
+    target: &ApplicationPort,
     stream: &mut Stream,
 ) -> io::Result<(Detected, Option<TcpStream>)> {
-    let (plane, client, mut detector) = (&connection.plane, connection.peer.address(), Detector::default());
+    let (plane, mut detector) = (&connection.plane, Detector::default());
     if target.protocol.is_http() {
         detector.http(stream, HEAD_WITHIN).await?;
         if !detector.is_tls() {
@@ -75,7 +76,7 @@ async fn detect(
         connection.may_pass_tls(target.application.port()).map_err(io::Error::other)?;
     }
     let is_undeclared = target.protocol == AppProtocol::Detect;
-    let bytes_may_pass = target.authorize(plane, client, None);
+    let bytes_may_pass = target.authorize(connection, None);
     if is_undeclared {
         match &bytes_may_pass {
             Ok(LocalEndpoints { .. }) => detector.client_first(stream).await?,

@@ -18,13 +18,16 @@ use super::observe::Record;
 use super::respond::Error;
 use super::{Connection, Scope};
 use crate::http::Received;
-use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, enter_at_edge};
+use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, client_certificate, enter_at_edge};
 use crate::http::for_others::{self, AbsoluteForm, strip_request};
 use crate::http::head::{Authority, BadRequest, requested};
 use crate::http::spelling::Spelling;
 use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass};
 use crate::net::limits::ConnectionPermit;
 use crate::observe::trace::{Position, Trace};
+
+/// The fields that one sidecar of Istio writes for the other. Applications do not get them.
+const ISTIO_METADATA: [&str; 3] = ["x-envoy-peer-metadata", "x-envoy-peer-metadata-id", "x-envoy-decorator-operation"];
 
 /// A request, with the state that the stages attach to it.
 pub(crate) struct Exchange {
@@ -51,7 +54,7 @@ pub(crate) struct Exchange {
     pub(super) client_address: Option<IpAddr>,
     /// Set if it came through the ingress, of this gateway or of the calling one ([`PeerFields::ingress`]).
     pub(super) ingress: Option<HeaderValue>,
-    /// The certificate that the ingress of the calling gateway verified.
+    /// The certificate that the calling ingress verified.
     certificate: Option<Box<HeaderValue>>,
     /// Its trace, if that is sampled.
     pub(super) trace: Option<Box<Trace>>,
@@ -101,8 +104,12 @@ impl Exchange {
     /// does at the edge.
     pub(super) fn introduce(&mut self, connection: &Connection) {
         let headers = self.request.headers_mut();
-        if let Scope::Session(session, _) = &connection.scope {
-            let caller = session.client_certificate(&connection.plane);
+        let caller = match (&connection.scope, &connection.peer) {
+            (Scope::Session(session, _), _) => Some(session.client_certificate(&connection.plane)),
+            (_, Peer::Istio(_, id)) => Some(client_certificate(connection.plane.identity().id().as_ref(), id)),
+            _ => None,
+        };
+        if let Some(caller) = caller {
             // As in Envoy, each hop adds its element at the end.
             let both = self.certificate.as_ref().map(|first| [first.as_bytes(), b",", caller.as_bytes()].concat());
             headers
@@ -112,6 +119,7 @@ impl Exchange {
         }
         match &connection.peer {
             Peer::OwnWorkload | Peer::Mesh(_) => {}
+            Peer::Istio(..) => ISTIO_METADATA.iter().for_each(|name| drop(headers.remove(*name))),
             Peer::Address(from) => {
                 let listener = &connection.listener;
                 enter_at_edge(headers, *from, listener.scheme(), listener.trusts(*from));
@@ -136,8 +144,9 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     if is_for_others(&connection.scope, request) {
         for_others::mark(request)?;
     }
-    let scheme = connection.listener.scheme().text();
-    if request.uri().scheme().is_some_and(|given| given.as_str() == scheme && *given != uri::Scheme::HTTP) {
+    // In HTTP/2, Istio's ingress passes on the scheme that its client used.
+    let scheme = if matches!(connection.peer, Peer::Istio(..)) { Scheme::Https } else { connection.listener.scheme() };
+    if request.uri().scheme().is_some_and(|given| given.as_str() == scheme.text() && *given != uri::Scheme::HTTP) {
         let target = uri::Builder::from(std::mem::take(request.uri_mut())).scheme(uri::Scheme::HTTP).build();
         *request.uri_mut() = target.map_err(Error::bad_request)?;
     }
@@ -159,6 +168,10 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
         let pair = session.pair(&connection.plane, *site, peer_fields.peer.take(), record.protocol());
         record.other.pair = Some(pair);
         exchange.certificate = peer_fields.certificate.take().filter(|_| session.peer.id().is_gateway()).map(Box::new);
+    }
+    if matches!(connection.peer, Peer::Istio(..)) {
+        // Only Istio's ingress sends one; its sidecars remove an application's.
+        exchange.certificate = request.headers().get(CLIENT_CERTIFICATE).cloned().map(Box::new);
     }
     exchange.prefers_http2 =
         if is_session { peer_fields.is_http2 == Some(true) } else { request.version() == Version::HTTP_2 };
@@ -203,7 +216,7 @@ fn is_for_others(scope: &Scope, request: &Request<Received>) -> bool {
         // The data plane itself answers a CONNECT for a service of the federation.
         Scope::Port(..) if is_connect(request) && ServiceName::from_host(named.host()).is_some() => false,
         Scope::Port(service, port, _) => !is_own(service) || (is_connect(request) && named.port_u16() != Some(*port)),
-        Scope::Plaintext(application) => is_connect(request) || !application.services.iter().any(is_own),
+        Scope::Application(application) => is_connect(request) || !application.services.iter().any(is_own),
         _ => false,
     }
 }

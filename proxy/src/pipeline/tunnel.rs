@@ -267,12 +267,12 @@ pub(super) async fn connect_to_service(
 }
 
 /// Answers a CONNECT for the first of `addresses` that can be connected to: an application at the landing side, or an external host. The
-/// connection is counted in `pair`. With `tls`, the bytes are sent within TLS, unless they are TLS.
+/// connection is counted in `pair`. `tls` returns the TLS that an address expects.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
     addresses: &[SocketAddr],
     protocol: AppProtocol,
-    tls: Option<Pool>,
+    tls: &(dyn Fn(SocketAddr) -> Option<Pool> + Sync),
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
@@ -288,6 +288,7 @@ pub(super) async fn connect_to_address(
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
         let ends = connection.ends(pair, Some(address), address.port());
+        let tls = tls(address);
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();
@@ -321,10 +322,12 @@ pub(super) async fn connect_to_address(
     Err(last)
 }
 
-/// Begins TLS with `server`, unless the client does so itself.
+/// Begins TLS with `server`, unless that is the application's and the client does so itself.
 async fn within_tls(mut client: Stream, server: TcpStream, tls: &Pool) -> io::Result<(Stream, Stream)> {
     let mut detector = Detector::default();
-    detector.client_first(&mut client).await?;
-    let server = if detector.is_tls() { Box::new(server) } else { tls.secure(server, false).await? };
+    if tls.is_over_tls() {
+        detector.client_first(&mut client).await?;
+    }
+    let server = if detector.is_tls() { Box::new(server) } else { tls.secure(server, Protocol::Bytes).await? };
     Ok((Box::new(Prefixed::new(detector.detected().read, client)), server))
 }

@@ -18,6 +18,7 @@ use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use tokio::net::TcpStream;
 
+use super::istio::IstioClient;
 use super::over_tls::TlsClient;
 use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, FRESH_MAX, Http1, IDLE_MAX, Next, Returning};
 use super::private::{PrivateUpstream, logs_connection_in};
@@ -28,6 +29,7 @@ use crate::http::h1::client::{Connection, NoResponse};
 use crate::http::h2::client::Sender;
 use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
+use crate::http::server::Protocol as Content;
 use crate::http::{Body, upgrade};
 use crate::net::socket::{Stream, connect};
 use crate::upstream::session::SendError;
@@ -93,11 +95,24 @@ pub(crate) struct Reuse<'a> {
 /// A pool of connections to applications: the process's plaintext ones, or those with one TLS configuration and server
 /// name. Clones share it.
 #[derive(Clone, Default)]
-pub struct Pool(Arc<ConnectionPool>, Option<Arc<TlsClient>>);
+pub struct Pool(Arc<ConnectionPool>, Option<Arc<Security>>);
+
+/// The TLS of a pool's connections.
+pub(super) enum Security {
+    /// The application's own.
+    Tls(TlsClient),
+    /// Mutual TLS, which ends at the application's sidecar of Istio.
+    Istio(IstioClient),
+}
 
 impl Pool {
-    pub(super) fn over_tls(client: TlsClient) -> Self {
-        Self(Arc::default(), Some(Arc::new(client)))
+    pub(super) fn secured(security: Security) -> Self {
+        Self(Arc::default(), Some(Arc::new(security)))
+    }
+
+    /// Whether the TLS ends at the application itself.
+    pub(crate) fn is_over_tls(&self) -> bool {
+        matches!(self.1.as_deref(), Some(Security::Tls(_)))
     }
 
     /// Closes the connections once their requests have ended.
@@ -111,19 +126,20 @@ impl Pool {
     /// If connecting fails, or the address has too many connections.
     pub(crate) async fn try_connect(&self, address: SocketAddr) -> Result<(), AppError> {
         let _slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        self.connect(address, false).await.map(drop)
+        self.connect(address, Content::Http1).await.map(drop)
     }
 
-    async fn connect(&self, address: SocketAddr, is_http2: bool) -> Result<Stream, AppError> {
+    async fn connect(&self, address: SocketAddr, content: Content) -> Result<Stream, AppError> {
         let failed = |error| AppError::Connect(address, error);
-        self.secure(connect(address, CONNECT_WITHIN).await.map_err(failed)?, is_http2).await.map_err(failed)
+        self.secure(connect(address, CONNECT_WITHIN).await.map_err(failed)?, content).await.map_err(failed)
     }
 
     /// Begins TLS on `stream`, if the pool's applications speak it.
-    pub(crate) async fn secure(&self, stream: TcpStream, is_http2: bool) -> io::Result<Stream> {
-        match &self.1 {
+    pub(crate) async fn secure(&self, stream: TcpStream, content: Content) -> io::Result<Stream> {
+        match self.1.as_deref() {
             None => Ok(Box::new(stream)),
-            Some(tls) => Box::pin(tls.open(stream, is_http2)).await,
+            Some(Security::Tls(tls)) => Box::pin(tls.open(stream, content == Content::Http2)).await,
+            Some(Security::Istio(istio)) => Box::pin(istio.open(stream, content)).await,
         }
     }
 
@@ -269,7 +285,7 @@ impl Pool {
 
     async fn open_http1(&self, address: SocketAddr) -> Result<Http1, AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        let connection = Connection::new(self.connect(address, false).await?);
+        let connection = Connection::new(self.connect(address, Content::Http1).await?);
         Ok(Http1 { connection, pool: self.identity(), _slot: slot })
     }
 
@@ -280,7 +296,7 @@ impl Pool {
         request: Request<Body>,
     ) -> Result<Response<Body>, AppError> {
         let asked = upgrade::is_upgrade(&request);
-        let request = http2_form(request, self.1.is_some());
+        let request = http2_form(request, self.is_over_tls());
         let (sender, place) = match self.0.shared(address) {
             Some(shared) => shared,
             None if self.0.speaks_only(address, Version::HTTP_11) => return Err(AppError::Http1Only(address)),
@@ -301,7 +317,7 @@ impl Pool {
 
     async fn open_http2(&self, address: SocketAddr) -> Result<(Sender, streams::Stream), AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        let stream = self.connect(address, true).await?;
+        let stream = self.connect(address, Content::Http2).await?;
         let streams_max = self.0.streams_max(address);
         let opened = Sender::open(stream, None, |builder| {
             builder.initial_max_send_streams(streams_max);

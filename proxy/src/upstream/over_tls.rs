@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::application::Pool;
+use super::application::{Pool, Security};
 use crate::net::socket::Stream;
 use crate::net::system_roots::{Roots, system_roots};
 
@@ -68,7 +68,7 @@ impl TlsApplications {
 }
 
 /// Evicts an arbitrary entry if the map is full.
-fn make_room<K: Clone + Eq + Hash, V>(known: &mut HashMap<K, V>, max: usize) -> Option<V> {
+pub(super) fn make_room<K: Clone + Eq + Hash, V>(known: &mut HashMap<K, V>, max: usize) -> Option<V> {
     let one = known.keys().next().filter(|_| known.len() >= max).cloned();
     one.and_then(|one| known.remove(&one))
 }
@@ -86,7 +86,8 @@ impl Application {
         if let Some(pool) = pools.get(asked) {
             return Ok(pool.clone());
         }
-        let pool = Pool::over_tls(TlsClient { connectors: self.connectors.clone(), name: server_name(asked)? });
+        let client = TlsClient { connectors: self.connectors.clone(), name: server_name(asked)? };
+        let pool = Pool::secured(Security::Tls(client));
         if let Some(other) = make_room(&mut pools, NAMES_MAX) {
             other.close();
         }

@@ -284,6 +284,7 @@ pub(crate) fn endpoint(workload: &str, app: SocketAddr, tcp: SocketAddr, sidecar
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     }

@@ -132,6 +132,7 @@ fn endpoints(number: usize) -> Arc<[Endpoint]> {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     };

@@ -1,6 +1,6 @@
 //! The plan for a namespace that runs in another mesh.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Clusters;
 
@@ -51,4 +51,32 @@ async fn the_plan_sorts_objects_as_the_gateways_judge_them() {
     assert!(namespace["different"].to_string().contains("maxRequestsPerConnection"), "{plan:#}");
     assert_eq!(namespace["replace"][0]["object"], "AuthorizationPolicy login", "{plan:#}");
     assert!(plan["next"].to_string().contains("label namespace legacy"), "{plan:#}");
+}
+
+/// Linkerd's injector writes such annotations by itself, for ports that are opaque here too.
+const OPAQUE: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: opaque}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: mysql, namespace: opaque, annotations: {config.linkerd.io/opaque-ports: '3306,7000'}}
+spec: {ports: [{name: a, port: 3306}, {name: tcp, port: 7000}, {name: http, port: 80}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: queue, namespace: opaque, annotations: {config.linkerd.io/opaque-ports: 7000-7009}}
+spec: {ports: [{port: 7001}]}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_names_only_those_opaque_ports_of_linkerd_that_would_be_inspected() {
+    let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
+    east.apply(OPAQUE).await;
+    let plan = east.isthmus(["migrate", "plan", "-n", "opaque", "-o", "json"]).await;
+    east.kubectl(["delete", "namespace", "opaque"], "").await;
+    let plan: Value = serde_json::from_str(&plan).expect("JSON");
+    let reason = "config.linkerd.io/opaque-ports has no effect: give port 7001 `appProtocol: tcp`";
+    assert_eq!(plan["namespaces"][0]["replace"], json!([{ "object": "Service queue", "reasons": [reason] }]));
 }

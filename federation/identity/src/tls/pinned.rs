@@ -9,6 +9,7 @@ use isthmus_model::registry::token::Digest;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
+use super::credentials::LiveCredentials;
 use super::verifier::{JudgesServer, check_expected, presented, system_time};
 use super::{Expected, LiveIdentity, client_config};
 use crate::certificate;
@@ -26,7 +27,8 @@ pub fn pinned_client_config(
     client: Option<&LiveIdentity>,
     alpn: &[&[u8]],
 ) -> Arc<ClientConfig> {
-    client_config(Arc::new(PinnedServer { root, federation, expected }), client, alpn)
+    let own = client.map(|client| Arc::new(LiveCredentials(client.clone())) as _);
+    client_config(Arc::new(PinnedServer { root, federation, expected }), own, alpn)
 }
 
 struct PinnedServer {

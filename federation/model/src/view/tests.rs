@@ -65,6 +65,7 @@ fn endpoint(host: u8) -> Endpoint {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     }
@@ -237,6 +238,15 @@ fn calls_to_a_cluster_ip_leave_the_cluster_only_if_the_service_says_so_and_nobod
         let reviews = service_of(&world.build(), "shop/reviews").within(Extent::Cluster);
         assert_eq!(!reviews.remotes.is_empty(), elsewhere, "{fails_over} {ready}");
     }
+}
+
+#[test]
+fn a_call_to_the_address_of_a_pod_with_istios_sidecar_keeps_its_mutual_tls() {
+    let (mut world, pod) = (World::new(), Endpoint { sidecar_port: None, istio_ports: [9080].into(), ..endpoint(10) });
+    world.runs("shop/db", false, std::slice::from_ref(&pod));
+    let view = world.build();
+    let (db, _) = view.instance((pod.address, 8080).into()).expect("it is in a mesh");
+    assert_eq!(db.within(db.extent_of(pod.address)).endpoints[..], [pod]);
 }
 
 #[test]

@@ -196,7 +196,9 @@ fn port(record: &control::Port) -> Result<ServicePort, WireError> {
 fn endpoint(record: &control::Endpoint) -> Result<Endpoint, WireError> {
     const PORTS: &str = "services.endpoints.ports";
     const SILENT: &str = "services.endpoints.silent";
+    const ISTIO: &str = "services.endpoints.istio_ports";
     field::count(PORTS, record.ports.len(), PORTS_PER_SERVICE_MAX)?;
+    field::count(ISTIO, record.istio_ports.len(), PORTS_PER_SERVICE_MAX)?;
     field::count(SILENT, record.silent.len(), PORTS_PER_SERVICE_MAX)?;
     let ports =
         record.ports.iter().map(|(service, app)| Ok((field::port(PORTS, *service)?, field::port(PORTS, *app)?)));
@@ -205,6 +207,7 @@ fn endpoint(record: &control::Endpoint) -> Result<Endpoint, WireError> {
         address: field::address("services.endpoints.address", &record.address)?,
         ports: ports.collect::<Result<_, WireError>>()?,
         sidecar_port: (sidecar_port != 0).then_some(sidecar_port),
+        istio_ports: record.istio_ports.iter().map(|port| field::port(ISTIO, *port)).collect::<Result<_, _>>()?,
         workload: field::name("services.endpoints.workload", &record.workload)?,
         ready: record.ready || !record.silent.is_empty(),
         secondary: record.secondary,

@@ -110,7 +110,7 @@ fn with_instance_at<'a>(
     is_restricted: bool,
 ) -> impl Iterator<Item = &'a Arc<Service>> {
     let is_needed = move |service: &&Arc<Service>| {
-        let has_sidecar = |one: &Endpoint| one.address == address && one.sidecar_port.is_some();
+        let has_sidecar = |one: &Endpoint| one.address == address && one.is_in_mesh();
         // A sidecar that restricts external hosts has to know which addresses are not external.
         if service.endpoints.iter().any(has_sidecar) { service.owns(address, namespace) } else { is_restricted }
     };

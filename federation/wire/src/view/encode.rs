@@ -133,6 +133,7 @@ fn endpoint(endpoint: &Endpoint) -> control::Endpoint {
         address: endpoint.address.to_string(),
         ports: endpoint.ports.iter().map(|(service, app)| (u32::from(*service), u32::from(*app))).collect(),
         sidecar_port: endpoint.sidecar_port.map_or(0, u32::from),
+        istio_ports: endpoint.istio_ports.iter().map(|port| u32::from(*port)).collect(),
         workload: endpoint.workload.to_string(),
         ready: endpoint.ready && endpoint.silent.is_empty(),
         secondary: endpoint.secondary,

@@ -85,7 +85,8 @@ fn endpoint() -> impl Strategy<Value = Endpoint> {
     // Only ready endpoints are probed.
     let state =
         prop_oneof![Just((false, BTreeSet::new())), btree_set(80..82_u16, 0..3).prop_map(|silent| (true, silent))];
-    (1..5_u8, ports, prop::option::of(Just(15006)), state).prop_map(|(host, ports, sidecar_port, (ready, silent))| {
+    let sidecars = (prop::option::of(Just(15006)), btree_set(80..82_u16, 0..3));
+    (1..5_u8, ports, sidecars, state).prop_map(|(host, ports, (sidecar_port, istio_ports), (ready, silent))| {
         let address = [127, 1, 0, host].into();
         let workload = "shop/default".parse().expect("valid");
         Endpoint {
@@ -97,6 +98,7 @@ fn endpoint() -> impl Strategy<Value = Endpoint> {
             silent,
             secondary: !ready,
             unconfirmed: false,
+            istio_ports,
             place: (!ready).then(|| "a".into()),
             labels: None,
         }

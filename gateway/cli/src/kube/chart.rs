@@ -53,7 +53,9 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
         let unknown = || UnknownTemplate(line.to_owned());
         if let Some(condition) = line.strip_prefix("{{- if ").and_then(|rest| rest.strip_suffix(" }}")) {
             let (path, wanted) = condition.strip_prefix("not ").map_or((condition, true), |path| (path, false));
-            open.push(is_true(find(values, path).ok_or_else(unknown)?) == wanted);
+            // The fields of `config` are optional. Any other value has a default.
+            let value = find(values, path).or(path.starts_with(".Values.config.").then_some(&Value::Null));
+            open.push(is_true(value.ok_or_else(unknown)?) == wanted);
         } else if line == "{{- end }}" {
             open.pop().ok_or_else(unknown)?;
         } else if open.iter().all(|wanted| *wanted) {

@@ -3,6 +3,7 @@
 //! `inventory` reads the cluster, and a [`Survey`] has a gateway's parsers judge its objects. The other modules are pure.
 
 mod inventory;
+mod linkerd;
 mod mesh_config;
 mod plan;
 mod text;

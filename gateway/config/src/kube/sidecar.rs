@@ -1,5 +1,6 @@
 //! The conditions under which a pod can have a sidecar, and the annotations that it follows.
 
+use isthmus_sources::EXCLUDED_PORTS;
 use serde_json::Value;
 
 use super::INJECT_LABEL;
@@ -17,14 +18,7 @@ pub const OTHER_MESHES: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
 
 /// Each flag of `isthmus-proxy redirect`, with the annotations whose lists it gets.
 pub const SKIPPED: [(&str, [&str; 3]); 3] = [
-    (
-        "--skip-port",
-        [
-            "isthmus.dev/skip-inbound-ports",
-            "traffic.sidecar.istio.io/excludeInboundPorts",
-            "config.linkerd.io/skip-inbound-ports",
-        ],
-    ),
+    ("--skip-port", ["isthmus.dev/skip-inbound-ports", EXCLUDED_PORTS, "config.linkerd.io/skip-inbound-ports"]),
     (
         "--skip-to-port",
         [
@@ -42,9 +36,7 @@ pub const SKIPPED: [(&str, [&str; 3]); 3] = [
         ],
     ),
 ];
-/// Istio's list of the ports that are redirected: `*` means all, and an empty one none.
-pub const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
-/// Istio's list of the networks that are redirected, in the same form.
+/// Istio's list of the networks that are redirected: `*` means all, and an empty one none.
 pub const INCLUDED_NETWORKS: &str = "traffic.sidecar.istio.io/includeOutboundIPRanges";
 
 /// The index of the container `name` in a list of a pod's specification.

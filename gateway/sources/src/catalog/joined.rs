@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::catalog::LocalService;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::tenancy::{ROOT_NAMESPACES, TrustedNamespaces, is_root};
 
 use super::service::ServiceObjects;
 use super::{Pods, ReferenceError, service_of};
@@ -16,8 +16,8 @@ use crate::object::{Kind, Object, ObjectKey};
 pub(crate) struct JoinedServices {
     /// The EndpointSlices of each service by name.
     slices: BTreeSet<(ServiceName, String)>,
-    /// The WorkloadEntries of each namespace, and the Services, any of which may select them.
-    machines: BTreeSet<(Label, String)>,
+    /// The WorkloadEntries and PeerAuthentications, which may concern any Service of their namespace, and the Services.
+    shared: BTreeSet<ObjectKey>,
     services: BTreeSet<ServiceName>,
     /// Services to join again.
     changed: BTreeSet<ServiceName>,
@@ -40,11 +40,12 @@ impl JoinedServices {
             }
             self.services.extend(now.clone());
         }
-        if key.kind == Kind::WorkloadEntry {
-            let machine = (key.namespace.clone(), key.name.clone());
-            self.machines.remove(&machine);
-            self.machines.extend(versions[1].map(|_| machine));
-            self.changed.extend(self.services.iter().filter(|service| service.namespace == key.namespace).cloned());
+        if matches!(key.kind, Kind::WorkloadEntry | Kind::PeerAuthentication) {
+            self.shared.remove(key);
+            self.shared.extend(versions[1].map(|_| key.clone()));
+            let is_for_all = key.kind == Kind::PeerAuthentication && is_root(&key.namespace);
+            let concerned = self.services.iter().filter(|service| is_for_all || service.namespace == key.namespace);
+            self.changed.extend(concerned.cloned());
         }
         self.changed.extend(before.into_iter().chain(now));
     }
@@ -89,10 +90,15 @@ impl JoinedServices {
         let key = |kind, name| ObjectKey { kind, namespace: service.namespace.clone(), name };
         let own = [Kind::Service, Kind::Endpoints, Kind::ServiceExport].map(|kind| key(kind, service.name.to_string()));
         let slices = self.slices.range((service.clone(), String::new())..).take_while(move |(of, _)| of == service);
-        let machines = self.machines.range((service.namespace.clone(), String::new())..);
-        let machines = machines.take_while(|(namespace, _)| *namespace == service.namespace);
-        let machines = machines.map(move |(_, name)| key(Kind::WorkloadEntry, name.clone()));
-        own.into_iter().chain(slices.map(move |(_, name)| key(Kind::EndpointSlice, name.clone()))).chain(machines)
+        let slices = slices.map(move |(_, name)| key(Kind::EndpointSlice, name.clone()));
+        let roots = ROOT_NAMESPACES.iter().filter_map(|root| root.parse().ok());
+        let peers = roots.chain([service.namespace.clone()]).flat_map(|of| self.shared(Kind::PeerAuthentication, of));
+        own.into_iter().chain(slices).chain(self.shared(Kind::WorkloadEntry, service.namespace.clone())).chain(peers)
+    }
+
+    fn shared(&self, kind: Kind, namespace: Label) -> impl Iterator<Item = ObjectKey> {
+        let first = ObjectKey { kind, namespace: namespace.clone(), name: String::new() };
+        self.shared.range(first..).take_while(move |key| key.kind == kind && key.namespace == namespace).cloned()
     }
 
     /// Returns the errors of all services.

@@ -34,10 +34,20 @@ pub(super) struct Policies<'a> {
 
 /// The scope of a PeerAuthentication. If several select one workload, the narrowest applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
+pub(super) enum Scope {
     Mesh,
     Namespace,
     Workload,
+}
+
+impl Scope {
+    pub(super) fn of(key: &ObjectKey, record: &PeerAuthenticationRecord) -> Self {
+        match (record.selector.match_labels.is_empty(), is_root(&key.namespace)) {
+            (false, _) => Self::Workload,
+            (true, true) => Self::Mesh,
+            (true, false) => Self::Namespace,
+        }
+    }
 }
 
 impl Policies<'_> {
@@ -103,9 +113,9 @@ impl Policies<'_> {
             scopes.push((*key, *record, workloads.scope(key, &target, errors)));
         }
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
-            let (says, scope) = (record.rules(self.wider(key, record))?, Self::scope(key, record));
+            let (says, scope) = (record.rules(self.wider(key, record))?, Scope::of(key, record));
             let narrower = scopes.iter().filter(|(other, narrower, _)| {
-                Self::scope(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)
+                Scope::of(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)
             });
             let narrower: Arc<[Selector]> = narrower.flat_map(|(.., selects)| selects).cloned().collect();
             let without = |wider: &Selector| Selector::Without(Box::new(wider.clone()), narrower.clone());
@@ -116,24 +126,16 @@ impl Policies<'_> {
         policies.collect()
     }
 
-    fn scope(key: &ObjectKey, record: &PeerAuthenticationRecord) -> Scope {
-        match (record.selector.match_labels.is_empty(), is_root(&key.namespace)) {
-            (false, _) => Scope::Workload,
-            (true, true) => Scope::Mesh,
-            (true, false) => Scope::Namespace,
-        }
-    }
-
     /// Returns the mode that `record` inherits from wider scopes where it sets none.
     fn wider(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Mode {
-        let scope = Self::scope(key, record);
+        let scope = Scope::of(key, record);
         let wider = self.peers.iter().filter(|(other, wider)| {
-            let other_scope = Self::scope(other, wider);
+            let other_scope = Scope::of(other, wider);
             let is_around = other_scope == Scope::Mesh || other.namespace == key.namespace;
             other_scope < scope && is_around && wider.mode != Mode::Unset && !is_ignored(other, wider)
         });
         wider
-            .max_by_key(|(other, wider)| (Self::scope(other, wider), wider.mode))
+            .max_by_key(|(other, wider)| (Scope::of(other, wider), wider.mode))
             .map_or(Mode::Permissive, |(_, wider)| wider.mode)
     }
 }
@@ -152,6 +154,6 @@ fn policy_name(name: &str) -> String {
 }
 
 /// Whether a PeerAuthentication has a selector in the root namespace. Istio ignores such objects.
-fn is_ignored(key: &ObjectKey, record: &PeerAuthenticationRecord) -> bool {
+pub(super) fn is_ignored(key: &ObjectKey, record: &PeerAuthenticationRecord) -> bool {
     is_root(&key.namespace) && !record.selector.match_labels.is_empty()
 }

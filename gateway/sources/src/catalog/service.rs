@@ -14,6 +14,7 @@ use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, Labels};
 use isthmus_model::spiffe::WorkloadName;
 use isthmus_model::tenancy::TrustedNamespaces;
 
+use super::istio::PeerAuthentications;
 use super::scope::has_all;
 use super::{Pods, ReferenceError};
 use crate::object::{ExportRecord, Instance, Kind, Object, ObjectKey, Readiness, ServiceRecord, SliceRecord};
@@ -28,6 +29,7 @@ pub(super) struct ServiceObjects<'a> {
     /// The WorkloadEntries of its namespace.
     machines: Vec<&'a SliceRecord>,
     export: Option<(&'a ObjectKey, &'a ExportRecord)>,
+    peers: PeerAuthentications<'a>,
 }
 
 impl<'a> FromIterator<(&'a ObjectKey, &'a Object)> for ServiceObjects<'a> {
@@ -40,6 +42,7 @@ impl<'a> FromIterator<(&'a ObjectKey, &'a Object)> for ServiceObjects<'a> {
                 Object::EndpointSlice(slice) => parts.slices.push((key, slice)),
                 Object::WorkloadEntry(machine) => parts.machines.push(machine),
                 Object::ServiceExport(export) => parts.export = Some((key, export)),
+                Object::PeerAuthentication(record) => parts.peers.0.push((key, record)),
                 _ => {}
             }
         }
@@ -76,11 +79,18 @@ impl ServiceObjects<'_> {
                     format!("none of its ports has the name of a port of Service {name}: check ports.name in both");
                 mismatches.push(ReferenceError { key: (*key).clone(), reason });
             }
-            instances.add(&name.namespace, slice, &ports, pods, record);
+            instances.add(&name.namespace, slice, &ports, pods, record, &self.peers);
         }
         for machine in self.machines.iter().filter(|machine| has_all(&record.pod_labels, &[&machine.labels])) {
             let Some(targets) = &record.targets else { break };
-            instances.add(&name.namespace, machine, &machine_ports(&record.ports, targets, machine), pods, record);
+            instances.add(
+                &name.namespace,
+                machine,
+                &machine_ports(&record.ports, targets, machine),
+                pods,
+                record,
+                &self.peers,
+            );
         }
         let dual_stack = instances.dual_stack();
         let hostnames =
@@ -169,6 +179,7 @@ impl Instances {
         ports: &BTreeMap<u16, u16>,
         pods: &Pods,
         service: &ServiceRecord,
+        peers: &PeerAuthentications<'_>,
     ) {
         for Instance { address, readiness, pod, hostname, place } in &slice.instances {
             self.hostnames.extend(hostname.clone().map(|hostname| (*address, hostname)));
@@ -177,6 +188,9 @@ impl Instances {
                 Some(pod) => (pod.service_account.clone(), pod.sidecar_port, &*pod.labels),
                 None => (slice.service_account.clone(), slice.sidecar_port, &slice.labels),
             };
+            // Pods with our sidecar have Istio's label too, for Istio's clients.
+            let istio = known.map_or(&slice.istio, |pod| &pod.istio).as_ref().filter(|_| sidecar_port.is_none());
+            let istio_ports = istio.map(|sidecar| peers.istio_ports(sidecar, labels, ports)).unwrap_or_default();
             if let Some(pod) = pod {
                 self.pods.entry(pod.clone()).or_default().insert(*address);
             }
@@ -190,6 +204,7 @@ impl Instances {
             match known.iter_mut().find(|(known, _)| ports.iter().all(|pair| agrees(pair, known))) {
                 Some((endpoint, known_readiness)) => {
                     endpoint.ports.extend(ports);
+                    endpoint.istio_ports.extend(istio_ports);
                     *known_readiness = (*known_readiness).max(*readiness);
                 }
                 None => {
@@ -201,6 +216,7 @@ impl Instances {
                         address,
                         ports,
                         sidecar_port,
+                        istio_ports,
                         workload,
                         ready,
                         silent,

@@ -419,3 +419,47 @@ fn only_clients_of_a_service_reach_it_without_its_permission() {
         assert_eq!(*backend != Backend::invalid(1), is_permitted, "{parents}");
     }
 }
+
+#[test]
+fn a_sidecar_of_istio_expects_mutual_tls_unless_that_is_disabled() {
+    let policy = |namespace: &str, name: &str, spec: &str| {
+        format!(
+            "---\napiVersion: security.istio.io/v1\nkind: PeerAuthentication\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
+        )
+    };
+    let (ports, address) = ("{name: http, port: 8080}, {name: tcp-admin, port: 9000}", "{addresses: [10.0.0.1]}");
+    let label = |slice: String| slice.replace("labels: {", "labels: {app: reviews, security.istio.io/tlsMode: istio, ");
+    let istio = label(slice("a", "", ports, address));
+    let machine = |more: &str| {
+        let spec = format!("address: 10.0.0.1, labels: {{app: reviews}}{more}");
+        format!(
+            "---\n{{apiVersion: networking.istio.io/v1, kind: WorkloadEntry, metadata: {{name: a, namespace: shop}}, spec: {{{spec}}}}}"
+        )
+    };
+    let mesh = policy("istio-system", "a", "mtls: {mode: DISABLE}");
+    let of_port =
+        |app| format!("selector: {{matchLabels: {{app: {app}}}}}, portLevelMtls: {{8080: {{mode: DISABLE}}}}");
+    for (objects, expected) in [
+        (slice("a", "", ports, address), &[][..]),
+        (label(slice("a", "isthmus.dev/sidecar-port: '15006'", ports, address)), &[]),
+        (istio.clone(), &[9000, 9080]),
+        (label(slice("a", "traffic.sidecar.istio.io/excludeInboundPorts: '1, 8080'", ports, address)), &[9000]),
+        (label(slice("a", "traffic.sidecar.istio.io/includeInboundPorts: '8080'", ports, address)), &[9080]),
+        (machine(""), &[]),
+        (machine(", serviceAccount: reviews"), &[9000, 9080]),
+        (format!("{istio}{mesh}"), &[]),
+        (format!("{istio}{mesh}{}", policy("shop", "a", "")), &[]),
+        (format!("{istio}{mesh}{}", policy("shop", "a", "mtls: {mode: PERMISSIVE}")), &[9000, 9080]),
+        (format!("{istio}{}", policy("books", "a", "mtls: {mode: DISABLE}")), &[9000, 9080]),
+        (format!("{istio}{}", policy("shop", "a", &of_port("reviews"))), &[9000]),
+        (format!("{istio}{}", policy("shop", "a", &of_port("ratings"))), &[9000, 9080]),
+    ] {
+        let options = ReadOptions { has_istio: true, ..ReadOptions::default() };
+        let service = SERVICE.replace("  ports:", "  selector: {app: reviews}\n  ports:");
+        let reading = document::read("shop.yaml", format!("{service}{objects}").as_bytes(), &options);
+        let (catalog, _) = build(reading.accepted.iter().map(|accepted| (&accepted.key, &*accepted.object)));
+        assert!(reviews(&catalog).endpoints[0].istio_ports.iter().eq(expected), "{objects}");
+    }
+    let (unaware, _) = build_text(&format!("{SERVICE}{istio}"));
+    assert!(!reviews(&unaware).endpoints[0].is_in_mesh());
+}

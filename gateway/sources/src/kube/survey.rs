@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::catalog::{IngressGateway, LocalCatalog};
-use isthmus_model::name::NamespacedName;
+use isthmus_model::catalog::{AppProtocol, IngressGateway, LocalCatalog};
+use isthmus_model::name::{NamespacedName, ServiceName};
 use kube::Client;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -119,13 +119,23 @@ impl Survey {
         Some(remarks)
     }
 
+    /// Returns the ports of a Service that are not opaque.
+    #[must_use]
+    pub fn inspected_ports(&self, service: &Value) -> Vec<u16> {
+        let label = |field: &str| service["metadata"][field].as_str()?.parse().ok();
+        let name = label("namespace").zip(label("name")).map(|(namespace, name)| ServiceName { namespace, name });
+        let ports = name.and_then(|name| self.catalog.services.get(&name)).into_iter().flat_map(|found| &found.ports);
+        ports.filter(|port| port.protocol != AppProtocol::Tcp).map(|port| port.port).collect()
+    }
+
     /// Judges a Gateway or a ListenerSet of the Gateway API.
     fn gateway(&self, manifest: &Value) -> Option<Vec<Remark>> {
         let text = |field: &str| manifest["metadata"][field].as_str();
         let name = NamespacedName { namespace: text("namespace")?.parse().ok()?, name: text("name")?.to_owned() };
         let mut remarks = match manifest["spec"]["gatewayClassName"].as_str() {
             Some(ISTIO_CLASS) => vec![Remark::warning(format!(
-                "apply a copy with gatewayClassName: {INGRESS}, add that to the parentRefs of its routes, and move its hosts by DNS"
+                "apply a copy with gatewayClassName: {INGRESS}, add that to the parentRefs of its routes, and move its hosts by DNS; \
+                 policies know the copy as the account NAME-istio"
             ))],
             Some(WAYPOINT_CLASS) => {
                 let reason = "sidecars do a waypoint's work, and follow the policies that name it";

@@ -28,7 +28,7 @@ use super::imports::GATEWAY_NAMESPACE;
 use super::index::{Change, PodName, Reading, Watched};
 use crate::catalog::Pod;
 use crate::object::service::ServiceRecord;
-use crate::object::{self, FieldError, Kind, Object, ObjectKey, ReadOptions, endpoint_slice, service};
+use crate::object::{self, FieldError, IstioSidecar, Kind, Object, ObjectKey, ReadOptions, endpoint_slice, service};
 
 /// The label of pods with a sidecar. Its value is the sidecar's inbound port.
 pub const SIDECAR_LABEL: &str = "isthmus.dev/sidecar";
@@ -176,7 +176,7 @@ impl Watcher {
         let change = |event| match event {
             Event::Apply(pod) | Event::InitApply(pod) => {
                 let name = pod_name(&pod)?;
-                Some(match read_pod(&pod) {
+                Some(match read_pod(&pod, &self.options) {
                     Some(pod) => Change::Pod(name, pod),
                     None => Change::PodGone(name),
                 })
@@ -420,7 +420,7 @@ fn pod_name(pod: &WatchedPod) -> Option<PodName> {
 }
 
 /// Converts a pod. One whose service account cannot be part of an identity has no sidecar that could be called.
-fn read_pod(pod: &WatchedPod) -> Option<Pod> {
+fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<Pod> {
     let account = pod.spec.service_account_name.as_deref().unwrap_or("default").parse::<Label>().ok();
     let sidecar_port = pod.labels().get(SIDECAR_LABEL).and_then(|port| port.parse().ok()).filter(|_| account.is_some());
     let service_account = account.or_else(|| "default".parse().ok())?;
@@ -430,5 +430,6 @@ fn read_pod(pod: &WatchedPod) -> Option<Pod> {
     // The address of a node belongs to no namespace.
     let running = running.filter(|_| !pod.spec.host_network);
     let addresses = running.flat_map(|status| &status.pod_ips).filter_map(|address| address.ip.parse().ok());
-    Some(Pod { service_account, sidecar_port, labels, addresses: addresses.collect() })
+    let istio = IstioSidecar::of(&labels, pod.annotations(), options);
+    Some(Pod { service_account, sidecar_port, istio, labels, addresses: addresses.collect() })
 }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
 use super::service::{is_tcp, port_number};
-use super::{FieldError, OwnListeners, ReadOptions, label};
+use super::{FieldError, IstioSidecar, OwnListeners, ReadOptions, label};
 
 /// Annotation of an EndpointSlice: the port of the sidecars' inbound listeners. Absent: no sidecar.
 pub const SIDECAR_PORT_ANNOTATION: &str = "isthmus.dev/sidecar-port";
@@ -40,6 +40,8 @@ pub(crate) struct SliceRecord {
     pub(crate) ports: BTreeMap<Option<Label>, Option<u16>>,
     /// The sidecars' inbound port.
     pub(crate) sidecar_port: Option<u16>,
+    /// Their sidecars of Istio.
+    pub(crate) istio: Option<IstioSidecar>,
     /// The service account that the endpoints run as.
     pub(crate) service_account: Label,
     /// The endpoints, one per address.
@@ -106,7 +108,8 @@ pub(crate) fn convert(
     }
     let service_account = label(SERVICE_ACCOUNT_ANNOTATION, account)?;
     let labels = slice.metadata.labels.clone().unwrap_or_default();
-    Ok(SliceRecord { service, ports, sidecar_port, service_account, instances, labels })
+    let istio = IstioSidecar::of(&labels, &annotations, rules);
+    Ok(SliceRecord { service, ports, sidecar_port, istio, service_account, instances, labels })
 }
 
 /// Validates legacy Endpoints. Each subset is read as the EndpointSlices that Kubernetes would create from it.

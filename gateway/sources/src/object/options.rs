@@ -38,6 +38,8 @@ pub struct ReadOptions {
     pub providers: BTreeMap<String, Arc<ExternalAuthorizer>>,
     /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted: TrustedNamespaces,
+    /// Whether data planes have certificates from istiod, and so call Istio's sidecars over mutual TLS.
+    pub has_istio: bool,
     /// The names by which objects written for Istio refer to this cluster.
     pub aliases: Aliases,
 }

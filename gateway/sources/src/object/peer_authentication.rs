@@ -35,6 +35,8 @@ const PORTS_MAX: usize = 64;
 pub(crate) enum Mode {
     /// Inherited from the wider scope.
     Unset,
+    /// A sidecar of Istio expects plaintext only. For ours, the same as `Permissive`.
+    Disable,
     /// Plaintext too, if the sidecar's `inbound_mode` allows it.
     Permissive,
     /// Mutual TLS only.
@@ -61,7 +63,8 @@ impl PeerAuthenticationRecord {
     pub(crate) fn rules(&self, wider: Mode) -> Option<AccessRules> {
         let resolved = |mode, wider| if mode == Mode::Unset { wider } else { mode };
         let mode = resolved(self.mode, wider);
-        let others = self.ports.iter().filter(|(_, port)| resolved(**port, mode) != mode).map(|(port, _)| *port);
+        let is_other = |port: Mode| (resolved(port, mode) == Mode::Strict) != (mode == Mode::Strict);
+        let others = self.ports.iter().filter(|(_, port)| is_other(**port)).map(|(port, _)| *port);
         let ports = if mode == Mode::Strict { ValueMatch::not(others) } else { ValueMatch::of(others) };
         if mode != Mode::Strict && !self.ports.values().any(|port| *port == Mode::Strict) {
             return None;
@@ -90,7 +93,7 @@ pub(crate) fn convert(
         Some("DISABLE") => {
             warnings
                 .push(FieldError::about("DISABLE", "mode DISABLE is read as PERMISSIVE: peers go on using mutual TLS"));
-            Ok(Mode::Permissive)
+            Ok(Mode::Disable)
         }
         Some(other) => {
             let reason = format!("mode {other:?} is not known: use STRICT or PERMISSIVE");
@@ -138,12 +141,13 @@ mod tests {
 
     #[test]
     fn the_narrower_scope_decides() {
-        use Mode::{Permissive, Strict, Unset};
+        use Mode::{Disable, Permissive, Strict, Unset};
         for (mode, ports, wider, expected) in [
             (Strict, &[][..], Permissive, Some((vec![], vec![]))),
             (Strict, &[(9090, Permissive)], Permissive, Some((vec![], vec![9090]))),
             (Permissive, &[], Strict, None),
             (Permissive, &[(80, Strict), (81, Unset)], Strict, Some((vec![80], vec![]))),
+            (Permissive, &[(80, Strict), (81, Disable)], Strict, Some((vec![80], vec![]))),
             (Unset, &[], Strict, Some((vec![], vec![]))),
             (Unset, &[(80, Unset)], Permissive, None),
         ] {

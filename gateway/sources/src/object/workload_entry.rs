@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::endpoint_slice::{self, SERVICE_ACCOUNT_ANNOTATION, SERVICE_NAME_LABEL};
-use super::{FieldError, ReadOptions, SliceRecord};
+use super::{FieldError, ISTIO_TLS_LABEL, IstioSidecar, ReadOptions, SliceRecord};
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Workload>;
@@ -68,5 +68,9 @@ pub(crate) fn convert(
     // As in Istio, the labels of the object have precedence over those in its specification.
     let mut all = labels.clone();
     all.extend(Labels::deserialize(manifest.labels()).unwrap_or_default());
-    Ok(SliceRecord { service: None, labels: all, ..endpoint_slice::convert(&slice, rules, warnings)? })
+    // Istio takes a machine with a service account to have its sidecar, unless the label says otherwise.
+    let (name, value) = ISTIO_TLS_LABEL;
+    let implied = service_account.iter().map(|_| (name.to_owned(), value.to_owned()));
+    let istio = IstioSidecar::of(&implied.chain(all.clone()).collect(), &annotations, rules);
+    Ok(SliceRecord { service: None, istio, labels: all, ..endpoint_slice::convert(&slice, rules, warnings)? })
 }

@@ -196,6 +196,7 @@ async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     });

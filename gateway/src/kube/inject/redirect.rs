@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use isthmus_config::kube::{INCLUDED_NETWORKS, INCLUDED_PORTS, SKIPPED};
+use isthmus_config::kube::{INCLUDED_NETWORKS, SKIPPED};
+use isthmus_sources::INCLUDED_PORTS;
 use serde_json::Value;
 
 /// Returns the arguments. The program refuses invalid values, so the pod does not start with less protection.

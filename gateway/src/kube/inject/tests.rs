@@ -13,6 +13,7 @@ fn sidecars() -> Sidecars {
         ipv6: false,
         service_cidrs: Vec::new(),
         kiali_mark: false,
+        istio: None,
     }
 }
 
@@ -60,6 +61,32 @@ fn the_sidecars_registry_may_need_secrets() {
         let pod = json!({ "metadata": {}, "spec": { "containers": [], "imagePullSecrets": own } });
         assert!(paths(sidecars.inject(&pod, &Constraints::default())).iter().any(|path| path == expected), "{pod}");
     }
+}
+
+#[test]
+fn beside_istio_a_pod_is_marked_for_its_clients_and_gets_a_token_for_istiod() {
+    let istio = IstioConfig { address: "istiod:15012".to_owned(), cluster_id: None, directory: "/istio".into() };
+    let sidecars = Sidecars { istio: Some(istio), ..sidecars() };
+    let injected = |metadata: Value| {
+        let mut pod = json!({ "metadata": metadata, "spec": { "containers": [{ "name": "a" }] } });
+        let Injection::Patch(patch) = sidecars.inject(&pod, &Constraints::default()) else { panic!("a patch") };
+        json_patch::patch(&mut pod, &serde_json::from_value::<json_patch::Patch>(patch).expect("a patch"))
+            .expect("it applies");
+        pod
+    };
+    let (pod, label) = (injected(json!({})), ISTIO_TLS_LABEL.0);
+    assert_eq!(pod["metadata"]["labels"][label], "istio");
+    assert_eq!(pod["spec"]["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"]["audience"], "istio-ca");
+    let proxy = &pod["spec"]["initContainers"][1];
+    let config: Value = serde_json::from_str(proxy["args"][1].as_str().expect("text")).expect("JSON");
+    assert_eq!(
+        config["istio"],
+        json!({ "address": "istiod:15012", "directory": proxy["volumeMounts"][2]["mountPath"] })
+    );
+    assert_eq!(injected(json!({ "labels": { label: "disabled" } }))["metadata"]["labels"][label], "disabled");
+    assert!(injected(json!({ "annotations": { REDIRECT_ANNOTATION: "none" } }))["metadata"]["labels"][label].is_null());
+    let for_istio = json!({ "metadata": { "labels": { ISTIO_INJECT: "true" } }, "spec": { "containers": [] } });
+    assert!(matches!(sidecars.inject(&for_istio, &Constraints::default()), Injection::Left(_)));
 }
 
 #[test]

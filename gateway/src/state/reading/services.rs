@@ -202,6 +202,7 @@ mod tests {
             silent: BTreeSet::new(),
             secondary: false,
             unconfirmed: false,
+            istio_ports: BTreeSet::new(),
             place: None,
             labels: None,
         };

@@ -22,13 +22,13 @@ use isthmus_wire::ext_authz::{
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
+use super::super::Connection;
 use super::super::changes::{Change, Changes, writable};
 use super::super::forward::OwnRequest;
 use super::super::identify::Peer as PeerKind;
 use super::super::read::Exchange;
 use super::super::respond::{DENIED, Error};
 use super::super::route::CalledPort;
-use super::super::{Connection, Scope};
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, Received, grpc};
@@ -257,8 +257,8 @@ impl Check<'_> {
             }
         }
         let own = || plane.identity().id().map(|id| id.to_string()).unwrap_or_default();
-        let (caller, called) = match (&connection.scope, &connection.peer) {
-            (Scope::Session(session, _), _) => (session.peer.id().to_string(), own()),
+        let (caller, called) = match (connection.caller(), &connection.peer) {
+            (Some(caller), _) => (caller.to_string(), own()),
             // On the caller's side, the check comes from a route.
             (_, PeerKind::OwnWorkload) => (own(), String::new()),
             _ => (String::new(), own()),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use http::{Response, StatusCode, uri};
+use isthmus_model::catalog::Endpoint;
 use isthmus_model::locality::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
@@ -18,16 +19,17 @@ use crate::http::for_others::strip_response;
 use crate::http::spelling::Spelling;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
-use crate::observe::pairs::{Pair, Protocol};
+use crate::observe::pairs::{Called, Pair, Protocol};
 use crate::pipeline::dry_run;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
-use crate::upstream::application::AppError;
+use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::{Kind, Overflow};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::dial::DialError;
+use crate::upstream::istio::IstioServer;
 use crate::upstream::session::SendError;
 
 /// One attempt at one upstream.
@@ -95,13 +97,14 @@ impl Attempt<'_> {
             && endpoint.sidecar_port.is_none()
         {
             let (address, request) = (*address, || self.outgoing.request());
-            if dry_run::is_dry_run(self.outgoing.head) {
-                let connected = self.plane.applications().try_connect(address).await;
+            let Self { plane, destination, outgoing, .. } = self;
+            let istio = self.istio_pool(endpoint);
+            if dry_run::is_dry_run(outgoing.head) {
+                let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
                 return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
             }
-            let Self { plane, destination, outgoing, .. } = self;
             let policy = destination.service.policy(destination.port.port);
-            let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?;
+            let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
             let sent = applications.send(address, *is_http2, outgoing.reuse(policy.idle_timeout), body, &request).await;
             return sent.map_err(|error| error.into_attempt(*is_http2));
@@ -116,6 +119,20 @@ impl Attempt<'_> {
             }
         }
         Err(closed.unwrap_or_else(|| DialError::Abandoned.into()))
+    }
+
+    /// Returns the connections to `endpoint` if it has a sidecar of Istio, and counts the attempt for its workload.
+    fn istio_pool(&self, endpoint: &Endpoint) -> Option<Pool> {
+        let Self { plane, destination: ServiceDestination { service, port, .. }, .. } = self;
+        let server = IstioServer::of(service, port.port, endpoint);
+        let pool =
+            plane.istio_pool(server.as_ref().filter(|_| plane.vouches_to_istio(self.outgoing.ingress.as_ref())))?;
+        let pair = self.protocol.map(|protocol| {
+            let instance = plane.observer().istio_instance(&endpoint.workload);
+            plane.observer().outgoing(protocol, Called::Service(service.name.clone()), instance)
+        });
+        *self.pair.lock().unwrap_or_else(PoisonError::into_inner) = pair;
+        Some(pool)
     }
 
     /// Sends the request through a session. An error comes with whether to try another session to the same upstream.

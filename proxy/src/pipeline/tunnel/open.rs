@@ -1,11 +1,13 @@
 //! Opens a byte stream to the first upstream of a service that accepts it.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
+use isthmus_model::catalog::Endpoint;
 use isthmus_model::locality::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::Site;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,6 +17,7 @@ use tokio::sync::Notify;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take_peer};
+use crate::http::server::Protocol;
 use crate::http::upgrade::Switched;
 use crate::metrics::ReasonLabels;
 use crate::net::copy::{IDLE_MAX, copy_counted};
@@ -33,6 +36,7 @@ use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Load, Pick};
 use crate::upstream::dial::DialError;
+use crate::upstream::istio::IstioServer;
 use crate::upstream::session::Lease;
 
 /// A byte stream to an instance of a service.
@@ -46,8 +50,8 @@ pub(super) struct Opened {
 }
 
 enum Transport {
-    /// A stream of a session, which stays leased.
-    Session(Stream, Lease),
+    /// A stream of a session, which stays leased, or a connection to a sidecar of Istio.
+    Secured(Stream, Option<Lease>),
     /// A connection to an instance without a sidecar.
     Direct(TcpStream),
 }
@@ -60,7 +64,7 @@ impl Opened {
         client: &mut S,
     ) -> io::Result<()> {
         match &mut self.transport {
-            Transport::Session(stream, _) => detector.both(client, stream).await,
+            Transport::Secured(stream, _) => detector.both(client, stream).await,
             Transport::Direct(stream) => detector.both(client, stream).await,
         }
     }
@@ -73,7 +77,7 @@ impl Opened {
     {
         let flow = self.ends.begin();
         match self.transport {
-            Transport::Session(stream, lease) => {
+            Transport::Secured(stream, lease) => {
                 let copied = copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await;
                 drop(lease);
                 copied
@@ -180,12 +184,8 @@ async fn open_at(
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
     {
-        let stream = connect(*address, CONNECT_WITHIN).await.map_err(|error| NotOpened::not_reached(&error))?;
-        let pair = match &destination.external {
-            Some(host) => observer.outgoing(CallProtocol::Tcp, Called::External(host.clone()), End::default()),
-            None => observer.outgoing(CallProtocol::Tcp, Called::Service(name.clone()), observer.local_instance()),
-        };
-        return Ok((Transport::Direct(stream), pair));
+        let opened = open_direct(plane, destination, fields, endpoint, *address).await;
+        return opened.map_err(|error| NotOpened::not_reached(&error));
     }
     let authority =
         plane.balancer().traffic(&destination.service, destination.port.port).authority(destination.port.port);
@@ -215,7 +215,8 @@ async fn open_at(
             (StatusCode::OK, _) => {
                 let pair = lease.pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
                 let stream = Switched::of(response.extensions_mut()).stream().await;
-                return Ok((Transport::Session(stream.map_err(|error| NotOpened::not_reached(&error))?, lease), pair));
+                let stream = stream.map_err(|error| NotOpened::not_reached(&error))?;
+                return Ok((Transport::Secured(stream, Some(lease)), pair));
             }
             (_, Some((DeliveryStatus::SessionOver, reason))) => {
                 lease.retire();
@@ -230,4 +231,29 @@ async fn open_at(
         }
     }
     Err(NotOpened::not_reached(&last_error))
+}
+
+/// Opens the stream at an instance without our sidecar.
+async fn open_direct(
+    plane: &DataPlane,
+    destination: &ServiceDestination,
+    fields: &PeerFields,
+    endpoint: &Endpoint,
+    address: SocketAddr,
+) -> io::Result<(Transport, Arc<Pair>)> {
+    let (observer, service, stream) = (plane.observer(), &destination.service, connect(address, CONNECT_WITHIN).await?);
+    let istio = IstioServer::of(service, destination.port.port, endpoint);
+    let istio = istio.filter(|_| plane.vouches_to_istio(fields.ingress.as_ref()));
+    let (transport, instance) = match plane.istio_pool(istio.as_ref()) {
+        Some(istio) => {
+            let stream = istio.secure(stream, Protocol::Bytes).await?;
+            (Transport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
+        }
+        None => (Transport::Direct(stream), observer.local_instance()),
+    };
+    let pair = match &destination.external {
+        Some(host) => observer.outgoing(CallProtocol::Tcp, Called::External(host.clone()), End::default()),
+        None => observer.outgoing(CallProtocol::Tcp, Called::Service(service.name.clone()), instance),
+    };
+    Ok((transport, pair))
 }

@@ -25,6 +25,7 @@ pub(crate) fn service(endpoints: u8) -> Arc<Service> {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     };

@@ -36,6 +36,7 @@ fn endpoint(host: u8, ready: bool) -> Endpoint {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     }

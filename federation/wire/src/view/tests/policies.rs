@@ -140,6 +140,7 @@ fn guarded() -> View {
         silent: BTreeSet::new(),
         secondary: false,
         unconfirmed: false,
+        istio_ports: BTreeSet::new(),
         place: None,
         labels: None,
     };
@@ -225,6 +226,7 @@ fn a_service_of_another_namespace_cannot_claim_an_address() {
             silent: BTreeSet::new(),
             secondary: false,
             unconfirmed,
+            istio_ports: BTreeSet::new(),
             place: None,
             labels: None,
         };

@@ -16,11 +16,8 @@ use serde_json::json;
 
 use super::{Finding, Installation, broken, warning};
 use crate::client::{AdminAddress, AdminClient};
-use crate::kube::running;
+use crate::kube::{each_object, forbids_redirection, restart_command, running};
 
-/// The label with a namespace's Pod Security level.
-const SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
-const PODS_PER_PAGE: u32 = 500;
 /// The most plaintext clients that are named for a workload.
 const CLIENTS_NAMED_MAX: usize = 5;
 /// Istio's namespace label, and the webhook that honours it.
@@ -36,41 +33,29 @@ impl Installation {
         Ok(findings)
     }
 
-    /// Returns the command that restarts a namespace's workloads.
-    fn restart(&self, namespace: &str) -> String {
-        format!("kubectl --context {} -n {namespace} rollout restart deployment,statefulset,daemonset", self.context)
-    }
-
     /// Finds pods with an outdated sidecar, or with another mesh's sidecar too.
     async fn sidecars(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
-        let mut page = running().labels(SIDECAR_LABEL).limit(PODS_PER_PAGE);
-        loop {
-            let list = pods.list(&page).await?;
-            for pod in &list.items {
-                let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-                let is_same = |container: &Container| {
-                    container.name == SIDECAR_CONTAINER
-                        && container.image.as_deref() == Some(image)
-                        && container.restart_policy.as_deref() == Some("Always")
-                };
-                let namespace = || pod.namespace().unwrap_or_default();
-                if !containers.into_iter().any(is_same) {
-                    *outdated.entry(namespace()).or_default() += 1;
-                }
-                if other_mesh(&json!(pod.spec)).is_some() {
-                    *doubled.entry(namespace()).or_default() += 1;
-                }
+        each_object(&pods, running().labels(SIDECAR_LABEL), |pod| {
+            let mut containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+            let is_same = |container: &Container| {
+                container.name == SIDECAR_CONTAINER
+                    && container.image.as_deref() == Some(image)
+                    && container.restart_policy.as_deref() == Some("Always")
+            };
+            let namespace = || pod.namespace().unwrap_or_default();
+            if !containers.any(is_same) {
+                *outdated.entry(namespace()).or_default() += 1;
             }
-            match list.metadata.continue_.filter(|token| !token.is_empty()) {
-                Some(token) => page = page.continue_token(&token),
-                None => break,
+            if other_mesh(&json!(pod.spec)).is_some() {
+                *doubled.entry(namespace()).or_default() += 1;
             }
-        }
+        })
+        .await?;
         let outdated = outdated.into_iter().map(|(namespace, count)| {
             let what = format!("{count} pods of namespace {namespace} have a sidecar of another version");
-            warning(what, self.restart(&namespace))
+            warning(what, restart_command(&self.context, &namespace))
         });
         let doubled = doubled.into_iter().map(|(namespace, count)| {
             let what = format!("{count} pods of namespace {namespace} have sidecars of two meshes");
@@ -126,7 +111,7 @@ impl Installation {
         let mut findings = Vec::new();
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
-            if matches!(namespace.labels().get(SECURITY_LABEL).map(String::as_str), Some("baseline" | "restricted")) {
+            if forbids_redirection(&json!(namespace.labels())).is_some() {
                 let what = format!("pod security of namespace {name} forbids the redirection, which needs NET_ADMIN");
                 findings.push(warning(what, "annotate its pods with isthmus.dev/redirect: none"));
             }
@@ -136,7 +121,7 @@ impl Installation {
                 |pod: &&Pod| unsuitable(&json!(pod.spec)).is_none() && !declines_sidecar(&json!(pod.metadata));
             let bare = pods.list(&bare).await?.items.iter().filter(could_have_one).count();
             if bare > 0 {
-                let restart = self.restart(&name);
+                let restart = restart_command(&self.context, &name);
                 findings.push(warning(format!("{bare} pods of namespace {name} run without a sidecar"), restart));
             }
         }

@@ -10,16 +10,17 @@ use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::workload::{Workload, entries};
+use super::linkerd;
+use super::workload::{Workload, entries, variable};
 use crate::CliError;
-use crate::kube::{failed, running};
+use crate::kube::{each_object, failed, running};
 
-const OBJECTS_PER_PAGE: u32 = 500;
 /// The ends of the API groups whose objects meshes follow.
 const GROUPS: [&str; 4] = [".istio.io", "linkerd.io", ".smi-spec.io", "gateway.networking.k8s.io"];
 /// Istio's namespace, unless istiod runs elsewhere.
 pub(super) const ISTIO_NAMESPACE: &str = "istio-system";
-const DEFAULT_REVISION: &str = "default";
+pub(super) const DEFAULT_REVISION: &str = "default";
+const DEFAULT_CLUSTER_ID: &str = "Kubernetes";
 
 /// A control plane of another mesh.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -51,6 +52,21 @@ impl ControlPlane {
     }
 }
 
+/// The certificate authority that a proxy of Istio uses, as the section `istio` of the gateways' configuration.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(super) struct Authority {
+    pub(super) address: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
+}
+
+impl Authority {
+    fn of(pod: &Value) -> Option<Self> {
+        let cluster_id = variable(pod, "ISTIO_META_CLUSTER_ID").filter(|id| *id != DEFAULT_CLUSTER_ID);
+        Some(Self { address: variable(pod, "CA_ADDR")?.to_owned(), cluster_id: cluster_id.map(str::to_owned) })
+    }
+}
+
 /// The contents of a namespace.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
@@ -66,6 +82,8 @@ pub(super) struct Contents {
 pub(super) struct Inventory {
     pub(super) namespaces: BTreeMap<String, Contents>,
     pub(super) control_planes: BTreeSet<ControlPlane>,
+    /// The number of Istio's proxies that use each authority. Each revision has its own address.
+    pub(super) authorities: BTreeMap<Authority, usize>,
     /// Istio's MeshConfig, or null.
     pub(super) mesh_config: Value,
     /// The names and labels of the Secrets in Istio's namespace; `None` if the user may not list them.
@@ -106,6 +124,17 @@ impl Inventory {
         Ok(inventory)
     }
 
+    /// Returns the value for `config.istio`, if the installation has another one: the authority that most proxies of
+    /// Istio use, or null once there are none.
+    pub(super) fn istio_setting(&self) -> Option<Value> {
+        let installed = self.installed.as_ref().and_then(|config| config["istio"]["address"].as_str());
+        if self.authorities.keys().any(|authority| Some(authority.address.as_str()) == installed) {
+            return None;
+        }
+        let usual = self.authorities.iter().max_by_key(|(_, proxies)| **proxies);
+        usual.map(|(authority, _)| json!(authority)).or(installed.map(|_| Value::Null))
+    }
+
     /// Adds an object of any kind. Only a summary of pods is kept.
     pub(super) fn add(&mut self, mut object: Value) {
         let metadata = &object["metadata"];
@@ -116,9 +145,13 @@ impl Inventory {
             Some("Namespace") => contents.metadata = object["metadata"].take(),
             Some("Pod") => {
                 self.control_planes.extend(ControlPlane::of(&object));
+                if let Some(authority) = Authority::of(&object) {
+                    *self.authorities.entry(authority).or_default() += 1;
+                }
                 contents.workloads.entry(Workload::name(&object)).or_default().add(&object);
             }
             Some("Service") if !is_for_linkerd("labels") && !is_for_linkerd("annotations") => {}
+            _ if linkerd::is_part(&object) => {}
             _ => contents.objects.push(object),
         }
     }
@@ -132,22 +165,14 @@ async fn list(
     mut see: impl FnMut(Value),
 ) -> Result<(), CliError> {
     let api: Api<DynamicObject> = Api::all_with(client.clone(), resource);
-    let mut page = selection.limit(OBJECTS_PER_PAGE);
-    loop {
-        let list = api.list(&page).await;
-        let list = list.map_err(|error| failed(format_args!("cannot list {}", resource.plural), &error))?;
-        for mut object in list.items {
-            object.metadata.managed_fields = None;
-            let mut object = json!(object);
-            // The items of built-in kinds do not say what they are.
-            (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(resource.kind));
-            see(object);
-        }
-        match list.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => page = page.continue_token(&token),
-            None => return Ok(()),
-        }
-    }
+    let listed = each_object(&api, selection, |mut object| {
+        object.metadata.managed_fields = None;
+        let mut object = json!(object);
+        // The items of built-in kinds do not say what they are.
+        (object["apiVersion"], object["kind"]) = (json!(resource.api_version), json!(resource.kind));
+        see(object);
+    });
+    listed.await.map_err(|error| failed(format_args!("cannot list {}", resource.plural), &error))
 }
 
 /// Reads the YAML document at `key` of a ConfigMap, if there is one.

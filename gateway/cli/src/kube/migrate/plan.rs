@@ -8,8 +8,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::inventory::{Contents, ControlPlane, ISTIO_NAMESPACE, Inventory};
+use super::linkerd;
 use super::mesh_config::Translation;
-use super::workload::{DataPlane, entries, sidecar_settings};
+use super::workload::{DataPlane, sidecar_settings};
+use crate::kube::{forbids_redirection, restart_command};
 
 const AMBIENT_LABEL: &str = "istio.io/dataplane-mode";
 /// The fields and condition keys of an AuthorizationPolicy that need the caller's certificate.
@@ -92,7 +94,9 @@ impl Plan {
         survey: &Survey,
         only: Option<&str>,
     ) -> Self {
-        let all = inventory.namespaces.iter().map(|(name, contents)| NamespacePlan::new(name, contents, survey));
+        let has_plaintext = has_plaintext(inventory);
+        let all = inventory.namespaces.iter();
+        let all = all.map(|(name, contents)| NamespacePlan::new(name, contents, survey, has_plaintext));
         let mut namespaces: Vec<_> = all.filter(|plan| plan.is_concerned() || only == Some(&plan.name)).collect();
         // The least risk first: teams learn on namespaces where nothing changes.
         namespaces.sort_by_key(|plan| {
@@ -107,7 +111,9 @@ impl Plan {
         cluster.note("Istio's Secrets", &secrets(inventory));
         let control_planes = inventory.control_planes.iter().cloned().collect();
         let mut plan = Self { context: context.to_owned(), control_planes, cluster, namespaces, next: Vec::new() };
-        plan.next = plan.next_step(inventory, &translation.settings, only);
+        let istio = inventory.istio_setting().map(|value| format!("config.istio={value}"));
+        let settings: Vec<String> = translation.settings.iter().cloned().chain(istio).collect();
+        plan.next = plan.next_step(inventory, &settings, only);
         plan.namespaces.retain(|plan| only.is_none_or(|only| plan.name == only));
         plan
     }
@@ -116,6 +122,9 @@ impl Plan {
         let context = quoted(&self.context);
         if inventory.installed.is_none() || !settings.is_empty() {
             let (comment, names) = match inventory.installed {
+                Some(_) if settings == ["config.istio=null"] => {
+                    ("# No proxy of Istio is left. Stop asking istiod for certificates.", "")
+                }
                 Some(_) => ("# Give the gateways Istio's settings.", ""),
                 None => (
                     "# Install the gateways, under names of your own. No pod changes yet.",
@@ -130,7 +139,8 @@ impl Plan {
         let Some(first) = self.namespaces.iter().find(is_next) else {
             let comment = match only {
                 Some(only) => format!("# No pod of {only} is in another mesh."),
-                None => "# No pod is in another mesh. Move the ingress, then remove that mesh and keep its CustomResourceDefinitions.".to_owned(),
+                None if self.control_planes.is_empty() => "# No other mesh is left.".to_owned(),
+                None => "# No pod is in another mesh. Move the ingress, then remove that mesh. Keep the CustomResourceDefinitions of Istio and the Gateway API.".to_owned(),
             };
             return vec![comment, format!("isthmus check --context {context}")];
         };
@@ -138,11 +148,18 @@ impl Plan {
         let applying = self.namespaces.iter().filter(|plan| plan.name == *name || plan.name == ISTIO_NAMESPACE);
         let open = applying.map(|plan| &plan.findings).chain([&self.cluster]).flat_map(|findings| &findings.replace);
         let mut lines: Vec<String> = open.map(|finding| format!("# First replace: {}.", finding.object)).collect();
-        if inventory.namespaces.values().flat_map(|contents| &contents.objects).any(needs_identities) {
+        let mut objects = inventory.namespaces.values().flat_map(|contents| &contents.objects);
+        if has_plaintext(inventory) && objects.any(needs_identities) {
             lines.push(
                 "# First relax the policies that need mutual TLS, where calls will cross between the meshes."
                     .to_owned(),
             );
+        }
+        let refusing = refusing(inventory).join(", ");
+        if !refusing.is_empty() {
+            lines.push(format!(
+                "# First let Linkerd admit clients without an identity, where moved pods call: {refusing}."
+            ));
         }
         let ambient =
             if first.has(|plane| plane == DataPlane::Ambient) { format!(" {AMBIENT_LABEL}-") } else { String::new() };
@@ -150,7 +167,7 @@ impl Plan {
         let label = format!("kubectl --context {context} label namespace {name}");
         lines.extend([
             format!("{label} --overwrite {INJECT_LABEL}=enabled{ambient}"),
-            format!("kubectl --context {context} -n {name} rollout restart deployment,statefulset,daemonset"),
+            restart_command(&context, name),
             format!("# To move back, restart them again after: {label} {INJECT_LABEL}-{restore}"),
         ]);
         lines
@@ -158,7 +175,7 @@ impl Plan {
 }
 
 impl NamespacePlan {
-    fn new(name: &str, contents: &Contents, survey: &Survey) -> Self {
+    fn new(name: &str, contents: &Contents, survey: &Survey, has_plaintext: bool) -> Self {
         let workloads = contents.workloads.iter().map(|(name, workload)| (name.clone(), workload.pods.clone()));
         let mut plan =
             Self { name: name.to_owned(), order: None, workloads: workloads.collect(), findings: Findings::default() };
@@ -171,12 +188,12 @@ impl NamespacePlan {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let name = format!("{} {}", text(&object["kind"]), text(&object["metadata"]["name"]));
             if object["kind"] == "Service" {
-                plan.findings.note(&name, &linkerd_settings(&object["metadata"]));
+                plan.findings.note(&name, &linkerd::of_object(object, survey));
             } else if let Some(mut remarks) = survey.judge(object) {
-                remarks.extend(linkerd_settings(&object["metadata"]));
-                if needs_identities(object) {
+                remarks.extend(linkerd::of_object(object, survey));
+                if has_plaintext && needs_identities(object) {
                     remarks.push(Remark::warning(
-                        "it needs mutual TLS, and calls between the two meshes are in plaintext: they fail, or have no identity",
+                        "it needs mutual TLS, and calls to and from pods of Linkerd or of ambient mode are in plaintext: they fail, or have no identity",
                     ));
                 }
                 plan.findings.add(name, &remarks);
@@ -201,8 +218,7 @@ impl NamespacePlan {
 fn of_namespace(metadata: &Value, is_ambient: bool) -> Vec<Remark> {
     let settings = sidecar_settings(metadata).map(|name| format!("the annotation {name} has no effect on a namespace"));
     let mut remarks: Vec<Remark> = settings.map(Remark::warning).collect();
-    if let Some(level @ ("baseline" | "restricted")) = metadata["labels"]["pod-security.kubernetes.io/enforce"].as_str()
-    {
+    if let Some(level) = forbids_redirection(&metadata["labels"]) {
         remarks.push(Remark::error(format!(
             "pod security {level} forbids the redirection, which needs NET_ADMIN: allow that, or annotate the pods with isthmus.dev/redirect: none"
         )));
@@ -215,20 +231,22 @@ fn of_namespace(metadata: &Value, is_ambient: bool) -> Vec<Remark> {
     remarks
 }
 
-/// Reports Linkerd's settings on a Service or a route.
-fn linkerd_settings(metadata: &Value) -> Vec<Remark> {
-    let all = entries(&metadata["annotations"]).chain(entries(&metadata["labels"]));
-    let remark = |(name, _): (&str, &str)| {
-        let instead = match name.split_once(".linkerd.io/")? {
-            ("retry" | "timeout", _) => "write `retry` and `timeouts` into an HTTPRoute",
-            ("balancer", _) => "write `outlierDetection` into a DestinationRule",
-            ("mirror", "exported") => "create a ServiceExport",
-            ("config", "opaque-ports") => "name the port tcp",
-            _ => return None,
-        };
-        Some(Remark::error(format!("{name} has no effect: {instead}")))
+/// Returns the namespaces in which Linkerd may refuse the calls of moved pods.
+fn refusing(inventory: &Inventory) -> Vec<&str> {
+    let refuses = |contents: &Contents| {
+        let mut workloads = contents.workloads.values().filter(|one| one.pods.contains_key(&DataPlane::Linkerd));
+        let has_server = contents.objects.iter().any(linkerd::refuses_plaintext);
+        workloads.any(|workload| has_server || workload.refuses_plaintext)
     };
-    all.filter_map(remark).collect()
+    inventory.namespaces.iter().filter(|(_, contents)| refuses(contents)).map(|(name, _)| name.as_str()).collect()
+}
+
+/// Whether some pods are in a mesh with which there is no mutual TLS.
+fn has_plaintext(inventory: &Inventory) -> bool {
+    let workloads = inventory.namespaces.values().flat_map(|contents| contents.workloads.values());
+    workloads
+        .flat_map(|workload| workload.pods.keys())
+        .any(|plane| matches!(plane, DataPlane::Ambient | DataPlane::Linkerd))
 }
 
 /// Whether an object is a policy that demands mutual TLS, or depends on the callers' certificates.
@@ -252,7 +270,8 @@ fn secrets(inventory: &Inventory) -> Vec<Remark> {
             "cacerts: a federation has a root of its own, unless it is founded with --root-cert and --root-key",
         )),
         _ => labels.contains_key("istio/multiCluster").then(|| {
-            Remark::error(format!("{name}: join that cluster by `isthmus install --join-via`, and export its services"))
+            let instead = "join it by `isthmus install --join-via`, and export its services";
+            Remark::error(format!("{name}: moved pods do not find that cluster's instances: {instead}"))
         }),
     };
     secrets.iter().filter_map(remark).collect()

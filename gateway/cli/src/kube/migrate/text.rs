@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Formatter};
 
-use super::inventory::ControlPlane;
+use super::inventory::{ControlPlane, DEFAULT_REVISION};
 use super::plan::{Findings, NamespacePlan, Plan};
 use super::workload::DataPlane;
 use crate::table::printable;
@@ -11,7 +11,8 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "Cluster {}", printable(&self.context))?;
         for ControlPlane { mesh, namespace, revision, version } in &self.control_planes {
-            writeln!(f, "  {mesh} {} in {namespace}, revision {revision}", printable(version))?;
+            let revision = if revision == DEFAULT_REVISION { String::new() } else { format!(", revision {revision}") };
+            writeln!(f, "  {mesh} {} in {namespace}{revision}", printable(version))?;
         }
         if self.control_planes.is_empty() {
             writeln!(f, "  no control plane of Istio or Linkerd runs in it")?;

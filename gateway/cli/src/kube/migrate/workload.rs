@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use isthmus_config::kube::{
-    INCLUDED_NETWORKS, INCLUDED_PORTS, ISTIO_INJECT, OTHER_MESHES, SKIPPED, declines_sidecar, other_mesh, unsuitable,
+    INCLUDED_NETWORKS, ISTIO_INJECT, OTHER_MESHES, SKIPPED, declines_sidecar, other_mesh, unsuitable,
 };
-use isthmus_sources::{Remark, SIDECAR_LABEL};
+use isthmus_sources::{INCLUDED_PORTS, Remark, SIDECAR_LABEL};
 use serde::Serialize;
 use serde_json::Value;
+
+use super::linkerd;
 
 /// The beginnings of the annotations that configure another mesh's sidecar.
 const SIDECAR_SETTINGS: [&str; 5] = [
@@ -18,10 +20,9 @@ const SIDECAR_SETTINGS: [&str; 5] = [
     "config.alpha.linkerd.io/",
 ];
 /// Annotations among them that an injector writes for itself.
-const INJECTED: [&str; 3] =
-    ["sidecar.istio.io/status", "sidecar.istio.io/interceptionMode", "proxy.istio.io/overrides"];
-/// Labels of the pods that belong to Linkerd itself.
-const LINKERD_PARTS: [&str; 2] = ["linkerd.io/control-plane-component", "linkerd.io/extension"];
+const INJECTED: [&str; 3] = ["sidecar.istio.io/status", "sidecar.istio.io/interceptionMode", OVERRIDES];
+/// The annotation in which Istio's injector records a manifest's overrides of Istio's containers.
+const OVERRIDES: &str = "proxy.istio.io/overrides";
 
 /// The proxy that carries a pod's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -40,7 +41,7 @@ impl DataPlane {
     fn of(pod: &Value) -> Self {
         let (labels, annotations) = (&pod["metadata"]["labels"], &pod["metadata"]["annotations"]);
         let is_proxy = |one: &Value| ["router", "waypoint", "ztunnel"].iter().any(|role| one["args"][1] == *role);
-        let is_part = labels["app"] == "istiod" || LINKERD_PARTS.iter().any(|label| labels[*label].is_string());
+        let is_part = labels["app"] == "istiod" || linkerd::is_part(pod);
         match other_mesh(&pod["spec"]) {
             _ if is_part || sidecar(pod).is_some_and(is_proxy) => Self::PartOfMesh,
             Some("linkerd-proxy") => Self::Linkerd,
@@ -64,6 +65,8 @@ pub(super) struct Workload {
     pub(super) pods: BTreeMap<DataPlane, usize>,
     /// Each once, because pods are alike.
     pub(super) remarks: Vec<Remark>,
+    /// Whether Linkerd's default policy for a pod demands an identity.
+    pub(super) refuses_plaintext: bool,
 }
 
 impl Workload {
@@ -84,6 +87,7 @@ impl Workload {
     pub(super) fn add(&mut self, pod: &Value) {
         let plane = DataPlane::of(pod);
         *self.pods.entry(plane).or_default() += 1;
+        self.refuses_plaintext |= plane == DataPlane::Linkerd && linkerd::refuses_plaintext(pod);
         let remarks = match plane {
             DataPlane::Istio | DataPlane::Ambient | DataPlane::Linkerd => changes(pod),
             DataPlane::None if !declines_sidecar(&pod["metadata"]) && unsuitable(&pod["spec"]).is_none() => {
@@ -110,10 +114,19 @@ fn is_sidecar(container: &Value) -> bool {
     OTHER_MESHES.iter().any(|name| container["name"] == *name)
 }
 
+/// A pod's containers and init containers.
+pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    ["containers", "initContainers"].into_iter().filter_map(|list| pod["spec"][list].as_array()).flatten()
+}
+
 /// The container of the other mesh.
 fn sidecar(pod: &Value) -> Option<&Value> {
-    let lists = ["containers", "initContainers"].into_iter().filter_map(|list| pod["spec"][list].as_array());
-    lists.flatten().find(|container| is_sidecar(container))
+    containers(pod).find(|container| is_sidecar(container))
+}
+
+/// Returns an environment variable of the other mesh's container.
+pub(super) fn variable<'a>(pod: &'a Value, name: &str) -> Option<&'a str> {
+    sidecar(pod)?["env"].as_array()?.iter().find(|variable| variable["name"] == name)?["value"].as_str()
 }
 
 /// Returns what changes for a pod of another mesh.
@@ -126,17 +139,14 @@ fn changes(pod: &Value) -> Vec<Remark> {
     }
     remarks.extend(unsuitable(&spec).map(|reason| Remark::error(format!("it cannot have a sidecar: {reason}"))));
     if metadata["labels"][ISTIO_INJECT] == "true" {
-        let reason = format!("with the label {ISTIO_INJECT} its pods would get both sidecars: use the annotation");
+        let reason = format!("with the label {ISTIO_INJECT} its pods keep Istio's sidecar: use the annotation");
         remarks.push(Remark::error(reason));
     }
-    let mut variables = sidecar(pod).and_then(|sidecar| sidecar["env"].as_array()).into_iter().flatten();
-    let policy = variables.find(|variable| variable["name"] == "LINKERD2_PROXY_INBOUND_DEFAULT_POLICY");
-    if let Some(policy) =
-        policy.and_then(|policy| policy["value"].as_str()).filter(|policy| *policy != "all-unauthenticated")
-    {
-        let instead = "write a PeerAuthentication or an AuthorizationPolicy";
-        remarks.push(Remark::error(format!("Linkerd's default policy {policy} protects nothing here: {instead}")));
+    if metadata["annotations"][OVERRIDES].as_str().is_some_and(|containers| containers.contains("\"istio-proxy\"")) {
+        remarks
+            .push(Remark::error("its manifest has a container istio-proxy, so it keeps Istio's sidecar: remove that"));
     }
+    remarks.extend(linkerd::of_pod(pod));
     let is_followed = |name: &&str| {
         [ISTIO_INJECT, INCLUDED_PORTS, INCLUDED_NETWORKS].contains(name)
             || SKIPPED.iter().any(|(_, names)| names.contains(name))
@@ -151,6 +161,6 @@ fn changes(pod: &Value) -> Vec<Remark> {
 
 /// The annotations of an object that configure another mesh's sidecar.
 pub(super) fn sidecar_settings(metadata: &Value) -> impl Iterator<Item = &str> {
-    let names = entries(&metadata["annotations"]).map(|(name, _)| name);
+    let names = entries(&metadata["annotations"]).filter(|entry| !linkerd::is_default(*entry)).map(|(name, _)| name);
     names.filter(|name| SIDECAR_SETTINGS.iter().any(|prefix| name.starts_with(prefix)))
 }

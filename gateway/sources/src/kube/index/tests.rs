@@ -90,6 +90,7 @@ fn pod(number: u8, account: &str) -> Change {
         sidecar_port: Some(15006),
         labels: Arc::default(),
         addresses: Vec::new(),
+        istio: None,
     };
     Change::Pod(("shop".parse().expect("valid"), format!("reviews-{number}")), pod)
 }

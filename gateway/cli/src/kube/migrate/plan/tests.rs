@@ -90,7 +90,27 @@ fn the_first_step_is_the_installation() {
 }
 
 #[test]
-fn policies_that_need_mutual_tls_are_named_before_the_move() {
+fn the_gateways_get_the_authority_that_most_proxies_use() {
+    let setting = |addresses: &[&str], installed: Option<&str>| {
+        let installed = Some(json!({ "istio": installed.map(|address| json!({ "address": address })) }));
+        let mut inventory = Inventory { installed, ..Inventory::default() };
+        for address in addresses {
+            let env =
+                json!([{ "name": "CA_ADDR", "value": address }, { "name": "ISTIO_META_CLUSTER_ID", "value": "one" }]);
+            inventory.add(pod("shop", "reviews", &json!({ "name": "istio-proxy", "env": env })));
+        }
+        inventory.istio_setting()
+    };
+    let usual = Some(json!({ "address": "a:15012", "cluster_id": "one" }));
+    assert_eq!(setting(&["a:15012", "b:15012", "a:15012"], None), usual);
+    assert_eq!(setting(&["a:15012"], Some("gone:15012")), usual);
+    assert_eq!(setting(&["a:15012", "b:15012", "a:15012"], Some("b:15012")), None);
+    assert_eq!(setting(&[], Some("a:15012")), Some(Value::Null));
+    assert_eq!(setting(&[], None), None);
+}
+
+#[test]
+fn policies_that_need_mutual_tls_are_named_where_calls_will_be_in_plaintext() {
     let source = |field: &str| json!({ "rules": [{ "from": [{ "source": { field: ["a"] } }] }] });
     for (kind, spec, is_named) in [
         ("PeerAuthentication", json!({ "mtls": { "mode": "STRICT" } }), true),
@@ -100,7 +120,12 @@ fn policies_that_need_mutual_tls_are_named_before_the_move() {
         ("AuthorizationPolicy", source("requestPrincipals"), false),
     ] {
         let version = if kind == "DestinationRule" { "networking.istio.io/v1" } else { "security.istio.io/v1" };
-        let plan = plan(vec![istio("shop", "reviews"), object(version, kind, "books", &spec)], true);
+        let beside = |pod| plan(vec![pod, object(version, kind, "books", &spec)], true);
+        let with_sidecars = beside(istio("shop", "reviews"));
+        assert!(
+            with_sidecars.next[0].starts_with("kubectl") && with_sidecars.namespaces[1].findings.different.is_empty()
+        );
+        let plan = beside(pod("shop", "reviews", &json!({ "name": "linkerd-proxy" })));
         assert_eq!(plan.next[0].starts_with("# First relax"), is_named, "{spec}");
         assert_eq!(plan.namespaces[1].findings.different.len(), usize::from(is_named), "{spec}");
     }
@@ -130,4 +155,62 @@ fn protections_and_settings_of_linkerd_must_be_replaced() {
     let replaced: Vec<&str> = plan.namespaces[0].findings.replace.iter().map(|one| one.object.as_str()).collect();
     assert_eq!(replaced, ["Deployment reviews", "Service a", "Server a", "MeshTLSAuthentication a"]);
     assert_eq!(plan.next[0], "# First replace: Deployment reviews.");
+}
+
+#[test]
+fn namespaces_where_linkerd_refuses_moved_callers_are_named_before_every_move() {
+    let linkerd = |namespace, policy: &str| {
+        let policy = json!({ "name": "LINKERD2_PROXY_INBOUND_DEFAULT_POLICY", "value": policy });
+        pod(namespace, "app", &json!({ "name": "linkerd-proxy", "env": [policy] }))
+    };
+    let server = |namespace, spec| object("policy.linkerd.io/v1beta3", "Server", namespace, &spec);
+    let objects = vec![
+        linkerd("open", "all-unauthenticated"),
+        linkerd("local", "cluster-unauthenticated"),
+        linkerd("strict", "all-authenticated"),
+        linkerd("served", "all-unauthenticated"),
+        server("served", json!({})),
+        linkerd("audited", "audit"),
+        server("audited", json!({ "accessPolicy": "audit" })),
+        pod("gone", "app", &json!({ "name": "other" })),
+        server("gone", json!({})),
+    ];
+    let plan = plan(objects, true);
+    assert_eq!(
+        plan.next[0],
+        "# First let Linkerd admit clients without an identity, where moved pods call: served, strict."
+    );
+    assert!(plan.next[1].contains("label namespace open "), "{plan}");
+}
+
+#[test]
+fn workloads_that_a_label_cannot_move_are_named() {
+    let annotated = |mut pod: Value, annotations| {
+        pod["metadata"]["annotations"] = annotations;
+        pod
+    };
+    let linkerd = || pod("shop", "app", &json!({ "name": "linkerd-proxy", "args": ["linkerd-await"] }));
+    let mut awaiting = linkerd();
+    awaiting["spec"]["containers"][0]["command"] = json!(["/linkerd-await", "--shutdown", "--", "/job"]);
+    let overrides = json!({ "proxy.istio.io/overrides": r#"{"containers":[{"name":"istio-proxy"}]}"# });
+    for (pod, reason) in [
+        (awaiting, "linkerd-await"),
+        (annotated(linkerd(), json!({ "linkerd.io/created-by": "linkerd/cli edge-26.6.3" })), "uninject"),
+        (annotated(istio("shop", "app"), overrides), "container istio-proxy"),
+    ] {
+        let plan = plan(vec![pod], true);
+        let reasons = &plan.namespaces[0].findings.replace[0].reasons;
+        assert!(matches!(reasons.as_slice(), [only] if only.contains(reason)), "{plan}");
+    }
+}
+
+#[test]
+fn what_linkerd_writes_by_itself_needs_no_replacement() {
+    let mut database = pod("shop", "mysql", &json!({ "name": "linkerd-proxy" }));
+    database["metadata"]["annotations"] = json!({ "config.linkerd.io/opaque-ports": "3306,6379" });
+    let mut own = object("policy.linkerd.io/v1beta3", "Server", "linkerd-viz", &json!({}));
+    own["metadata"]["labels"] = json!({ "linkerd.io/extension": "viz" });
+    let plan = plan(vec![database, own], true);
+    let [NamespacePlan { findings, .. }] = plan.namespaces.as_slice() else { panic!("{plan}") };
+    assert!(findings.different.is_empty() && findings.replace.is_empty(), "{plan}");
 }

@@ -1,0 +1,74 @@
+//! Authorizes the clients that call an application's own port: in plaintext, or through a sidecar of Istio.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use isthmus_model::authorization::{AccessRequest, HttpRequest, judge};
+use isthmus_model::catalog::AppProtocol;
+use isthmus_model::name::ServiceName;
+use isthmus_model::rules::http::Scheme;
+use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::view::PolicyTarget;
+
+use super::judged_request::JudgedRequest;
+use super::{LocalEndpoints, only_requests};
+use crate::http::fields::client_address;
+use crate::http::head::BadRequest;
+use crate::pipeline::Connection;
+use crate::pipeline::read::Exchange;
+use crate::pipeline::respond::Error;
+
+/// The port of the application beside this sidecar, from which a connection was redirected.
+pub(crate) struct ApplicationPort {
+    /// The services that are known to be on the port.
+    pub(crate) services: Vec<ServiceName>,
+    /// The address by which the cluster knows the workload.
+    pub(crate) address: IpAddr,
+    /// The application's listening address.
+    pub(crate) application: SocketAddr,
+    pub(crate) protocol: AppProtocol,
+}
+
+impl ApplicationPort {
+    /// Whether the client of `connection` may send opaque bytes.
+    pub(crate) fn admits_bytes(&self, connection: &Connection) -> bool {
+        self.authorize(connection, None).is_ok()
+    }
+
+    /// Authorizes a request, or opaque bytes if there is no request.
+    pub(in crate::pipeline) fn authorize(
+        &self,
+        connection: &Connection,
+        exchange: Option<&Exchange>,
+    ) -> Result<LocalEndpoints, Error> {
+        // A CONNECT that names a host is the application's (`for_others`). Any other would open a tunnel past the policies.
+        if exchange.is_some_and(|exchange| exchange.is_connect) {
+            return Err(BadRequest::NoPort.into());
+        }
+        let (view, own) = (connection.plane.view(), connection.plane.identity().id());
+        let (peer, address) = (connection.caller(), connection.peer.other_end());
+        // Istio's ingress names its client in `X-Forwarded-For`, and Istio's sidecars believe the last entry.
+        let forwarded = exchange.filter(|_| peer.is_some()).zip(address);
+        let forwarded = forwarded.map(|(one, from)| client_address(one.request.headers(), from, |hop| hop == from));
+        let judged = exchange.map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
+        let request = AccessRequest {
+            peer,
+            ingress: None,
+            region: peer.and_then(|_| view.region(&view.site.cluster)),
+            address,
+            client_address: forwarded.or(address),
+            destination: Some(self.address),
+            server_name: None,
+            services: &self.services,
+            port: self.application.port(),
+            http: judged.as_ref().map(|judged| judged as &dyn HttpRequest),
+        };
+        let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
+        let permitted = judge(view.access_rules_for(target), &request)?;
+        if exchange.is_none() {
+            only_requests(&permitted)?;
+        }
+        let (addresses, protocol) = (vec![self.application], self.protocol);
+        Ok(LocalEndpoints { addresses, protocol, tls: None, idle_timeout: None, istio: BTreeMap::new(), permitted })
+    }
+}
