@@ -214,6 +214,17 @@ fn host<B>(request: &Request<B>) -> Result<Option<&str>, BadRequest> {
     host.to_str().map(Some).map_err(|_| BadRequest::Malformed)
 }
 
+/// Returns a request with a copy of the head of `original`.
+pub(crate) fn with_body<A, B>(original: &Request<A>, body: B) -> Request<B> {
+    let mut request = Request::new(body);
+    *request.method_mut() = original.method().clone();
+    *request.uri_mut() = original.uri().clone();
+    *request.version_mut() = original.version();
+    *request.headers_mut() = original.headers().clone();
+    *request.extensions_mut() = original.extensions().clone();
+    request
+}
+
 #[cfg(test)]
 mod tests {
     use http::Request;

@@ -5,6 +5,7 @@
 mod application_port;
 pub(super) mod ext_authz;
 pub(super) mod ingress;
+mod istio;
 mod judged_request;
 
 use std::cmp::Reverse;
@@ -26,6 +27,7 @@ use isthmus_model::selection::Selection;
 use isthmus_model::server_tls::ServerTls;
 use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::view::{PolicyTarget, Service, View};
+pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
 
 use super::authenticate::authenticate;
@@ -200,6 +202,7 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
     }
     let own = connection.plane.identity().id();
     let own = own.as_ref().and_then(SpiffeId::as_workload);
+    let forwarding: Vec<JwtRule>;
     let mut rules: Vec<&JwtRule> = Vec::new();
     let mut add = |target| rules.extend(view.jwt_rules_for(target).flat_map(|(_, rules)| rules.iter()));
     match &connection.scope {
@@ -218,6 +221,11 @@ fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) 
                         rules.push(rule);
                     }
                 }
+            }
+            // A sidecar of Istio checks the tokens again, and removes them itself.
+            if service.is_some_and(|service| service.endpoints.iter().any(|one| !one.istio_ports.is_empty())) {
+                forwarding = rules.iter().map(|rule| JwtRule { forwards: true, ..JwtRule::clone(rule) }).collect();
+                rules = forwarding.iter().collect();
             }
         }
         Scope::Application(target) => add(PolicyTarget::Workload(own, target.address)),

@@ -20,6 +20,7 @@ use crate::http::spelling::Spelling;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
 use crate::observe::pairs::{Called, Pair, Protocol};
+use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::dry_run;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
@@ -29,7 +30,6 @@ use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::{Kind, Overflow};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::dial::DialError;
-use crate::upstream::istio::IstioServer;
 use crate::upstream::session::SendError;
 
 /// One attempt at one upstream.
@@ -98,7 +98,7 @@ impl Attempt<'_> {
         {
             let (address, request) = (*address, || self.outgoing.request());
             let Self { plane, destination, outgoing, .. } = self;
-            let istio = self.istio_pool(endpoint);
+            let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
             if dry_run::is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
                 return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
@@ -122,17 +122,17 @@ impl Attempt<'_> {
     }
 
     /// Returns the connections to `endpoint` if it has a sidecar of Istio, and counts the attempt for its workload.
-    fn istio_pool(&self, endpoint: &Endpoint) -> Option<Pool> {
-        let Self { plane, destination: ServiceDestination { service, port, .. }, .. } = self;
-        let server = IstioServer::of(service, port.port, endpoint);
-        let pool =
-            plane.istio_pool(server.as_ref().filter(|_| plane.vouches_to_istio(self.outgoing.ingress.as_ref())))?;
+    fn istio_pool(&self, endpoint: &Endpoint) -> Result<Option<Pool>, Error> {
+        let Self { plane, destination, outgoing, .. } = self;
+        let (ingress, client) = (outgoing.ingress.as_ref(), outgoing.client_address);
+        let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
+        let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
         let pair = self.protocol.map(|protocol| {
             let instance = plane.observer().istio_instance(&endpoint.workload);
-            plane.observer().outgoing(protocol, Called::Service(service.name.clone()), instance)
+            plane.observer().outgoing(protocol, Called::Service(destination.service.name.clone()), instance)
         });
         *self.pair.lock().unwrap_or_else(PoisonError::into_inner) = pair;
-        Some(pool)
+        Ok(Some(pool))
     }
 
     /// Sends the request through a session. An error comes with whether to try another session to the same upstream.

@@ -20,7 +20,7 @@ use crate::data_plane::DataPlane;
 use crate::http::body::BodyError;
 use crate::http::fields::PeerFields;
 use crate::http::for_others::AbsoluteForm;
-use crate::http::head::{Authority, HTTP_PORT, absolute};
+use crate::http::head::{Authority, HTTP_PORT, absolute, with_body};
 use crate::http::replay::Replay;
 use crate::http::spelling::Spelling;
 use crate::http::upgrade::{OriginalMethod, Switched};
@@ -204,12 +204,7 @@ impl<'a> Outgoing<'a> {
     /// Builds the request for an application, and marks it as sent.
     pub(super) fn request(&self) -> Request<Body> {
         self.is_sent.store(true, Ordering::Relaxed);
-        let mut request = Request::new(self.body.lend().reporting(self.interims.clone()));
-        *request.method_mut() = self.head.method().clone();
-        *request.uri_mut() = self.head.uri().clone();
-        *request.version_mut() = self.head.version();
-        *request.headers_mut() = self.head.headers().clone();
-        *request.extensions_mut() = self.head.extensions().clone();
+        let mut request = with_body(self.head, self.body.lend().reporting(self.interims.clone()));
         if let (Some(trace), span @ 1..) = (self.trace, self.span.load(Ordering::Relaxed)) {
             trace.write(request.headers_mut(), span);
         }

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
-use isthmus_model::catalog::Endpoint;
 use isthmus_model::locality::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::Site;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,6 +25,7 @@ use crate::net::socket::{Prefixed, Stream, connect};
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::Connection;
+use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::classify::Detector;
 use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
 use crate::pipeline::resolve::ServiceDestination;
@@ -36,7 +36,6 @@ use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Load, Pick};
 use crate::upstream::dial::DialError;
-use crate::upstream::istio::IstioServer;
 use crate::upstream::session::Lease;
 
 /// A byte stream to an instance of a service.
@@ -184,8 +183,9 @@ async fn open_at(
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
     {
-        let opened = open_direct(plane, destination, fields, endpoint, *address).await;
-        return opened.map_err(|error| NotOpened::not_reached(&error));
+        let (ingress, client) = (fields.ingress.as_ref(), fields.client);
+        return open_direct(plane, DirectCall { destination, endpoint, ingress, client, request: None }, *address)
+            .await;
     }
     let authority =
         plane.balancer().traffic(&destination.service, destination.port.port).authority(destination.port.port);
@@ -236,24 +236,23 @@ async fn open_at(
 /// Opens the stream at an instance without our sidecar.
 async fn open_direct(
     plane: &DataPlane,
-    destination: &ServiceDestination,
-    fields: &PeerFields,
-    endpoint: &Endpoint,
+    call: DirectCall<'_>,
     address: SocketAddr,
-) -> io::Result<(Transport, Arc<Pair>)> {
-    let (observer, service, stream) = (plane.observer(), &destination.service, connect(address, CONNECT_WITHIN).await?);
-    let istio = IstioServer::of(service, destination.port.port, endpoint);
-    let istio = istio.filter(|_| plane.vouches_to_istio(fields.ingress.as_ref()));
-    let (transport, instance) = match plane.istio_pool(istio.as_ref()) {
+) -> Result<(Transport, Arc<Pair>), NotOpened> {
+    let (observer, DirectCall { destination, endpoint, .. }) = (plane.observer(), &call);
+    let istio = call.istio_pool(plane).map_err(|error| NotOpened::Denied(error.reason.into_owned()))?;
+    let not_reached = |error| NotOpened::not_reached(&error);
+    let stream = connect(address, CONNECT_WITHIN).await.map_err(not_reached)?;
+    let (transport, instance) = match istio {
         Some(istio) => {
-            let stream = istio.secure(stream, Protocol::Bytes).await?;
+            let stream = istio.secure(stream, Protocol::Bytes).await.map_err(not_reached)?;
             (Transport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
         }
         None => (Transport::Direct(stream), observer.local_instance()),
     };
     let pair = match &destination.external {
         Some(host) => observer.outgoing(CallProtocol::Tcp, Called::External(host.clone()), End::default()),
-        None => observer.outgoing(CallProtocol::Tcp, Called::Service(service.name.clone()), instance),
+        None => observer.outgoing(CallProtocol::Tcp, Called::Service(destination.service.name.clone()), instance),
     };
     Ok((transport, pair))
 }

@@ -1,0 +1,78 @@
+//! Decides which calls reach a sidecar of Istio with this data plane's certificate from istiod.
+//!
+//! That sidecar sees all calls of a gateway under one account, so a policy that names the ingress would not apply there.
+//! The gateway therefore applies the workload's policies first, as our own sidecar would.
+
+use std::net::IpAddr;
+
+use http::{HeaderValue, Request};
+use isthmus_model::authorization::{HttpRequest, IngressCaller};
+use isthmus_model::catalog::{AppProtocol, Endpoint};
+use isthmus_model::rules::http::Scheme;
+use isthmus_model::view::PolicyTarget;
+
+use super::judged_request::JudgedRequest;
+use super::{Call, Caller};
+use crate::data_plane::DataPlane;
+use crate::http::Received;
+use crate::http::head::with_body;
+use crate::pipeline::authenticate::authenticate;
+use crate::pipeline::read::Exchange;
+use crate::pipeline::resolve::ServiceDestination;
+use crate::pipeline::respond::Error;
+use crate::upstream::application::Pool;
+use crate::upstream::istio::IstioServer;
+
+/// A call that begins at this data plane, for an instance without our sidecar.
+pub(in crate::pipeline) struct DirectCall<'a> {
+    pub(in crate::pipeline) destination: &'a ServiceDestination,
+    pub(in crate::pipeline) endpoint: &'a Endpoint,
+    /// The [mark](super::ingress::mark) of a call through the ingress.
+    pub(in crate::pipeline) ingress: Option<&'a HeaderValue>,
+    pub(in crate::pipeline) client: Option<IpAddr>,
+    /// `None` for opaque bytes.
+    pub(in crate::pipeline) request: Option<&'a Request<Received>>,
+}
+
+impl DirectCall<'_> {
+    /// Returns the connections with Istio's mutual TLS, or `None` if the call is made without it.
+    ///
+    /// # Errors
+    /// If the workload's policies deny a call through the ingress.
+    pub(in crate::pipeline) fn istio_pool(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
+        let server = IstioServer::of(&self.destination.service, self.destination.port.port, self.endpoint);
+        let pool = plane.istio_pool(server.as_ref().filter(|_| plane.vouches_to_istio(self.ingress)));
+        if let Some(gateways) = self.ingress.filter(|_| pool.is_some()) {
+            self.authorize(plane, IngressCaller { gateways: gateways.to_str().unwrap_or_default(), is_own: true })?;
+        }
+        Ok(pool)
+    }
+
+    fn authorize(&self, plane: &DataPlane, ingress: IngressCaller<'_>) -> Result<(), Error> {
+        let Self { destination: ServiceDestination { service, port, .. }, endpoint, client, .. } = *self;
+        let (view, workload) = (plane.view(), Some(&endpoint.workload));
+        // A copy, because Istio's sidecar needs the tokens that the rules remove.
+        let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
+        let mut copy = request.map(|request| Exchange::new(with_body(request, Received::ended())));
+        if let Some(copy) = &mut copy {
+            let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address));
+            let rules: Vec<_> = rules.flat_map(|(_, rules)| rules.iter()).collect();
+            copy.token = authenticate(&rules, &mut copy.request)?.map(Box::new);
+        }
+        let judged = copy.as_ref().map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
+        let region = view.region(&view.site.cluster);
+        let call = Call {
+            peer: &plane.identity().id().ok_or_else(|| Error::unavailable("the gateway has no certificate"))?,
+            caller: Caller { ingress: Some(ingress), region, address: None, client_address: client },
+            service: &service.name,
+            selection: None,
+            port: port.port,
+            http: judged.as_ref().map(|judged| judged as &dyn HttpRequest),
+            own: None,
+            random: 0,
+        };
+        // Istio's sidecar normalizes the path and makes the external checks.
+        call.judge(&view, workload, endpoint.address, *endpoint.ports.get(&port.port).unwrap_or(&port.port))?;
+        Ok(())
+    }
+}
