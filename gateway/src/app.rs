@@ -167,6 +167,7 @@ impl Gateway {
             fetched,
             plugins: parts.plane.plugins().states(),
             unreaching,
+            istiod: parts.plane.istiod().cloned(),
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
             pod: pod.clone(),

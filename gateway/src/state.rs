@@ -18,6 +18,7 @@ use isthmus_model::name::{ClusterName, NamespacedName};
 use isthmus_model::registry::Registry;
 use isthmus_model::view::View;
 use isthmus_proxy::data_plane::EmptyServices;
+use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
 pub(crate) use reading::{Reading, is_offline, reach};
@@ -77,6 +78,8 @@ pub struct AdminState {
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
     /// The clusters that answer this gateway but cannot connect to it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
+    /// This gateway's certificate from istiod, if the cluster also runs Istio.
+    pub istiod: Option<Istiod>,
     /// Reads the state of the registry's replicas.
     pub replicas: ReplicasReader,
     /// The private key that unseals the root's key, for backups and rotations.

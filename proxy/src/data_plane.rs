@@ -288,7 +288,8 @@ impl DataPlane {
     }
 
     /// The certificate from istiod, if the cluster also runs Istio.
-    pub(crate) fn istiod(&self) -> Option<&Istiod> {
+    #[must_use]
+    pub fn istiod(&self) -> Option<&Istiod> {
         self.0.istio.as_ref().map(IstioPools::istiod)
     }
 

@@ -90,9 +90,15 @@ impl Istiod {
     pub(crate) fn credentials(&self) -> io::Result<Arc<IstioCredentials>> {
         let credentials = self.0.borrow().credentials.clone();
         credentials.filter(|credentials| SystemTime::now() < credentials.not_after()).ok_or_else(|| {
-            let failure = self.0.borrow().failure.as_ref().map(|(failure, _)| failure.to_string());
+            let failure = self.failure();
             io::Error::other(format!("no certificate from istiod: {}", failure.as_deref().unwrap_or("waiting for it")))
         })
+    }
+
+    /// Returns why the last request for the certificate failed, if it did.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.0.borrow().failure.as_ref().map(|(failure, _)| failure.to_string())
     }
 
     /// Why a sidecar is not ready. Without the certificate its pod would fail calls, so a rollout stops as it does in

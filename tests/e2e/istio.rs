@@ -103,13 +103,7 @@ impl Shop {
     /// `settings` go into the configuration of the first gateway.
     async fn open(settings: &str) -> Self {
         let mut clusters = [Cluster::new("us-east", &format!("found: true\n{settings}")), Cluster::new("us-west", "")];
-        let (config, [http, https]) =
-            (clusters[0].path("gateway.yaml"), [INGRESS, 8443].map(|port| clusters[0].at(port)));
-        fs::create_dir(clusters[0].path("tls")).expect("a directory");
-        certify_in(&clusters[0], "a", "DNS:www.example.com").await.expect("openssl is installed");
-        let ingress =
-            format!("ingress: {{gateway: public, http: \"{http}\", https: \"{https}\", certificates: tls}}\n");
-        fs::write(&config, fs::read_to_string(&config).expect("written") + &ingress).expect("written");
+        add_ingress(&clusters[0]).await;
         federate(&mut clusters).await;
         let [east, west] = clusters;
         let (echo, other) = (east.host(20), east.host(21));
@@ -146,6 +140,21 @@ impl Shop {
         until(&format!("{path} from {from:?} with {objects}"), expected, async || self.call(from, path, options).await)
             .await;
     }
+}
+
+/// Adds `settings` to the configuration of a gateway that has not started.
+fn configure(cluster: &Cluster, settings: &str) {
+    let config = cluster.path("gateway.yaml");
+    fs::write(&config, fs::read_to_string(&config).expect("written") + settings).expect("written");
+}
+
+/// Gives such a gateway the ingress `public`.
+async fn add_ingress(cluster: &Cluster) {
+    let [http, https] = [INGRESS, 8443].map(|port| cluster.at(port));
+    fs::create_dir(cluster.path("tls")).expect("a directory");
+    certify_in(cluster, "a", "DNS:www.example.com").await.expect("openssl is installed");
+    let ingress = format!("ingress: {{gateway: public, http: \"{http}\", https: \"{https}\", certificates: tls}}\n");
+    configure(cluster, &ingress);
 }
 
 /// Leads all requests from outside to `echo`.

@@ -226,6 +226,7 @@ impl World {
             plaintext: PlaintextCalls::default(),
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),
+            istiod: None,
             unreaching: watch::Sender::default().subscribe(),
             replicas: Arc::new(replicas),
             opening_key: OpeningKey::generate().expect("made"),

@@ -25,6 +25,7 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_model::spiffe::WorkloadName;
 use isthmus_model::time::UnixMillis;
 use isthmus_model::view::View;
+use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
 
@@ -52,6 +53,8 @@ pub(crate) struct Reading {
     empty_services: Vec<ServiceName>,
     /// Clusters that answer this gateway but cannot connect to it.
     unreaching: BTreeSet<ClusterName>,
+    /// Why the last request to istiod failed.
+    istiod: Option<String>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
     /// Objects that refer to something which cannot be fetched.
     unfetched: BTreeMap<ObjectKey, Problem>,
@@ -78,6 +81,7 @@ impl AdminState {
             now,
             refused: self.refused.reasons(),
             unreaching: self.unreaching.borrow().clone(),
+            istiod: self.istiod.as_ref().and_then(Istiod::failure),
             plaintext: self.plaintext.current(),
             unfetched: self.fetched.problems.all(),
             plugins: self.plugins.borrow().clone(),
@@ -119,6 +123,7 @@ impl Reading {
                 + self.refused.len()
                 + self.empty_services.len()
                 + self.unreaching.len()
+                + self.istiod.iter().len()
                 + self.clocks_apart().len()
                 + self.forbidden_exports().len()
                 + self.of_objects().count()
@@ -203,7 +208,11 @@ impl Reading {
             problem(format!("cluster {name}"), "warning", &why)
         });
         let others = registry.chain(unreaching).chain(clocks).chain(refused).chain(empty).chain(self.of_objects());
-        let others = others.chain(self.forbidden_exports());
+        let istiod = self.istiod.iter().map(|why| {
+            let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");
+            problem("istiod".to_owned(), "error", &why)
+        });
+        let others = others.chain(self.forbidden_exports()).chain(istiod);
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
             about: is_api.then(|| "kubernetes".to_owned()),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use isthmus_tests::harness::{Netns, Process, Spawn, http, wait_until};
 use isthmus_tests::skip;
 
-use super::{app, app_arguments, curl, object, until};
+use super::{INGRESS, add_ingress, app, app_arguments, configure, curl, front_door, object, until};
+use crate::edge::run;
 use crate::federation::{Cluster, SOON, federate, host, port, text};
 use crate::interop::{FROM_PYPI, installed};
 use crate::redirect::{application, namespace};
@@ -69,6 +70,12 @@ fn within(netns: Option<&str>, name: &str, program: &Path) -> Spawn {
     }
 }
 
+/// Returns the manifests of the exported service `details`, whose instance has Istio's sidecar.
+fn details(pod: Ipv4Addr) -> String {
+    let plain = manifests("details", &[pod], Mesh::None, Offer::Exported);
+    plain.replace("labels: {", "labels: {security.istio.io/tlsMode: istio, ")
+}
+
 /// Starts an application that greets on its TCP port.
 fn greeter(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
     let (http, tcp) = (format!("{ip}:1{HTTP}"), format!("{ip}:{TCP}"));
@@ -80,14 +87,11 @@ fn greeter(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
 async fn sidecars_and_gateways_call_istio_with_its_certificates() {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     let Some(istio) = Istio::start(&clusters[0], None).await else { return };
-    let config = clusters[0].path("gateway.yaml");
-    fs::write(&config, fs::read_to_string(&config).expect("written") + &istio.section("isthmus-system/isthmus"))
-        .expect("written");
+    configure(&clusters[0], &istio.section("isthmus-system/isthmus"));
     federate(&mut clusters).await;
     let [east, west] = &clusters;
     let (pod, behind) = (east.host(20), east.host(21));
-    let details = manifests("details", &[pod], Mesh::None, Offer::Exported);
-    let details = details.replace("labels: {", "labels: {security.istio.io/tlsMode: istio, ");
+    let details = details(pod);
     east.write("details.yaml", &details);
     let _apps = [app(east.directory(), "details", (behind, HTTP).into(), &[]), greeter(east, "details", behind)];
     let _envoy = istio.sidecar("sidecar_in.yaml", "", pod, behind);
@@ -126,6 +130,55 @@ async fn sidecars_and_gateways_call_istio_with_its_certificates() {
     fs::write(&roots, fs::read_to_string(&roots).expect("written").repeat(2)).expect("written");
     let is_renewed = async || istio.istiod.stdout().matches("shop/productpage").count() == 2;
     wait_until(Duration::from_secs(60), "a renewal", is_renewed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateways_apply_the_policies_of_istios_workloads_and_pass_tokens_on() {
+    let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
+    let Some(istio) = Istio::start(&clusters[0], None).await else { return };
+    let ingress = clusters[0].at(INGRESS);
+    add_ingress(&clusters[0]).await;
+    configure(&clusters[0], &istio.section("isthmus-system/isthmus"));
+    federate(&mut clusters).await;
+    let [east, west] = &clusters;
+    let (pod, behind) = (east.host(20), east.host(21));
+    run("openssl", &["genrsa", "-out", &east.path("issuer.key").display().to_string()]).await.expect("installed");
+    let _app = app(east.directory(), "details", (behind, HTTP).into(), &[]);
+    let _envoy = istio.sidecar("sidecar_in.yaml", "", pod, behind);
+    let issuer = format!("http://{behind}:{HTTP}/token");
+    until("the issuer", &[" 200 "], async || curl(&["-x", "", &issuer]).await).await;
+    let token = curl(&["-x", "", &issuer]).await.lines().rev().nth(1).expect("a body").to_owned();
+    let denied = "from: [{source: {namespaces: [istio-system]}}], to: [{operation: {paths: [/admin]}}]";
+    let keys = "http://idp.shop.svc.cluster.local:9080/keys";
+    let objects = [
+        details(pod),
+        manifests("idp", &[behind], Mesh::None, Offer::Private),
+        front_door().replace("echo", "details"),
+        object("RequestAuthentication", "shop/a", &format!("jwtRules: [{{issuer: idp, jwksUri: '{keys}'}}]")),
+        object("AuthorizationPolicy", "shop/a", "rules: [{from: [{source: {requestPrincipals: ['*']}}]}]"),
+        object("AuthorizationPolicy", "shop/b", &format!("action: DENY, rules: [{{{denied}}}]")),
+    ];
+    east.write("details.yaml", &objects.join("\n---\n"));
+    let (far, login) = (Client::run(west, "productpage", 30).await, format!("Authorization: Bearer {token}"));
+    let call = async |proxy: &str, url: String| curl(&["-x", proxy, "-H", &login, &url]).await;
+
+    // Istio's sidecar needs the token for its own check.
+    until("the ingress", &["200 OK", &token], async || call("", format!("{ingress}/")).await).await;
+    let remote = async || call(&far.outbound().to_string(), format!("{}:{HTTP}/admin", host("details"))).await;
+    until("another cluster", &["200 OK", &token], remote).await;
+    // It cannot tell these two callers apart.
+    assert!(call("", format!("{ingress}/admin")).await.starts_with("HTTP/1.1 403"));
+
+    // Calls that will fail are reported beforehand.
+    let entry = "hosts: [vm.example.com], location: MESH_INTERNAL, resolution: STATIC, ports: [{number: 80}], \
+                 workloadSelector: {labels: {app: vm}}";
+    east.write("vm.yaml", &object("ServiceEntry", "shop/vm", entry));
+    fs::remove_file(east.path("isthmus-system-isthmus/root-cert.pem")).expect("removed");
+    wait_until(Duration::from_secs(60), "both problems", async || {
+        let problems = east.ask(["problem", "list"]).await.to_string();
+        problems.contains("called in plaintext") && problems.contains("gets no certificate")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

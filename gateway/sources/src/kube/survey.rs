@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::gateways::{Part, Record};
 use super::index::Change;
 use super::{Following, GATEWAY_NAMESPACE, INGRESS, of_istio, of_set};
+use crate::object::service_entry::IN_PLAINTEXT;
 use crate::object::{Kind, ObjectKey, ReadOptions, Subject, WITHOUT_PROVIDER, subject};
 use crate::problem::Severity;
 
@@ -82,8 +83,9 @@ impl Survey {
         let mut survey = Self { catalog: index.catalog(), remarks: BTreeMap::new() };
         for problem in index.problems_up_to(PROBLEMS_MAX).list {
             let Some(object) = problem.object else { return Err(problem.reason) };
-            // Gateways keep such a policy in force, and only warn. Its workloads must not move, because calls would fail.
-            let severity = if problem.reason.ends_with(WITHOUT_PROVIDER) { Severity::Error } else { problem.severity };
+            // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would fail.
+            let fails_calls = [WITHOUT_PROVIDER, IN_PLAINTEXT].iter().any(|end| problem.reason.ends_with(end));
+            let severity = if fails_calls { Severity::Error } else { problem.severity };
             let remark = Remark { severity, reason: problem.reason };
             survey.remarks.entry(object).or_default().push(remark);
         }

@@ -16,7 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::istio::{WorkloadSelector, export_to};
 use super::service::port_number;
 use super::workload_entry::Workload;
-use super::{FieldError, ReadOptions};
+use super::{FieldError, ISTIO_TLS_LABEL, ReadOptions};
+
+/// The end of the warning about an entry whose instances Istio calls over mutual TLS.
+pub(crate) const IN_PLAINTEXT: &str =
+    "its instances are called in plaintext, which STRICT mode refuses: let a Service select them instead";
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -39,6 +43,15 @@ pub(crate) struct Spec {
     export_to: Vec<String>,
     #[serde(default)]
     subject_alt_names: Vec<String>,
+}
+
+impl Spec {
+    /// Whether its instances may have sidecars, with which Istio would use mutual TLS.
+    fn may_have_sidecars(&self) -> bool {
+        let has_one = |one: &Workload| one.service_account.is_some() || one.labels.contains_key(ISTIO_TLS_LABEL.0);
+        matches!(self.location, Some(Location::MeshInternal))
+            && (self.workload_selector.is_some() || self.endpoints.iter().any(has_one))
+    }
 }
 
 #[derive(Deserialize, Serialize)]
@@ -106,6 +119,9 @@ pub(crate) fn convert(
                 format!("spec.{field} has {found} entries; {least} to {most} are allowed"),
             ));
         }
+    }
+    if rules.has_istio && spec.may_have_sidecars() {
+        warnings.push(FieldError::about("MESH_INTERNAL", format!("MESH_INTERNAL: {IN_PLAINTEXT}")));
     }
     let has_servers = !spec.endpoints.is_empty() || spec.workload_selector.is_some();
     match spec.resolution {

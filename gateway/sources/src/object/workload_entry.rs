@@ -22,7 +22,7 @@ pub(crate) struct Workload {
     pub(super) ports: BTreeMap<String, i32>,
     #[serde(default)]
     pub(super) labels: Labels,
-    service_account: Option<String>,
+    pub(super) service_account: Option<String>,
     network: Option<Value>,
     locality: Option<Value>,
     weight: Option<Value>,

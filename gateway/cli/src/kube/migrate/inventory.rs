@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::linkerd;
-use super::workload::{Workload, entries, variable};
+use super::workload::{Workload, entries, own_sidecar_config, variable};
 use crate::CliError;
 use crate::kube::{each_object, failed, running};
 
@@ -75,6 +75,8 @@ pub(super) struct Contents {
     pub(super) workloads: BTreeMap<String, Workload>,
     /// The objects of meshes, and the Services that configure one.
     pub(super) objects: Vec<Value>,
+    /// The addresses of istiod that our sidecars got when their pods were created.
+    istiods: BTreeSet<Option<String>>,
 }
 
 /// The parts of a cluster that a move depends on.
@@ -125,14 +127,27 @@ impl Inventory {
     }
 
     /// Returns the value for `config.istio`, if the installation has another one: the authority that most proxies of
-    /// Istio use, or null once there are none.
+    /// Istio use, or null once Istio is removed. Until then, namespaces can move back.
     pub(super) fn istio_setting(&self) -> Option<Value> {
-        let installed = self.installed.as_ref().and_then(|config| config["istio"]["address"].as_str());
+        let installed = self.installed_istiod();
         if self.authorities.keys().any(|authority| Some(authority.address.as_str()) == installed) {
             return None;
         }
         let usual = self.authorities.iter().max_by_key(|(_, proxies)| **proxies);
-        usual.map(|(authority, _)| json!(authority)).or(installed.map(|_| Value::Null))
+        let is_removed = installed.is_some() && self.control_planes.iter().all(|plane| plane.mesh != "Istio");
+        usual.map(|(authority, _)| json!(authority)).or(is_removed.then_some(Value::Null))
+    }
+
+    fn installed_istiod(&self) -> Option<&str> {
+        self.installed.as_ref()?["istio"]["address"].as_str()
+    }
+
+    /// Returns the namespaces in which one of our sidecars does not ask the installation's istiod.
+    pub(super) fn with_other_istiod(&self) -> impl Iterator<Item = &str> {
+        let installed = self.installed_istiod();
+        let is_other = move |asked: &Option<String>| installed.is_some() && asked.as_deref() != installed;
+        let found = self.namespaces.iter().filter(move |(_, contents)| contents.istiods.iter().any(is_other));
+        found.map(|(name, _)| name.as_str())
     }
 
     /// Adds an object of any kind. Only a summary of pods is kept.
@@ -148,6 +163,8 @@ impl Inventory {
                 if let Some(authority) = Authority::of(&object) {
                     *self.authorities.entry(authority).or_default() += 1;
                 }
+                let istiod = |config: Value| config["istio"]["address"].as_str().map(str::to_owned);
+                contents.istiods.extend(own_sidecar_config(&object).map(istiod));
                 contents.workloads.entry(Workload::name(&object)).or_default().add(&object);
             }
             Some("Service") if !is_for_linkerd("labels") && !is_for_linkerd("annotations") => {}

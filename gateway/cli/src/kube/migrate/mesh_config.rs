@@ -13,6 +13,8 @@ use crate::CliError;
 const INTERNAL: [&str; 3] = ["configSources", "defaultConfig.discoveryAddress", "defaultProviders.metrics"];
 /// The trust domain that policies can always use.
 const USUAL_DOMAIN: &str = "cluster.local";
+const ALIASES: &str =
+    "trustDomainAliases count in policies only: moved pods refuse Istio's peers whose certificates have such a domain";
 
 /// A MeshConfig in the terms of Isthmus.
 #[derive(Debug)]
@@ -38,7 +40,10 @@ impl Translation {
         for (field, value) in fields(mesh) {
             match field.as_str() {
                 "trustDomain" => domains.push(value),
-                "trustDomainAliases" => domains.extend(value.as_array().into_iter().flatten()),
+                "trustDomainAliases" => {
+                    domains.extend(value.as_array().into_iter().flatten());
+                    remarks.extend(value.get(0).map(|_| Remark::warning(ALIASES)));
+                }
                 "accessLogFile" if value != "" => log["requests"] = json!("all"),
                 "accessLogFile" | "accessLogEncoding" => {}
                 "outboundTrafficPolicy.mode" if value == "REGISTRY_ONLY" && installed.is_none() => {
@@ -64,6 +69,9 @@ impl Translation {
                         }
                     }
                 }
+                "discoverySelectors" => remarks.push(Remark::warning(
+                    "discoverySelectors must select isthmus-system, or the gateways cannot call Istio's sidecars",
+                )),
                 field if INTERNAL.contains(&field) => {}
                 field => remarks.push(Remark::warning(format!("{field} is not carried over"))),
             }
@@ -81,7 +89,8 @@ impl Translation {
             }
         }
         let config = parse(&config).map_err(invalid)?;
-        let options = ReadOptions { has_gateways: config.ingress.is_none(), ..config.manifest_rules() };
+        let options =
+            ReadOptions { has_gateways: config.ingress.is_none(), has_istio: true, ..config.manifest_rules() };
         Ok(Self { settings, remarks, options })
     }
 }
@@ -129,6 +138,7 @@ mod tests {
             "outboundTrafficPolicy": { "mode": "REGISTRY_ONLY" },
             "rootNamespace": "istio-system",
             "trustDomain": "corp.example.com",
+            "trustDomainAliases": ["cluster.local"],
         })
     }
 
@@ -142,7 +152,12 @@ mod tests {
         );
         assert_eq!(options.aliases.trust_domains, ["corp.example.com"]);
         assert_eq!(options.providers.keys().collect::<Vec<_>>(), ["login"]);
-        let expected = [(Severity::Warning, "concurrency"), (Severity::Error, "outside"), (Severity::Warning, "otel")];
+        let expected = [
+            (Severity::Warning, "concurrency"),
+            (Severity::Error, "outside"),
+            (Severity::Warning, "otel"),
+            (Severity::Warning, "in policies only"),
+        ];
         assert_eq!(remarks.len(), expected.len(), "{remarks:?}");
         for (remark, (severity, word)) in remarks.iter().zip(expected) {
             assert!(remark.severity == severity && remark.reason.contains(word), "{remark:?}");

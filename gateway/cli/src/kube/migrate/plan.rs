@@ -123,7 +123,7 @@ impl Plan {
         if inventory.installed.is_none() || !settings.is_empty() {
             let (comment, names) = match inventory.installed {
                 Some(_) if settings == ["config.istio=null"] => {
-                    ("# No proxy of Istio is left. Stop asking istiod for certificates.", "")
+                    ("# Istio is removed. Stop asking istiod for certificates.", "")
                 }
                 Some(_) => ("# Give the gateways Istio's settings.", ""),
                 None => (
@@ -134,6 +134,11 @@ impl Plan {
             let settings = settings.iter().map(|setting| format!(" --set {}", quoted(setting)));
             let command = format!("isthmus install --context {context}{names}{}", settings.collect::<String>());
             return vec![comment.to_owned(), command];
+        }
+        let mut restarts = inventory.with_other_istiod().map(|name| restart_command(&context, name)).peekable();
+        if restarts.peek().is_some() {
+            let comment = "# Restart the pods that got their sidecar before the gateways got this address of istiod.";
+            return [comment.to_owned()].into_iter().chain(restarts).collect();
         }
         let is_next = |plan: &&NamespacePlan| plan.order.is_some() && only.is_none_or(|only| plan.name == only);
         let Some(first) = self.namespaces.iter().find(is_next) else {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isthmus_config::kube::{
-    INCLUDED_NETWORKS, ISTIO_INJECT, OTHER_MESHES, SKIPPED, declines_sidecar, other_mesh, unsuitable,
+    INCLUDED_NETWORKS, ISTIO_INJECT, OTHER_MESHES, SIDECAR_CONTAINER, SKIPPED, declines_sidecar, other_mesh, unsuitable,
 };
 use isthmus_sources::{INCLUDED_PORTS, Remark, SIDECAR_LABEL};
 use serde::Serialize;
@@ -127,6 +127,12 @@ fn sidecar(pod: &Value) -> Option<&Value> {
 /// Returns an environment variable of the other mesh's container.
 pub(super) fn variable<'a>(pod: &'a Value, name: &str) -> Option<&'a str> {
     sidecar(pod)?["env"].as_array()?.iter().find(|variable| variable["name"] == name)?["value"].as_str()
+}
+
+/// Returns the configuration in the arguments of our sidecar, if a pod has one.
+pub(super) fn own_sidecar_config(pod: &Value) -> Option<Value> {
+    let sidecar = containers(pod).find(|container| container["name"] == SIDECAR_CONTAINER)?;
+    serde_json::from_str(sidecar["args"][1].as_str()?).ok()
 }
 
 /// Returns what changes for a pod of another mesh.

@@ -110,6 +110,25 @@ fn the_gateways_get_the_authority_that_most_proxies_use() {
 }
 
 #[test]
+fn sidecars_follow_the_installed_istiod_until_it_is_removed() {
+    let ours = |namespace, istio: Value| {
+        let args = json!(["--config-text", json!({ "istio": istio }).to_string()]);
+        pod(namespace, "app", &json!({ "name": isthmus_config::kube::SIDECAR_CONTAINER, "args": args }))
+    };
+    let [old, new] = ["old:15012", "new:15012"].map(|address| json!({ "address": address }));
+    let mut inventory = Inventory { installed: Some(json!({ "istio": new })), ..Inventory::default() };
+    let mut istiod = pod("istio-system", "istiod", &json!({ "name": "discovery", "image": "pilot:1.30.3" }));
+    istiod["metadata"]["labels"]["app"] = json!("istiod");
+    for pod in [istiod, ours("current", new), ours("early", Value::Null), ours("stale", old)] {
+        inventory.add(pod);
+    }
+    assert_eq!(inventory.istio_setting(), None);
+    let translation = Translation::new(&Value::Null, None).expect("valid");
+    let plan = Plan::new("a", &inventory, &translation, &Survey::default(), None);
+    assert_eq!(plan.next[1..], ["early", "stale"].map(|namespace| restart_command("a", namespace)));
+}
+
+#[test]
 fn policies_that_need_mutual_tls_are_named_where_calls_will_be_in_plaintext() {
     let source = |field: &str| json!({ "rules": [{ "from": [{ "source": { field: ["a"] } }] }] });
     for (kind, spec, is_named) in [
