@@ -320,7 +320,7 @@ async fn land(
         }
     }
     let host = || match &connection.scope {
-        Scope::Session(session, _) => session.service.host(),
+        Scope::Session(session, _) => session.host.clone(),
         _ => addresses[0].to_string(),
     };
     let mut response = Box::pin(forward::to_application(connection, &servers, exchange, &host)).await?;

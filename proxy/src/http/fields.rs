@@ -6,6 +6,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENC
 use http::{HeaderMap, HeaderName, HeaderValue, Method, uri};
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::spiffe::SpiffeId;
+use smallvec::SmallVec;
 
 use super::head::{BadRequest, check_authority};
 
@@ -175,13 +176,14 @@ impl PeerFields {
     /// # Errors
     /// When a field occurs twice, or its value is invalid.
     pub fn take(headers: &mut HeaderMap) -> Result<Self, BadRequest> {
+        // Most requests have one or two, and a pass over the names costs less than hashing each possible one.
+        let present = headers.keys().filter(|name| name.as_str().starts_with(OWN_PREFIX));
+        let present: SmallVec<[HeaderName; 4]> = present.cloned().collect();
         let mut take = |name: &HeaderName| {
-            let mut values = headers.get_all(name).iter();
-            let (value, more) = (values.next().cloned(), values.next().is_some());
-            if value.is_some() {
-                headers.remove(name);
+            if !present.contains(name) {
+                return Ok(None);
             }
-            if more { Err(BadRequest::Malformed) } else { Ok(value) }
+            if headers.get_all(name).iter().count() > 1 { Err(BadRequest::Malformed) } else { Ok(headers.remove(name)) }
         };
         let authority = take(&AUTHORITY)?;
         if let Some(authority) = &authority {

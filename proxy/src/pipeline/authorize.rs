@@ -249,7 +249,7 @@ pub(super) fn of_session(
 ) -> Result<LocalEndpoints, Error> {
     let called = exchange.request.uri().authority().map(http::uri::Authority::as_str).unwrap_or_default();
     let called = Authority::parse(called, if exchange.is_connect { None } else { Some(HTTP_PORT) })?;
-    if ServiceName::from_host(&called.host).is_none_or(|service| service != session.service) {
+    if called.host != session.host {
         let reason = format!("this session is for {}: {} is elsewhere", session.service, called.host);
         return Err(Error::new(StatusCode::MISDIRECTED_REQUEST, reason));
     }

@@ -153,6 +153,8 @@ pub(crate) struct PeerSession {
     pub(crate) peer: Arc<isthmus_identity::Peer>,
     /// The service named by the SNI: the only one that the session may call.
     pub(crate) service: ServiceName,
+    /// The global name of that service, with which each request's host is compared.
+    pub(super) host: String,
     /// The instances that the SNI selects; `None` for all.
     pub(crate) selection: Option<Selection>,
     /// The cached `X-Forwarded-Client-Cert` value for the application.
@@ -174,7 +176,8 @@ impl PeerSession {
         let (service, label) = own.service_of_sni(sni).ok_or_else(|| SessionError::Misdirected(sni.to_owned()))?;
         let selection = label.map(Selection::from);
         let (client_certificate, expired) = (OnceLock::new(), CancellationToken::new());
-        Ok(Self { peer, service, selection, client_certificate, last_pair: SessionPair::default(), expired })
+        let (host, last_pair) = (service.host(), SessionPair::default());
+        Ok(Self { peer, service, host, selection, client_certificate, last_pair, expired })
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.

@@ -64,5 +64,5 @@ fn a_request_through_two_sidecars_allocates_no_more_than_it_did() {
     let called = runtime.block_on(federation.workload("us-east", app, app));
     let caller = runtime.block_on(federation.outbound("us-east", reviews(vec![called.endpoint.clone()], vec![])));
     let count = allocations(&runtime, caller.address);
-    assert!(count <= 63, "{count}");
+    assert!(count <= 60, "{count}");
 }
