@@ -36,6 +36,13 @@ apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: login, namespace: legacy}
 spec: {action: CUSTOM, provider: {name: unknown}, rules: [{}]}
+---
+apiVersion: networking.istio.io/v1
+kind: Gateway
+metadata: {name: cross-network, namespace: legacy}
+spec:
+  selector: {istio: eastwestgateway}
+  servers: [{port: {number: 15443, name: tls, protocol: TLS}, tls: {mode: AUTO_PASSTHROUGH}, hosts: ['*.local']}]
 ";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,7 +55,9 @@ async fn the_plan_sorts_objects_as_the_gateways_judge_them() {
     let namespace = &plan["namespaces"][0];
     assert_eq!(namespace["workloads"]["Pod web"]["istio"], 1, "{plan:#}");
     assert_eq!(namespace["unchanged"][0], "VirtualService plain", "{plan:#}");
-    assert!(namespace["different"].to_string().contains("maxRequestsPerConnection"), "{plan:#}");
+    let different = namespace["different"].to_string();
+    assert!(different.contains("maxRequestsPerConnection"), "{plan:#}");
+    assert!(different.contains("chooses another gateway") && !different.contains("it is served"), "{plan:#}");
     assert_eq!(namespace["replace"][0]["object"], "AuthorizationPolicy login", "{plan:#}");
     assert!(plan["next"].to_string().contains("label namespace legacy"), "{plan:#}");
 }

@@ -112,6 +112,7 @@ impl Survey {
         let mut remarks = self.remarks.get(&key).cloned().unwrap_or_default();
         if key.kind == Kind::IstioGateway
             && let Some(gateway) = self.catalog.gateways.get(&of_istio(&key.namespace, &key.name))
+            && gateway.listeners.iter().any(|listener| listener.protocol.is_ok())
         {
             remarks.push(Remark::warning(format!(
                 "it is served at the address of the Service {GATEWAY_NAMESPACE}/isthmus-ingress too: move its hosts there by DNS"
