@@ -3,21 +3,30 @@
 _default:
     @just --list --unsorted
 
+# The daily loop compiles only the functions that changed. Its first run compiles this workspace's crates again for that.
+loop := "CARGO_INCREMENTAL=1 RUST_TEST_THREADS=4 cargo test --workspace"
+
 # The quick loop: unit tests and those within one process; `just test dns` runs the ones with this word in their name
 test FILTER="":
-    RUST_TEST_THREADS=4 cargo test --workspace --lib --bins --test cli --test data_plane --test federation --test live --test tidy --test wire -- {{FILTER}}
+    {{loop}} --lib --test cli --test data_plane --test federation --test live --test tidy --test wire -- {{FILTER}}
 
-# Tests with real processes; `just e2e failover` runs some
+# Tests with real processes, and those of the program that runs plug-ins; `just e2e failover` runs some
 e2e FILTER="":
-    cargo test --workspace --test e2e -- {{FILTER}}
+    {{loop}} --test e2e --bins --test program -- {{FILTER}}
 
 # Write docs/commands.md again, after a change to the command line
 reference:
-    ISTHMUS_TEST_WRITE_REFERENCE=1 cargo test --workspace --test cli reference
+    ISTHMUS_TEST_WRITE_REFERENCE=1 {{loop}} --test cli reference
 
-# Everything that CI runs: format, all tests, lint, release build, packages, demo
+# Everything that CI runs: format, all tests, linters, packages, demo
 verify:
     .ci/run
+
+# The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and lost nodes and clusters
+nightly: (sim-nightly "100")
+    cargo build --locked --release
+    target/release/isthmus demo --check
+    .ci/losses
 
 # Format, and apply what clippy can mend by itself
 fix:
@@ -27,14 +36,13 @@ fix:
 
 # Three clusters on this machine; `just demo --check` is a smoke test
 demo *ARGS:
-    cargo build --release -p isthmus -p isthmus-proxy
-    target/release/isthmus demo {{ARGS}}
+    cargo run -- demo {{ARGS}}
 
 # The simulation from one seed, with its events
 sim SEED:
     SIM_SEED={{SEED}} SIM_ALOUD=1 cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
 
-# Many seeds, as a nightly run
+# Many seeds
 sim-nightly SEEDS="500":
     SIM_SEEDS={{SEEDS}} cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
 
@@ -42,8 +50,8 @@ sim-nightly SEEDS="500":
 sim-hour:
     cargo test --release -p isthmus-federation --test simulation two_hundred -- --ignored --nocapture
 
-# As many inputs as come within the time that `just fuzz` is given
-inputs := "BOLERO_RANDOM_ITERATIONS=1000000000000"
+# As many inputs as come within the time that `just fuzz` is given, with optimized code that still checks for overflows
+inputs := "CARGO_PROFILE_DEV_OPT_LEVEL=s BOLERO_RANDOM_ITERATIONS=1000000000000"
 
 # Fuzz targets, so many seconds for each test of them: all, or one (docs/fuzzing.md)
 fuzz TARGET="" SECONDS="60":

@@ -33,6 +33,9 @@ plugin_memory: 2GiB
 # `manifests`. With `source: kubernetes`, only isthmus-system and istio-system can, unless you list others.
 trusted_namespaces: ["*"]
 
+# The other clusters whose gateways are believed when they name their clients' addresses and certificates; "*" for all.
+trusted_clusters: []
+
 # For policies that were written for Istio (docs/access.md): its trust domain, unless that is cluster.local; further labels of its
 # ingress; and the namespaces whose policies select the ingress, beside isthmus-system and istio-system.
 # trustDomainAliases: [corp.example.com]
@@ -161,7 +164,7 @@ raft:
   election_min: 1500ms # a follower stands for election after a silence
   election_max: 3s     # between these two
   voters: 5            # at most: 1, 3, 5 or 7, of different clusters; that of whoever leads counts
-  voter_replace_after: 10m  # a voter that is silent for so long gives its seat to another gateway
+  voter_replace_after: 10m  # a voter that is silent for so long is replaced by another gateway
   snapshot_rate: 8MiB  # a second, for all who get the whole registry from this gateway: newcomers, and who was away for long
 
 join:

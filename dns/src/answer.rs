@@ -8,8 +8,8 @@
 use std::net::IpAddr;
 
 use hickory_proto::rr::{LowerName, RecordType};
-use isthmus_model::headless::{InstanceName, NamedInstance};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::service::headless::{InstanceName, NamedInstance};
 use isthmus_model::view::{Coverage, Service, View};
 
 /// The maximum length of a host name (RFC 1035 §2.3.4). An instance's name can exceed it, because four of its labels
@@ -94,7 +94,7 @@ pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &Lowe
     }
     let mut labels = name.iter().rev();
     if labels.next() != Some(b"local") || labels.next() != Some(b"clusterset") {
-        return reverse(view, name, kind);
+        return answer_reverse(view, name, kind);
     }
     let below: [Option<&[u8]>; 6] = std::array::from_fn(|_| labels.next());
     match below {
@@ -113,10 +113,10 @@ pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &Lowe
             _ => Answer::Unavailable,
         },
         [Some(b"svc"), Some(namespace), Some(service), protocol, port, None] => {
-            match federated(view, namespace, service) {
+            match federated_service(view, namespace, service) {
                 Ok(service) => match protocol {
-                    Some(cluster) if !cluster.starts_with(b"_") => instance(view, service, cluster, port, kind),
-                    _ => about(view, service, protocol, port, kind),
+                    Some(cluster) if !cluster.starts_with(b"_") => answer_instance(view, service, cluster, port, kind),
+                    _ => answer_service(view, service, protocol, port, kind),
                 },
                 Err(answer) => answer,
             }
@@ -133,7 +133,7 @@ fn is_query_only(kind: RecordType) -> bool {
 
 /// Returns the federated service with this name, or else the answer to give: NXDOMAIN, or SERVFAIL if the view is
 /// partial and may lack the service.
-fn federated<'a>(view: &'a View, namespace: &[u8], name: &[u8]) -> Result<&'a Service, Answer> {
+fn federated_service<'a>(view: &'a View, namespace: &[u8], name: &[u8]) -> Result<&'a Service, Answer> {
     let label = |bytes| std::str::from_utf8(bytes).ok()?.parse::<Label>().ok();
     let (Some(namespace), Some(name)) = (label(namespace), label(name)) else { return Err(Answer::NxDomain) };
     let name = ServiceName { namespace, name };
@@ -145,28 +145,34 @@ fn federated<'a>(view: &'a View, namespace: &[u8], name: &[u8]) -> Result<&'a Se
 }
 
 /// Answers for `<service>`, `<protocol>.<service>` or `<port>.<protocol>.<service>`.
-fn about(view: &View, service: &Service, protocol: Option<&[u8]>, port: Option<&[u8]>, kind: RecordType) -> Answer {
+fn answer_service(
+    view: &View,
+    service: &Service,
+    protocol: Option<&[u8]>,
+    port: Option<&[u8]>,
+    kind: RecordType,
+) -> Answer {
     let wanted: Option<&[u8]> = match (protocol, port) {
         (None, _) => None,
-        (Some(b"_tcp"), None) if named(service, None).next().is_some() => return Answer::NoData,
-        (Some(b"_tcp"), Some([b'_', port @ ..])) if named(service, Some(port)).next().is_some() => Some(port),
+        (Some(b"_tcp"), None) if named_ports(service, None).next().is_some() => return Answer::NoData,
+        (Some(b"_tcp"), Some([b'_', port @ ..])) if named_ports(service, Some(port)).next().is_some() => Some(port),
         _ => return Answer::NxDomain,
     };
     let targets = match (&service.headless, service.vip) {
         (_, Some(vip)) => {
-            vec![Target { host: service.name.host(), address: vip, ports: named(service, wanted).collect() }]
+            vec![Target { host: service.name.host(), address: vip, ports: named_ports(service, wanted).collect() }]
         }
         (Some(_), None) => {
             let target = |(cluster, instance): (&ClusterName, &NamedInstance)| Target {
                 host: instance_host(service, cluster, instance),
                 address: instance.address,
-                ports: named(service, wanted).filter_map(|port| instance.ports.get(&port).copied()).collect(),
+                ports: named_ports(service, wanted).filter_map(|port| instance.ports.get(&port).copied()).collect(),
             };
             view.distinct_instances(service).map(target).collect()
         }
         (None, None) => match kind {
             RecordType::A | RecordType::AAAA if wanted.is_none() => return Answer::Unavailable,
-            RecordType::SRV if named(service, wanted).next().is_some() => return Answer::Unavailable,
+            RecordType::SRV if named_ports(service, wanted).next().is_some() => return Answer::Unavailable,
             _ => return Answer::NoData,
         },
     };
@@ -176,13 +182,19 @@ fn about(view: &View, service: &Service, protocol: Option<&[u8]>, port: Option<&
             let targets: Vec<Target> = targets.into_iter().filter(is_valid).collect();
             if targets.is_empty() { Answer::NoData } else { Answer::Records(Content::Targets(targets)) }
         }
-        _ if wanted.is_none() => addresses(targets.iter().map(|target| target.address), kind),
+        _ if wanted.is_none() => answer_addresses(targets.iter().map(|target| target.address), kind),
         _ => Answer::NoData,
     }
 }
 
 /// Answers for `<cluster>.<service>` or `<hostname>.<cluster>.<service>`.
-fn instance(view: &View, service: &Service, cluster: &[u8], hostname: Option<&[u8]>, kind: RecordType) -> Answer {
+fn answer_instance(
+    view: &View,
+    service: &Service,
+    cluster: &[u8],
+    hostname: Option<&[u8]>,
+    kind: RecordType,
+) -> Answer {
     let is_meant = |(of, instance): &(&ClusterName, &NamedInstance)| {
         of.as_str().as_bytes() == cluster && hostname.is_none_or(|name| instance.hostname.as_str().as_bytes() == name)
     };
@@ -190,7 +202,7 @@ fn instance(view: &View, service: &Service, cluster: &[u8], hostname: Option<&[u
         view.distinct_instances(service).filter(is_meant).map(|(_, instance)| instance.address).collect();
     match hostname {
         _ if found.is_empty() => Answer::NxDomain,
-        Some(_) => addresses(found.into_iter(), kind),
+        Some(_) => answer_addresses(found.into_iter(), kind),
         None => Answer::NoData,
     }
 }
@@ -201,7 +213,7 @@ fn instance_host(service: &Service, cluster: &ClusterName, instance: &NamedInsta
 }
 
 /// Answers with the addresses of the queried family.
-fn addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Answer {
+fn answer_addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Answer {
     let of_kind: Vec<IpAddr> = match kind {
         RecordType::A => all.filter(IpAddr::is_ipv4).collect(),
         RecordType::AAAA => all.filter(IpAddr::is_ipv6).collect(),
@@ -212,13 +224,13 @@ fn addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Answer {
 
 /// Returns the numbers of a service's named ports, restricted to the name `wanted` if given. Unnamed ports have no SRV
 /// record.
-fn named<'a>(service: &'a Service, wanted: Option<&'a [u8]>) -> impl Iterator<Item = u16> + 'a {
+fn named_ports<'a>(service: &'a Service, wanted: Option<&'a [u8]>) -> impl Iterator<Item = u16> + 'a {
     let matches = move |name: &Label| wanted.is_none_or(|wanted| name.as_str().as_bytes() == wanted);
     service.offered_ports().filter(move |port| port.name.as_ref().is_some_and(matches)).map(|port| port.port)
 }
 
 /// Answers for the reverse name of a virtual address. Every other reverse name is [`Answer::NotOurs`].
-fn reverse(view: &View, name: &LowerName, kind: RecordType) -> Answer {
+fn answer_reverse(view: &View, name: &LowerName, kind: RecordType) -> Answer {
     if kind != RecordType::PTR || name.iter().next_back() != Some(b"arpa") {
         return Answer::NotOurs;
     }

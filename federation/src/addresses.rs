@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use isthmus_model::command::Command;
 use isthmus_model::name::ServiceName;
-use isthmus_model::vip::VipTable;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::vip::VipTable;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -31,10 +31,10 @@ impl Quarantine {
     fn due(&mut self, vips: &VipTable) -> Vec<ServiceName> {
         let now = Instant::now();
         let since = |service: &ServiceName| (service.clone(), self.0.get(service).copied().unwrap_or(now));
-        self.0 = vips.retired().map(since).collect();
+        self.0 = vips.retired_services().map(since).collect();
         let surplus = vips.len().saturating_sub(RELEASE_FROM).min(RELEASED_AT_ONCE);
         let is_due = |service: &&ServiceName| self.0.get(*service).is_some_and(|since| now - *since >= QUARANTINE);
-        vips.retired().filter(is_due).take(surplus).cloned().collect()
+        vips.retired_services().filter(is_due).take(surplus).cloned().collect()
     }
 }
 

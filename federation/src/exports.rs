@@ -4,7 +4,7 @@
 //! a quorum are therefore coalesced, and written when the quorum returns. The difference starts from the last state in
 //! which both matched, so changes by other clusters cost nothing here. A drained cluster exports nothing.
 //!
-//! One of a cluster's gateways writes for it ([`isthmus_model::speaker`]). If it fails, the next one writes its own
+//! One of a cluster's gateways writes for it ([`isthmus_model::decision::speaker`]). If it fails, the next one writes its own
 //! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
 //! service settings, exports omit them.
 
@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
-use isthmus_model::catalog::{Export, LocalCatalog};
-use isthmus_model::command::Command;
-use isthmus_model::drain;
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::decision::{drain, speaker};
 use isthmus_model::health::PeerTable;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::exports::Offered;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::speaker;
+use isthmus_model::service::Export;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ const WRITES_AT_ONCE: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Syncs the exports until shutdown, whenever gateway `own` is its cluster's speaker.
-pub async fn keep(
+pub async fn sync(
     handle: Handle,
     own: NodeId,
     mut catalog: watch::Receiver<Arc<LocalCatalog>>,
@@ -51,7 +51,7 @@ pub async fn keep(
             let catalog = catalog.borrow_and_update().clone();
             // Before the founding or the first replicated entry, the registry knows no member at all.
             let known = peers.borrow_and_update().clone();
-            let speaks = speaker::speaks(own, &registry, &known);
+            let speaks = speaker::is_speaker(own, &registry, &known);
             draining = registry.draining_since(&cluster);
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
             let offered = if drained { &nothing } else { &catalog };

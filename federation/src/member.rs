@@ -19,5 +19,5 @@ pub(crate) use custody::Keeper;
 pub use enroll::{EnrollError, GatewayName, Member, Patience, resume};
 pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
 pub use join::join;
-pub use recover::{Discarded, RecoverError, Remains, discard, recover, remains};
+pub use recover::{Discarded, RecoverError, Remains, discard, read_remains, recover};
 pub use restore::{RestoreError, Restored, restore};

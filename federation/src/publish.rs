@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::headless::PodNetworks;
 use isthmus_model::health::{FailedEndpoints, PeerTable};
 use isthmus_model::registry::Registry;
+use isthmus_model::rules::tenancy::TrustedForwarders;
+use isthmus_model::service::headless::PodNetworks;
 use isthmus_model::view::{Builder, Site, Sources, View};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,8 @@ pub struct Inputs {
     pub ingress: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
+    /// The callers whose statements about another client are believed.
+    pub forwarders: Arc<TrustedForwarders>,
     /// The committed state.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The local cluster's catalog.
@@ -49,6 +52,7 @@ impl Inputs {
             vip_range: self.vip_range,
             ingress: self.ingress.clone(),
             pod_networks: self.pod_networks.clone(),
+            forwarders: self.forwarders.clone(),
             agreement,
         }
     }

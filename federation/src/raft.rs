@@ -3,7 +3,7 @@
 //! | files | content |
 //! | --- | --- |
 //! | [`codec`], [`types`] | lossless decoding of records; the Raft library's types |
-//! | [`problems`], [`peer_state`], [`protocol`], [`clocks`], [`lineage`], [`message`] | metadata that replicas send and check with every message |
+//! | [`problems`], [`peer_state`], [`resignations`], [`protocol`], [`clocks`], [`lineage`], [`message`] | metadata that replicas send and check with every message |
 //! | [`signature`], [`store`], [`writer`], [`propose`] | signed commands; log and state machine on disk; group commit; writes through the leader |
 //! | [`replicas`], [`status`] | replication progress and status |
 //! | [`snapshot`], [`config`] | building and transferring snapshots; the operator's settings |
@@ -25,6 +25,7 @@ pub mod propose;
 pub mod protocol;
 pub mod quota;
 pub mod replicas;
+pub mod resignations;
 pub mod service;
 pub mod signature;
 pub mod snapshot;

@@ -3,5 +3,6 @@
 
 pub mod caller;
 pub mod dial;
+pub(crate) mod greet;
 pub mod peer;
 pub mod serve;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::command::Command;
 use isthmus_model::health::PeerTable;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -20,6 +20,7 @@ mod membership;
 mod orders;
 mod routes;
 mod server;
+mod takeover;
 mod tokens;
 mod traffic;
 

@@ -70,11 +70,12 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
     let gateway = started.inspect_err(|_| stop.cancel())?;
     stop.cancelled().await;
     tracing::info!("stopping");
+    let leave_at = tokio::time::Instant::now() + kube::LEAVE_AFTER;
     gateway.hand_over().await;
     if in_pod {
-        tokio::time::sleep(kube::LEAVE_AFTER).await;
+        tokio::time::sleep_until(leave_at).await;
     } else {
-        wait_for_successor(gateway.replica.handle(), &gateway.parts.view, &gateway.peers).await;
+        wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.peers).await;
     }
     shutdown.cancel();
     gateway.finish().await;
@@ -84,7 +85,7 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
 /// A running gateway.
 struct Gateway {
     replica: Replica,
-    parts: Parts,
+    context: GatewayContext,
     peers: watch::Receiver<Arc<PeerTable>>,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
@@ -93,7 +94,7 @@ struct Gateway {
 }
 
 /// The state that the listeners and tasks share.
-struct Parts {
+struct GatewayContext {
     config: Arc<GatewayConfig>,
     view: watch::Receiver<Arc<View>>,
     plane: DataPlane,
@@ -129,15 +130,15 @@ impl Gateway {
         let named = Named { gateway: config.gateway.clone(), siblings: options.siblings.clone() };
         let replica = Replica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
-        tasks.spawn(own_identity.keep(handle.clone(), shutdown.clone()));
+        tasks.spawn(own_identity.run(handle.clone(), shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, failed, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
         let quotas = Quotas::new(handle.status());
         let watcher = PeerWatcher::new(handle.clone(), member.node, quotas.clone());
         let peers = watcher.table();
-        tasks.spawn(exports::keep(handle.clone(), member.node, catalog.clone(), peers.clone(), shutdown.clone()));
-        tasks.spawn(watcher.keep(shutdown.clone()));
+        tasks.spawn(exports::sync(handle.clone(), member.node, catalog.clone(), peers.clone(), shutdown.clone()));
+        tasks.spawn(watcher.run(shutdown.clone()));
         tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
         tasks.spawn(signing::require(handle.clone(), member.node, peers.clone(), shutdown.clone()));
         let inputs = view_inputs(&config, &handle, &catalog, &peers, failed);
@@ -145,47 +146,48 @@ impl Gateway {
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
         let vips = Vips::new(plane.clone(), places(&config, &catalog), config.trusted_proxies.clone());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(quotas.clone().keep(plane.clone())));
-        let parts = Parts { config: config.clone(), view, plane, quotas, tasks, shutdown };
-        let (registry, replicating) = (handle.registry(), handle.replicating().clone());
-        let (watchers, unreaching) = Watchers::start(&config.cluster, registry, peers.clone(), &parts.shutdown);
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(quotas.clone().report_own_usage(plane.clone())));
+        let context = GatewayContext { config: config.clone(), view, plane, quotas, tasks, shutdown };
+        let (registry, replicating) = (handle.registry(), handle.clone());
+        let (watchers, unreaching) = Watchers::start(&config.cluster, registry, peers.clone(), &context.shutdown);
         let state = AdminState {
             config: config.clone(),
-            snapshots: parts.view.clone(),
+            snapshots: context.view.clone(),
             registry: handle.registry(),
             status: handle.status(),
             source: source.state(),
             peers: peers.clone(),
             vips: vips.served(),
-            replicas: Arc::new(move || replicating.view()),
+            replicas: Arc::new(move || replicating.replicas()),
+            replica: Some(handle.clone()),
             refused: RefusedSidecars::default(),
-            empty_services: parts.plane.empty_services().clone(),
+            empty_services: context.plane.empty_services().clone(),
             attached: rotation.attached().clone(),
             live: Live::default(),
             others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone())),
             plaintext: PlaintextCalls::default(),
             fetched,
-            plugins: parts.plane.plugins().states(),
+            plugins: context.plane.plugins().states(),
             unreaching,
-            istiod: parts.plane.istiod().cloned(),
+            istiod: context.plane.istiod().cloned(),
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
             pod: pod.clone(),
         };
-        own_telemetry::start(&state, &parts.plane, &parts.tasks, &parts.shutdown);
-        parts.serve_gateways(east_west, named, watchers, &replica, &state);
-        let leaving = parts.shutdown.child_token();
+        own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
+        context.serve_gateways(east_west, named, watchers, &replica, &state);
+        let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
-            parts.serve_kubernetes(pod, &state, source.state(), &leaving).await?;
+            context.serve_kubernetes(pod, &state, source.state(), &leaving).await?;
         }
-        parts.serve_sidecars(control, control_socket, rotation, &state);
-        parts.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
-        parts.serve_operators(admin, state, metrics).await?;
-        parts.announce();
-        Ok(Self { replica, parts, peers, leaving, _source: source })
+        context.serve_sidecars(control, control_socket, rotation, &state);
+        context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
+        context.serve_operators(admin, state, metrics).await?;
+        context.announce();
+        Ok(Self { replica, context, peers, leaving, _source: source })
     }
 
-    /// Hands the Raft leadership, if held, and the writing of Kubernetes objects to another gateway. Serving continues.
+    /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.
     async fn hand_over(&self) {
         self.leaving.cancel();
         match self.replica.handle().hand_over().await {
@@ -193,11 +195,14 @@ impl Gateway {
             Err(NotHandedOver::DoesNotLead) => {}
             Err(error) => tracing::info!(%error, "the registry has no leader until the others have elected one"),
         }
+        if self.replica.handle().hand_over_vote().await {
+            tracing::info!("another gateway has this one's vote in the registry now");
+        }
     }
 
     /// Waits for shutdown, then drains open requests.
     async fn finish(self) {
-        let Parts { config, plane, tasks, shutdown, .. } = self.parts;
+        let GatewayContext { config, plane, tasks, shutdown, .. } = self.context;
         shutdown.cancelled().await;
         tasks.close();
         if tokio::time::timeout(config.drain, tasks.wait()).await.is_err() {
@@ -208,7 +213,7 @@ impl Gateway {
     }
 }
 
-impl Parts {
+impl GatewayContext {
     /// Serves the east-west port: other gateways, joining gateways, and sessions for this cluster's services.
     fn serve_gateways(
         &self,
@@ -248,7 +253,7 @@ impl Parts {
         if let Some(injector) = state.injector() {
             injector.serve(self.shutdown.clone()).await?;
         }
-        let proxies = ingress::Proxies::of(&self.config);
+        let proxies = ingress::Proxies::from_config(&self.config);
         let unusable_secrets = match self.config.ingress {
             None => pod.serve_ingress(&self.plane, proxies, &self.tasks, &self.shutdown).await,
             Some(_) => watch::Sender::default().subscribe(),
@@ -258,9 +263,11 @@ impl Parts {
             registry: state.registry.clone(),
             source,
             view: self.view.clone(),
+            peers: state.peers.clone(),
             unusable_secrets,
             fetch_problems: state.fetched.problems.clone(),
             ingress: self.config.ingress.as_ref().map(|ingress| ingress.gateway.clone()),
+            objects: Arc::new(self.config.objects.clone()),
             configures_dns: self.config.dns.configure,
         });
         self.tasks.spawn(leaving.clone().run_until_cancelled_owned(leading));
@@ -294,7 +301,7 @@ impl Parts {
             telemetry: Arc::new(self.config.telemetry()),
             shutdown: self.shutdown.clone(),
         });
-        self.tasks.spawn(rotation.keep(self.shutdown.clone()));
+        self.tasks.spawn(rotation.run(self.shutdown.clone()));
         let control = ControlServer::new(service).max_decoding_message_size(CONTROL_MESSAGE_LEN_MAX);
         if let Some(socket) = socket {
             self.tasks.spawn(socket.serve(control.clone(), self.shutdown.clone()));
@@ -325,12 +332,12 @@ impl Parts {
         let bind = async || BoundListener::bind(self.config.listen.egress, self.plane.clone(), role.clone());
         let egress = retry_while_in_use(bind).await?;
         let trusted = &self.config.trusted_proxies;
-        self.tasks.spawn(egress.trusting(trusted.clone()).serve(self.shutdown.clone()));
-        self.tasks.spawn(vips.keep(self.shutdown.clone()));
+        self.tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.shutdown.clone()));
+        self.tasks.spawn(vips.run(self.shutdown.clone()));
         let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
         self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(extending));
         if let Some(config) = &self.config.ingress {
-            let proxies = ingress::Proxies::of(&self.config);
+            let proxies = ingress::Proxies::from_config(&self.config);
             ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
         }
         Ok(())

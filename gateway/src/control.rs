@@ -5,15 +5,15 @@
 //! attaches, and the sidecar gets certificates for that identity only.
 
 mod attach;
+mod credential;
 mod listener;
 mod module;
 mod observe;
 pub mod review;
 mod socket;
-mod warrant;
 
 pub use attach::{ControlService, Inputs};
-use isthmus_model::plugin::PLUGINS_MAX;
+use isthmus_model::rules::plugin::PLUGINS_MAX;
 pub use listener::ControlListener;
 pub use socket::bind;
 

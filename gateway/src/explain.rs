@@ -6,15 +6,15 @@ use std::net::IpAddr;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
 use isthmus_api::{ExplainRequest, Explanation, Proxy, Step, StepState};
-use isthmus_model::catalog::AppProtocol;
+use isthmus_model::decision::membership::Denial::NotHere;
 use isthmus_model::health::Reach;
-use isthmus_model::membership::Denial::NotHere;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, NamespacedName};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
 
-use crate::state::Reading;
+use crate::state::GatewaySnapshot;
 
 /// The status of a dry run that is refused because it has no JWT.
 const NO_TOKEN: u32 = 401;
@@ -23,7 +23,7 @@ const DEPENDS: u32 = 202;
 
 /// The inputs of an explanation.
 pub(crate) struct Facts<'a> {
-    pub(crate) now: &'a Reading,
+    pub(crate) now: &'a GatewaySnapshot,
     pub(crate) asked: &'a ExplainRequest,
     /// The sidecars that may belong to the caller. The first one made the dry run.
     pub(crate) callers: &'a [&'a Proxy],
@@ -81,7 +81,10 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
 }
 
 /// Returns the caller's possible addresses: the instances of the service or service account of that name.
-pub(crate) fn addresses_of<'a>(now: &'a Reading, asked: &'a ExplainRequest) -> impl Iterator<Item = IpAddr> + 'a {
+pub(crate) fn addresses_of<'a>(
+    now: &'a GatewaySnapshot,
+    asked: &'a ExplainRequest,
+) -> impl Iterator<Item = IpAddr> + 'a {
     let from = asked.from.to_string();
     now.snapshot.services.values().flat_map(move |service| {
         let is_service = service.name.to_string() == from;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::name::FederationDomain;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::sync::watch;

@@ -40,12 +40,12 @@ where
     accept_each(&mut listener, &shutdown, async |stream, _| {
         // The limit ignores source addresses, which a Unix socket does not have.
         let entry = gate.wait_for_permit(Ipv4Addr::UNSPECIFIED.into()).await;
-        let (pending, router, shutdown) = (entry.pend(), router.clone(), shutdown.clone());
+        let (pending, router, shutdown) = (entry.mark_pending(), router.clone(), shutdown.clone());
         connections.spawn(async move {
             let _entry = entry;
             let served = tokio::select! {
                 served = tokio::time::timeout(CONNECTION_AGE_MAX, serve_connection(stream, router, shutdown)) => served,
-                () = pending.displaced() => return,
+                () = pending.evicted() => return,
             };
             if let Ok(Err(error)) = served {
                 tracing::debug!(%error, "a connection to the admin API or metrics broke");

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use ipnet::IpNet;
 use isthmus_config::{GatewayConfig, Ingress};
-use isthmus_identity::{IngressTls, IngressTlsOptions, PublicCertificates, Reading};
+use isthmus_identity::{IngressTls, IngressTlsOptions, LoadedCertificates, PublicCertificates};
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, Role, Security};
 use isthmus_proxy::net::accept::{BindError, retry_while_in_use};
@@ -27,7 +27,7 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    pub(crate) fn of(config: &GatewayConfig) -> Self {
+    pub(crate) fn from_config(config: &GatewayConfig) -> Self {
         let load_balancers = Arc::new(LoadBalancers::new(&config.proxy_protocol.ingress, "proxy_protocol.ingress"));
         Self { load_balancers, trusted: config.trusted_proxies.clone() }
     }
@@ -41,7 +41,7 @@ impl Proxies {
         idle_timeout: Duration,
     ) -> Result<BoundListener, BindError> {
         let role = Role::Ingress { security, load_balancers: self.load_balancers.clone(), idle_timeout };
-        Ok(BoundListener::bind(address, plane.clone(), role)?.trusting(self.trusted.clone()))
+        Ok(BoundListener::bind(address, plane.clone(), role)?.with_trusted_proxies(self.trusted.clone()))
     }
 }
 
@@ -63,7 +63,7 @@ pub async fn start(
     shutdown: &CancellationToken,
 ) -> anyhow::Result<()> {
     let certificates = PublicCertificates::default();
-    let stamps = stamps(&config.certificates);
+    let stamps = file_stamps(&config.certificates);
     let reading = certificates.read(&config.certificates).context("ingress.certificates")?;
     if let Some(error) = reading.failed.into_iter().next() {
         // At startup there is no earlier certificate to keep, and the operator sees the error.
@@ -79,21 +79,21 @@ pub async fn start(
         tasks.spawn(retry_while_in_use(bind).await.context("ingress")?.serve(shutdown.clone()));
     }
     let (directory, shutdown) = (config.certificates.clone(), shutdown.clone());
-    tasks.spawn(async move { shutdown.run_until_cancelled(follow(directory, certificates, stamps)).await });
+    tasks.spawn(async move { shutdown.run_until_cancelled(reload_on_change(directory, certificates, stamps)).await });
     Ok(())
 }
 
 /// Reloads the certificates when their files change. An unusable one is logged once, and its predecessor stays in use.
-async fn follow(directory: PathBuf, certificates: PublicCertificates, mut known: Stamps) {
+async fn reload_on_change(directory: PathBuf, certificates: PublicCertificates, mut known: Stamps) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let now = stamps(&directory);
+        let now = file_stamps(&directory);
         if now == known {
             continue;
         }
         known = now;
         match certificates.read(&directory) {
-            Ok(Reading { shown, failed }) => {
+            Ok(LoadedCertificates { shown, failed }) => {
                 tracing::info!(shown, "the certificates for requests from outside were read again");
                 for error in failed {
                     tracing::warn!(%error, "a certificate for requests from outside stays as it was");
@@ -105,7 +105,7 @@ async fn follow(directory: PathBuf, certificates: PublicCertificates, mut known:
 }
 
 /// Returns the stamps of a directory's readable files. Follows symlinks, because mounted Secrets consist of them.
-fn stamps(directory: &Path) -> Stamps {
+fn file_stamps(directory: &Path) -> Stamps {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let stamp = |path: PathBuf| {
         let metadata = std::fs::metadata(&path).ok()?;

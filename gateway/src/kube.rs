@@ -19,6 +19,7 @@ mod properties;
 mod routes;
 mod siblings;
 mod status;
+mod unreachable;
 mod webhook;
 
 use std::collections::BTreeSet;

@@ -14,7 +14,7 @@ pub use events::Events;
 use first_seen::FirstSeen;
 use history::History;
 pub use history::{Observed, PRESENT, STEP, STEPS};
-use isthmus_model::telemetry::{Edge, Tally};
+use isthmus_model::rules::telemetry::{Edge, Tally};
 use isthmus_proxy::DataPlane;
 pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
 use tokio::sync::watch;

@@ -14,12 +14,12 @@ use isthmus_federation::member::Member;
 use isthmus_identity::{
     GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
 };
-use isthmus_model::command::Command;
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Node, NodeId, Requests};
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Trust;
+use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +95,7 @@ impl OwnIdentity {
     }
 
     /// Applies the registry's roots and denied keys.
-    fn follow(&self, registry: &Registry, trusted: &mut (Vec<Vec<u8>>, BTreeSet<Digest>)) {
+    fn apply_trust(&self, registry: &Registry, trusted: &mut (Vec<Vec<u8>>, BTreeSet<Digest>)) {
         let roots = registry.root_certificates();
         let committed = (roots, registry.denied_in(&self.cluster));
         if committed.0.is_empty() || committed == *trusted {
@@ -126,7 +126,7 @@ impl OwnIdentity {
     }
 
     /// Returns the certificate request to propose, if any. Its keys are kept until they are certified.
-    fn request(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
+    fn renewal_request(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         let (Some(node), Some(trust)) = (registry.nodes().get(&self.node), registry.trust()) else { return Ok(None) };
         let is_due = self.is_unknown(node) || self.is_due(node, &trust.issuer().key, SystemTime::now());
         if self.next.is_none() && !is_due {
@@ -144,7 +144,7 @@ impl OwnIdentity {
     }
 
     /// Installs the new certificates, if they have been issued.
-    fn install(&mut self, registry: &Registry) -> Result<(), IdentityError> {
+    fn install_issued(&mut self, registry: &Registry) -> Result<(), IdentityError> {
         let Some((keys, requests)) = &self.next else { return Ok(()) };
         let issued = registry.nodes().get(&self.node).and_then(|node| node.issued_for(requests));
         let Some(issued) = issued else { return Ok(()) };
@@ -152,7 +152,7 @@ impl OwnIdentity {
         if let Err(error) = self.keep_former(registry, &issued.certificates.root) {
             tracing::error!(%error, "the credentials of the previous root are not saved: sidecars that are switched off now will need new tokens");
         }
-        credentials.install(&self.data.next_identity(), &self.data.identity())?;
+        credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
         self.live.set_credentials(credentials.chain(), credentials.key().clone())?;
         self.lifetime = credentials.lifetime();
         self.authority.replace(credentials.authority().clone());
@@ -164,7 +164,7 @@ impl OwnIdentity {
     /// Saves the current credentials before those of another root replace them. Sidecars that are switched off during
     /// the rotation know only the previous root, and need the saved certificate to verify the gateway.
     fn keep_former(&self, registry: &Registry, next: &Digest) -> Result<(), IdentityError> {
-        let present = GatewayCredentials::load(&self.data.identity())?;
+        let present = GatewayCredentials::load(&self.data.identity_path())?;
         let issued = registry.nodes().get(&self.node).map(|node| node.issued.as_slice()).unwrap_or_default();
         let own = issued.iter().find(|issued| issued.gateway_key == present.key().digest());
         let Some(own) = own.filter(|own| own.certificates.root != *next) else { return Ok(()) };
@@ -176,15 +176,15 @@ impl OwnIdentity {
     }
 
     /// Renews the certificates and follows the registry's trust until `shutdown`.
-    pub async fn keep(mut self, handle: Handle, shutdown: CancellationToken) {
+    pub async fn run(mut self, handle: Handle, shutdown: CancellationToken) {
         let mut registry: watch::Receiver<Arc<Registry>> = handle.registry();
         let mut trusted = (Vec::new(), BTreeSet::new());
         loop {
             let current = registry.borrow_and_update().clone();
-            self.follow(&current, &mut trusted);
+            self.apply_trust(&current, &mut trusted);
             let mut pause = LOOK_INTERVAL;
-            let mut request = self.request(&current);
-            if let Err(error) = self.install(&current) {
+            let mut request = self.renewal_request(&current);
+            if let Err(error) = self.install_issued(&current) {
                 tracing::error!(%error, "what was certified for this gateway is unusable; it asks again with new keys");
                 self.start_over();
                 pause = RETRY_PAUSE;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::telemetry::Settings;
+use isthmus_model::rules::telemetry::Settings;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_proxy::DataPlane;
 use tokio::sync::watch;

@@ -17,14 +17,15 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::LOCATION;
 use isthmus_identity::sha256;
-use isthmus_model::authorization::Selector;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::plugin::{Module, Plugin, WasmPlugin};
-use isthmus_model::registry::token::Digest;
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::plugin::{Module, Plugin, WasmPlugin};
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::value::digest::Digest;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
+use isthmus_proxy::plugins::ModuleError;
 use isthmus_proxy::plugins::Modules;
 use isthmus_sources::Kind;
 use login::Login;
@@ -61,8 +62,8 @@ impl Programs {
 }
 
 impl Modules for Programs {
-    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>> {
-        Box::pin(async move { self.get(&digest).ok_or_else(|| "the program is being fetched".to_owned()) })
+    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, ModuleError>> + Send + '_>> {
+        Box::pin(async move { self.get(&digest).ok_or(ModuleError::Pending) })
     }
 }
 
@@ -332,7 +333,7 @@ fn redirected(from: &str, location: Option<&http::HeaderValue>) -> Result<String
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::plugin::Phase;
+    use isthmus_model::rules::plugin::Phase;
 
     use super::*;
     use crate::fetch::tests::{on_loopback, provider};

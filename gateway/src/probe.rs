@@ -35,7 +35,7 @@ const ADDRESSES_MAX: usize = 4_096;
 const LOGGED_MAX: usize = 3;
 
 /// Returns the addresses to probe, and whether each is an application behind a sidecar.
-fn addresses(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
+fn probe_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
     let ports = catalog.services.values().flat_map(|service| {
         let http: BTreeSet<u16> =
             service.ports.iter().filter(|port| port.protocol.is_http()).map(|port| port.port).collect();
@@ -79,7 +79,7 @@ struct Misses {
 
 impl Misses {
     /// Records one round of probes to `addresses`, and returns the failed addresses.
-    fn round(
+    fn record_round(
         &mut self,
         addresses: &BTreeMap<SocketAddr, bool>,
         answers: impl IntoIterator<Item = (SocketAddr, Answer)>,
@@ -102,7 +102,7 @@ impl Misses {
 }
 
 /// Logs the change with a few examples, because a lost node may have had thousands of endpoints.
-fn log(known: &FailedEndpoints, found: &FailedEndpoints) {
+fn log_changes(known: &FailedEndpoints, found: &FailedEndpoints) {
     let examples = |of: &FailedEndpoints, without: &FailedEndpoints| {
         of.difference(without).take(LOGGED_MAX).map(SocketAddr::to_string).collect::<Vec<_>>().join(", ")
     };
@@ -112,7 +112,7 @@ fn log(known: &FailedEndpoints, found: &FailedEndpoints) {
 
 /// Probes nothing, for a source that reports readiness itself, as Kubernetes does.
 #[must_use]
-pub fn none(shutdown: CancellationToken) -> watch::Receiver<Arc<FailedEndpoints>> {
+pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<FailedEndpoints>> {
     let (publish, watch) = watch::channel(Arc::default());
     tokio::spawn(async move {
         shutdown.cancelled().await;
@@ -132,15 +132,15 @@ pub fn start(
         let (mut misses, checked) = (Misses::default(), health::start(catalog.clone(), shutdown.clone()));
         loop {
             let current = catalog.borrow().clone();
-            let addresses = addresses(&current);
+            let addresses = probe_targets(&current);
             let probes = futures_util::stream::iter(addresses.keys().copied()).map(probe).buffer_unordered(AT_ONCE);
             let answers: Vec<_> = probes.collect().await;
-            let mut found = misses.round(&addresses, answers);
+            let mut found = misses.record_round(&addresses, answers);
             found.extend(checked.borrow().iter().copied());
             publish.send_if_modified(|known: &mut Arc<FailedEndpoints>| {
                 let news = **known != found;
                 if news {
-                    log(known, &found);
+                    log_changes(known, &found);
                     *known = Arc::new(found);
                 }
                 news
@@ -163,7 +163,7 @@ mod tests {
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
         let mut misses = Misses::default();
         let addresses = BTreeMap::from([(address, false)]);
-        let mut fails = |answer| !misses.round(&addresses, [(address, answer)]).is_empty();
+        let mut fails = |answer| !misses.record_round(&addresses, [(address, answer)]).is_empty();
         assert!(fails(Answer::Refused) && !fails(Answer::Accepted));
         for _ in 1..SILENT_MAX {
             assert!(!fails(Answer::Silence));
@@ -176,7 +176,7 @@ mod tests {
     fn an_application_on_loopback_behind_its_sidecar_does_not_fail() {
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
         let (mut misses, behind) = (Misses::default(), BTreeMap::from([(address, true)]));
-        let mut fails = |answer| !misses.round(&behind, [(address, answer)]).is_empty();
+        let mut fails = |answer| !misses.record_round(&behind, [(address, answer)]).is_empty();
         assert!(!fails(Answer::Refused) && !fails(Answer::Accepted) && fails(Answer::Refused));
     }
 }

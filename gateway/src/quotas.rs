@@ -1,4 +1,4 @@
-//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::quota`] has the algorithm.
+//! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::decision::quota`] has the algorithm.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use isthmus_federation::raft::status::RegistryStatus;
-use isthmus_model::quota::{Division, Part, Usage, divide, share};
+use isthmus_model::decision::quota::{Division, QuotaShare, Usage, data_plane_share, divide_limit};
 use isthmus_model::registry::node::NodeId;
 use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
@@ -22,9 +22,9 @@ const DIVISION_HOLDS_FOR: Duration = Duration::from_millis(200);
 
 /// The known usage of limits. Clones share it.
 #[derive(Clone)]
-pub struct Quotas(Arc<Shared>);
+pub struct Quotas(Arc<QuotaState>);
 
-struct Shared {
+struct QuotaState {
     status: watch::Receiver<RegistryStatus>,
     table: Mutex<Table>,
     /// The number of data plane IDs that have been assigned.
@@ -67,61 +67,61 @@ impl Quotas {
     /// Creates an empty table. `status` says whether this gateway has a quorum.
     #[must_use]
     pub fn new(status: watch::Receiver<RegistryStatus>) -> Self {
-        Self(Arc::new(Shared { status, table: Mutex::default(), planes: AtomicU64::new(0) }))
+        Self(Arc::new(QuotaState { status, table: Mutex::default(), planes: AtomicU64::new(0) }))
     }
 
     /// Assigns an ID to a data plane.
     #[must_use]
-    pub fn enter(&self) -> PlaneId {
+    pub fn register_data_plane(&self) -> PlaneId {
         PlaneId(self.0.planes.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Reports the usage of the gateway's own data plane and applies its shares, until dropped.
-    pub async fn keep(self, plane: DataPlane) {
-        let (own, limits) = (self.enter(), plane.federated_limits().clone());
+    pub async fn report_own_usage(self, plane: DataPlane) {
+        let (own, limits) = (self.register_data_plane(), plane.federated_limits().clone());
         loop {
             limits.due().await;
-            limits.follow(&self.report(own, limits.report(SystemTime::now())));
+            limits.follow(&self.record_usage(own, limits.report(SystemTime::now())));
         }
     }
 
     /// Records a data plane's usage, and returns its shares.
     #[must_use]
-    pub fn report(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, Part)> {
+    pub fn record_usage(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, QuotaShare)> {
         let now = Instant::now();
         let has_quorum = self.0.status.borrow().stale_since.is_none();
-        let Table { limits, gateways } = &mut *self.table();
+        let Table { limits, gateways } = &mut *self.lock_table();
         if limits.len() + usages.len() > LIMITS_PER_GATEWAY_MAX {
             limits.retain(|_, limit| limit.planes.values().any(|(_, at)| now - *at < SIDECAR_COUNTS_FOR));
         }
         let counts = |heard: &&Heard| !has_quorum || now - heard.at < GATEWAY_COUNTS_FOR;
-        let parts = usages.into_iter().filter_map(|(id, usage)| {
+        let shares = usages.into_iter().filter_map(|(id, usage)| {
             if limits.len() >= LIMITS_PER_GATEWAY_MAX && !limits.contains_key(&id) {
                 return None;
             }
             let limit = limits.entry(id).or_default();
             limit.planes.insert(plane, (usage, now));
             let others = gateways.values().filter(counts).filter_map(|heard| heard.usages.get(&id));
-            let divided = limit.divide(usage, others, now);
+            let divided = limit.divide_locally(usage, others, now);
             let elsewhere = if divided.index == usage.index { divided.used.saturating_sub(usage.used) } else { 0 };
-            let share = share(usage.quota, divided.division.part(usage.wanted));
-            Some((id, Part { share, index: usage.index, elsewhere }))
+            let share = data_plane_share(usage.quota, divided.division.share_for(usage.wanted));
+            Some((id, QuotaShare { share, index: usage.index, elsewhere }))
         });
-        parts.collect()
+        shares.collect()
     }
 
     /// Returns the local data planes' total usage, for other gateways.
     #[must_use]
-    pub fn sums(&self) -> Vec<(u64, Usage)> {
+    pub fn local_usage(&self) -> Vec<(u64, Usage)> {
         let now = Instant::now();
-        let table = self.table();
-        let sums = table.limits.iter().filter_map(|(id, limit)| Some((*id, limit.sum(now)?)));
+        let table = self.lock_table();
+        let sums = table.limits.iter().filter_map(|(id, limit)| Some((*id, limit.total_usage(now)?)));
         sums.filter(|(_, usage)| usage.wanted > 0).collect()
     }
 
     /// Records the usage of another gateway and its sidecars.
-    pub fn hear(&self, gateway: NodeId, usages: Vec<(u64, Usage)>) {
-        let mut table = self.table();
+    pub fn record_peer_usage(&self, gateway: NodeId, usages: Vec<(u64, Usage)>) {
+        let mut table = self.lock_table();
         let before = table.gateways.remove(&gateway).map(|heard| heard.usages).unwrap_or_default();
         if usages.is_empty() && before.is_empty() {
             return;
@@ -139,34 +139,34 @@ impl Quotas {
         table.gateways.insert(gateway, Heard { at: Instant::now(), usages: now });
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn lock_table(&self) -> MutexGuard<'_, Table> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Limit {
     /// Sums the local data planes' admitted requests in the latest period, and their current demand.
-    fn sum(&self, now: Instant) -> Option<Usage> {
+    fn total_usage(&self, now: Instant) -> Option<Usage> {
         let latest = self.planes.values().map(|(usage, _)| *usage).max_by_key(|usage| usage.index)?;
         let used = self.planes.values().filter(|(usage, _)| usage.index == latest.index).map(|(usage, _)| usage.used);
-        Some(Usage { used: used.sum(), wanted: self.wanted(now).iter().sum(), ..latest })
+        Some(Usage { used: used.sum(), wanted: self.demands(now).iter().sum(), ..latest })
     }
 
-    fn wanted(&self, now: Instant) -> Vec<u64> {
+    fn demands(&self, now: Instant) -> Vec<u64> {
         let present = self.planes.values().filter(|(_, at)| now - *at < SIDECAR_COUNTS_FOR);
         present.map(|(usage, _)| usage.wanted).collect()
     }
 
     /// Returns the division among the local data planes, one of which just reported `usage`.
-    fn divide<'a>(&mut self, usage: Usage, others: impl Iterator<Item = &'a Usage>, now: Instant) -> Divided {
+    fn divide_locally<'a>(&mut self, usage: Usage, others: impl Iterator<Item = &'a Usage>, now: Instant) -> Divided {
         if let Some(known) = self.divided
             && now - known.at < DIVISION_HOLDS_FOR
         {
             return known;
         }
         self.planes.retain(|_, (known, at)| known.index == usage.index || now - *at < SIDECAR_COUNTS_FOR);
-        let planes = self.wanted(now);
-        let mut used = self.sum(now).filter(|sum| sum.index == usage.index).map_or(0, |sum| sum.used);
+        let planes = self.demands(now);
+        let mut used = self.total_usage(now).filter(|sum| sum.index == usage.index).map_or(0, |sum| sum.used);
         let mut gateways = vec![planes.iter().sum()];
         for other in others {
             if other.wanted > 0 {
@@ -176,15 +176,15 @@ impl Limit {
                 used += other.used;
             }
         }
-        let division = divide(usage.quota, gateways, planes);
+        let division = divide_limit(usage.quota, gateways, planes);
         *self.divided.insert(Divided { at: now, division, index: usage.index, used })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::quota::Quota;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::decision::quota::Quota;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -203,20 +203,20 @@ mod tests {
     /// Reports a demand of `requests` a second for `plane`, and returns its share in per cent.
     fn share_of(quotas: &Quotas, plane: PlaneId, requests: u64) -> u64 {
         // Clear the cached division.
-        quotas.table().limits.values_mut().for_each(|limit| limit.divided = None);
-        quotas.report(plane, wants(requests))[0].1.share / 10_000
+        quotas.lock_table().limits.values_mut().for_each(|limit| limit.divided = None);
+        quotas.record_usage(plane, wants(requests))[0].1.share / 10_000
     }
 
     #[test]
     fn gateways_divide_a_limit_and_then_their_sidecars() {
         let quotas = quotas(None);
-        let (first, second) = (quotas.enter(), quotas.enter());
+        let (first, second) = (quotas.register_data_plane(), quotas.register_data_plane());
         assert_eq!(share_of(&quotas, first, 200), 100);
-        quotas.hear(2, wants(200));
+        quotas.record_peer_usage(2, wants(200));
         assert_eq!(share_of(&quotas, first, 200), 50);
         assert_eq!([share_of(&quotas, second, 10), share_of(&quotas, first, 200)], [10, 40]);
-        assert_eq!(quotas.sums()[0].1.wanted, 210_000_000);
-        quotas.hear(2, Vec::new());
+        assert_eq!(quotas.local_usage()[0].1.wanted, 210_000_000);
+        quotas.record_peer_usage(2, Vec::new());
         assert_eq!(share_of(&quotas, first, 200), 90);
     }
 
@@ -225,9 +225,9 @@ mod tests {
         let long_ago = Instant::now().checked_sub(GATEWAY_COUNTS_FOR).expect("the machine runs longer");
         for (stale_since, expected) in [(None, 100), (Some(UnixMillis(1)), 50)] {
             let quotas = quotas(stale_since);
-            let plane = quotas.enter();
-            quotas.hear(2, wants(200));
-            quotas.table().gateways.values_mut().for_each(|heard| heard.at = long_ago);
+            let plane = quotas.register_data_plane();
+            quotas.record_peer_usage(2, wants(200));
+            quotas.lock_table().gateways.values_mut().for_each(|heard| heard.at = long_ago);
             assert_eq!(share_of(&quotas, plane, 200), expected, "{stale_since:?}");
         }
     }

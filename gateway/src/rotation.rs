@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use isthmus_federation::Handle;
 use isthmus_identity::{LiveAuthority, LiveIdentity};
-use isthmus_model::command::Command;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Phase;
+use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ struct Present {
     acknowledged: bool,
 }
 
-fn present(registry: &Registry, node: NodeId) -> Option<Present> {
+fn current_phase(registry: &Registry, node: NodeId) -> Option<Present> {
     let trust = registry.trust()?;
     let (rotation, root) = (trust.rotation()?, trust.roots().last()?);
     let (phase, acknowledged) = (rotation.phase, rotation.done.contains(&node));
@@ -76,7 +76,7 @@ enum Step {
 
 /// Decides the next step. `lacking` sidecars still fail the requirement that was set `since_asked` ago; the gateway
 /// started `since_start` ago.
-fn step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
+fn next_step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
     match lacking {
         _ if since_start < RETURN_WITHIN => Step::Wait,
         0 => Step::Acknowledge,
@@ -107,14 +107,14 @@ impl OwnRotation {
     }
 
     /// Performs the gateway's part in every rotation until `shutdown`.
-    pub async fn keep(self, shutdown: CancellationToken) {
+    pub async fn run(self, shutdown: CancellationToken) {
         let started = Instant::now();
         let mut registry: watch::Receiver<Arc<Registry>> = self.handle.registry();
         let mut asked: Option<(Requirement, Instant)> = None;
         loop {
             let current = registry.borrow_and_update().clone();
-            let present = present(&current, self.node);
-            let wanted = present.as_ref().and_then(|present| self.wanted(&current, present));
+            let present = current_phase(&current, self.node);
+            let wanted = present.as_ref().and_then(|present| self.sidecar_requirement(&current, present));
             // Require renewal even after this gateway has acknowledged: sidecars may move here from another gateway.
             self.attached.ask_for(match &wanted {
                 Some(Requirement::CertifiedBy(key)) => Some(*key),
@@ -126,7 +126,7 @@ impl OwnRotation {
                 (wanted, since.unwrap_or_else(Instant::now))
             });
             if let (Some(present), Some((wanted, since))) = (open, &asked) {
-                self.follow(present, wanted, since.elapsed(), started.elapsed()).await;
+                self.perform_step(present, wanted, since.elapsed(), started.elapsed()).await;
             }
             let look_again = async {
                 match open {
@@ -143,7 +143,7 @@ impl OwnRotation {
     }
 
     /// Returns the phase's requirement for sidecars, once the gateway has done its own part.
-    fn wanted(&self, registry: &Registry, present: &Present) -> Option<Requirement> {
+    fn sidecar_requirement(&self, registry: &Registry, present: &Present) -> Option<Requirement> {
         match present.phase {
             Phase::Distribute => {
                 let trust = self.identity.trust()?;
@@ -158,9 +158,15 @@ impl OwnRotation {
         }
     }
 
-    async fn follow(&self, present: &Present, wanted: &Requirement, since_asked: Duration, since_start: Duration) {
-        let lacking = self.attached.lacking(wanted);
-        match step(lacking, since_asked, since_start) {
+    async fn perform_step(
+        &self,
+        present: &Present,
+        wanted: &Requirement,
+        since_asked: Duration,
+        since_start: Duration,
+    ) {
+        let lacking = self.attached.count_lacking(wanted);
+        match next_step(lacking, since_asked, since_start) {
             Step::Wait => {}
             Step::Detach => self.attached.detach_lacking(wanted, SIDECAR_PATIENCE),
             Step::Acknowledge => {
@@ -180,9 +186,9 @@ impl OwnRotation {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::command::Entry;
     use isthmus_model::fixture::{self, FOUNDER, ROOT};
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::registry::command::Entry;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -196,11 +202,11 @@ mod tests {
     #[test]
     fn a_gateway_waits_for_its_sidecars_but_not_for_ever() {
         let (just, long) = (Duration::ZERO, RETURN_WITHIN);
-        assert_eq!(step(0, just, just), Step::Wait, "its sidecars may be on their way back");
-        assert_eq!(step(0, just, long), Step::Acknowledge);
-        assert_eq!(step(1, just, long), Step::Wait);
-        assert_eq!(step(1, SIDECAR_PATIENCE, long), Step::Detach);
-        assert_eq!(step(1, GIVEN_UP_AFTER, long), Step::Acknowledge);
+        assert_eq!(next_step(0, just, just), Step::Wait, "its sidecars may be on their way back");
+        assert_eq!(next_step(0, just, long), Step::Acknowledge);
+        assert_eq!(next_step(1, just, long), Step::Wait);
+        assert_eq!(next_step(1, SIDECAR_PATIENCE, long), Step::Detach);
+        assert_eq!(next_step(1, GIVEN_UP_AFTER, long), Step::Acknowledge);
     }
 
     #[test]
@@ -208,13 +214,13 @@ mod tests {
         let mut registry = Registry::default();
         let founder = fixture::introduction("us-east", "gw-1", "r1", 1);
         apply(&mut registry, fixture::found("acme.mesh".parse().expect("valid"), founder));
-        assert_eq!(present(&registry, FOUNDER), None);
+        assert_eq!(current_phase(&registry, FOUNDER), None);
         apply(&mut registry, Command::StartRotation { root: fixture::root(NEW, [FOUNDER]) });
         let root = Digest([NEW; 32]);
-        let current = present(&registry, FOUNDER).expect("a rotation");
+        let current = current_phase(&registry, FOUNDER).expect("a rotation");
         assert_eq!((current.root, current.phase, current.acknowledged), (root, Phase::Distribute, false));
         apply(&mut registry, Command::Acknowledge { node: FOUNDER, root, phase: Phase::Distribute });
-        assert!(present(&registry, FOUNDER).expect("a rotation").acknowledged);
+        assert!(current_phase(&registry, FOUNDER).expect("a rotation").acknowledged);
         apply(&mut registry, Command::AdvanceRotation { root, from: Phase::Distribute });
         let (old, new) = (fixture::requests(1).authority_key, fixture::requests(7).authority_key);
         assert!(is_reissued(&registry, FOUNDER, &Digest([ROOT; 32]), &old));

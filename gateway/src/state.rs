@@ -2,7 +2,7 @@
 
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
-mod reading;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -12,16 +12,17 @@ use isthmus_config::GatewayConfig;
 use isthmus_federation::replicas::Replicas;
 use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
-use isthmus_model::command::{Command, Outcome};
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::{ClusterName, NamespacedName};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::view::View;
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
-pub(crate) use reading::{Reading, is_offline, reach};
+pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach};
 use tokio::sync::watch;
 
 use crate::fetch::problems::FetchProblems;
@@ -70,6 +71,8 @@ pub struct AdminState {
     pub live: Live,
     /// The client for the other gateways' calls and sidecars. `None` in tests, which have no federation.
     pub others: Option<OtherGateways>,
+    /// This gateway's replica, for takeovers. `None` in tests too.
+    pub replica: Option<Handle>,
     /// The plaintext clients of workloads.
     pub plaintext: PlaintextCalls,
     /// The fetched programs, and the objects whose resources could not be fetched.

@@ -73,6 +73,7 @@ struct Gauges {
     applied: Gauge,
     stale_seconds: Gauge,
     registry_problems: Gauge,
+    outages: Gauge,
     services_stale_seconds: Gauge,
     generation: Gauge,
     vips_unbound: Gauge,
@@ -130,6 +131,7 @@ impl Gauges {
         let stale_seconds = gauge("registry_stale_seconds", help);
         let help = "Problems in replicating the registry with other gateways; see `isthmus problem list`";
         let registry_problems = gauge("registry_problems", help);
+        let outages = gauge("outages", "Errors of the registry or of whole clusters in `isthmus problem list`");
         let help = "Seconds since the Kubernetes API stopped answering; 0 while it answers";
         let services_stale_seconds = gauge("services_stale_seconds", help);
         let generation = gauge("snapshot_generation", "Generation of the published snapshot");
@@ -154,6 +156,7 @@ impl Gauges {
             applied,
             stale_seconds,
             registry_problems,
+            outages,
             services_stale_seconds,
             generation,
             vips_unbound,
@@ -180,6 +183,7 @@ impl Gauges {
         self.applied.set(long(now.status.applied));
         self.stale_seconds.set(now.status.stale_since.map_or(0, |since| long(now.now.since(since).as_secs())));
         self.registry_problems.set(int(now.status.problems.len()));
+        self.outages.set(int(now.problems().problems.iter().filter(|problem| problem.is_outage()).count()));
         let services_stale = now.source.stale_since.map_or(0, |since| long(now.now.since(since.into()).as_secs()));
         self.services_stale_seconds.set(services_stale);
         let issuance = now.issuance();

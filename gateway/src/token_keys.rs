@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use http::Uri;
 use http::header::ACCEPT;
-use isthmus_model::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
+use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_sources::{Kind, jwks};
 use serde::Deserialize;
 use tokio::sync::watch;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use isthmus_model::catalog::{Import, LocalCatalog};
 use isthmus_model::name::ServiceName;
-use isthmus_model::shared::{DiffItem, OrdMap};
+use isthmus_model::value::map::{DiffItem, OrdMap};
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, Role};
@@ -60,7 +60,7 @@ pub enum Places {
 
 impl Places {
     /// Waits until the desired listeners may have changed. Returns false once they cannot change any more.
-    async fn changed(&mut self, view: &mut watch::Receiver<Arc<View>>) -> bool {
+    async fn wait_for_change(&mut self, view: &mut watch::Receiver<Arc<View>>) -> bool {
         match self {
             Self::Virtual => view.changed().await.is_ok(),
             Self::Assigned(_, catalog) => catalog.changed().await.is_ok(),
@@ -111,9 +111,9 @@ struct Change {
 
 impl DesiredListeners {
     /// Returns the listener changes since the last view.
-    fn follow(&mut self, view: &View) -> Change {
+    fn diff_listeners(&mut self, view: &View) -> Change {
         let before = std::mem::replace(&mut self.services, view.services.clone());
-        Change::new(before.diff(&view.services), |_, service| addresses(service))
+        Change::new(before.diff(&view.services), |_, service| listen_addresses(service))
     }
 
     /// Returns the listener changes since the last catalog, for ports that were assigned in Kubernetes.
@@ -149,7 +149,7 @@ impl Change {
 }
 
 /// Returns the addresses to listen on for a service.
-fn addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
+fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
     let vip = service.vip.filter(|_| service.federated);
     let target = |port: u16| (service.name.clone(), port);
     let at = move |vip| service.offered_ports().map(move |port| (SocketAddr::new(vip, port.port), target(port.port)));
@@ -158,7 +158,7 @@ fn addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
 
 /// Returns [`DRAIN_WITHIN`] after an address was withdrawn, which is when its remaining connections are closed. Never
 /// returns during shutdown, because the gateway's own drain time applies then.
-async fn overdue(withdrawn: CancellationToken, shutdown: CancellationToken) {
+async fn wait_for_drain_timeout(withdrawn: CancellationToken, shutdown: CancellationToken) {
     withdrawn.cancelled().await;
     tokio::time::sleep(DRAIN_WITHIN).await;
     if shutdown.is_cancelled() {
@@ -170,11 +170,11 @@ impl Vips {
     /// Creates the set of listeners for `plane`, with none open yet.
     #[must_use]
     pub fn new(plane: DataPlane, places: Places, trusted_proxies: Vec<IpNet>) -> Self {
-        Self { places, trusted_proxies, ..Self::limited(plane, Limits::PUBLIC) }
+        Self { places, trusted_proxies, ..Self::with_limits(plane, Limits::PUBLIC) }
     }
 
-    fn limited(plane: DataPlane, limits: Limits) -> Self {
-        let gate = ConnectionLimit::shown(limits, Direction::Outbound, plane.metrics());
+    fn with_limits(plane: DataPlane, limits: Limits) -> Self {
+        let gate = ConnectionLimit::with_gauge(limits, Direction::Outbound, plane.metrics());
         Self {
             plane,
             places: Places::Virtual,
@@ -197,15 +197,15 @@ impl Vips {
     }
 
     /// Maintains the listeners until `shutdown`, then drains their connections.
-    pub async fn keep(mut self, shutdown: CancellationToken) {
-        let mut view = self.plane.watch();
+    pub async fn run(mut self, shutdown: CancellationToken) {
+        let mut view = self.plane.watch_view();
         let mut wanted = DesiredListeners::default();
         let mut retries = interval(RETRY_PAUSE);
         retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let current = view.borrow_and_update().clone();
             let change = match &mut self.places {
-                Places::Virtual => wanted.follow(&current),
+                Places::Virtual => wanted.diff_listeners(&current),
                 Places::Assigned(ip, catalog) => {
                     let catalog = catalog.borrow_and_update().clone();
                     wanted.follow_imports(*ip, &catalog)
@@ -217,8 +217,8 @@ impl Vips {
             }
             tokio::select! {
                 () = shutdown.cancelled() => break,
-                _ = retries.tick() => self.retry(&shutdown),
-                may_change = self.places.changed(&mut view) => if !may_change { break },
+                _ = retries.tick() => self.retry_unbound(&shutdown),
+                may_change = self.places.wait_for_change(&mut view) => if !may_change { break },
             }
         }
         self.tasks.close();
@@ -250,12 +250,12 @@ impl Vips {
             (None, None) => None,
         };
         touched.extend(passed.into_iter().flat_map(|range| self.wanted.range(range)).map(|(address, _)| *address));
-        let settled = touched.into_iter().map(|address| (address, self.settle(address, shutdown))).collect();
-        self.publish(settled);
+        let settled = touched.into_iter().map(|address| (address, self.reconcile_address(address, shutdown))).collect();
+        self.publish_state(settled);
     }
 
     /// Retries unbound addresses, until [`RETRIES_MAX`] in a row have failed.
-    fn retry(&mut self, shutdown: &CancellationToken) {
+    fn retry_unbound(&mut self, shutdown: &CancellationToken) {
         let (served, limit) = (self.served.borrow().clone(), self.limit);
         let after = self.retried.map_or(Bound::Unbounded, Bound::Excluded);
         // Try each address once, beginning after the one that was retried last.
@@ -264,20 +264,20 @@ impl Vips {
         let (mut settled, mut in_a_row) = (BTreeMap::new(), 0);
         for address in unbound {
             self.retried = Some(address);
-            let failure = self.settle(address, shutdown);
+            let failure = self.reconcile_address(address, shutdown);
             in_a_row = if failure.is_some() { in_a_row + 1 } else { 0 };
             settled.insert(address, failure);
             if in_a_row >= RETRIES_MAX {
                 break;
             }
         }
-        // Drop the reference, or `publish` would have to clone the state.
+        // Drop the reference, or `publish_state` would have to clone the state.
         drop(served);
-        self.publish(settled);
+        self.publish_state(settled);
     }
 
     /// Opens or closes the listener at `address` as desired. Returns the reason if it cannot be opened.
-    fn settle(&mut self, address: SocketAddr, shutdown: &CancellationToken) -> Option<String> {
+    fn reconcile_address(&mut self, address: SocketAddr, shutdown: &CancellationToken) -> Option<String> {
         let wanted = self.wanted.get(&address).and_then(|targets| targets.first());
         let is_within = self.limit.is_none_or(|limit| address < limit);
         if let Some((target, stop)) = self.open.remove(&address) {
@@ -294,11 +294,14 @@ impl Vips {
         }
         let role = Role::Service { name: name.clone(), port };
         let listener = match BoundListener::bind(address, self.plane.clone(), role) {
-            Ok(listener) => listener.sharing(self.gate.clone()).trusting(self.trusted_proxies.clone()),
+            Ok(listener) => {
+                listener.with_shared_limit(self.gate.clone()).with_trusted_proxies(self.trusted_proxies.clone())
+            }
             Err(error) => return Some(error.source.to_string()),
         };
         let stop = shutdown.child_token();
-        let (serving, withdrawn) = (listener.serve(stop.clone()), overdue(stop.clone(), shutdown.clone()));
+        let (serving, withdrawn) =
+            (listener.serve(stop.clone()), wait_for_drain_timeout(stop.clone(), shutdown.clone()));
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
@@ -311,7 +314,7 @@ impl Vips {
 
     /// Publishes the listeners' state and logs new failures. `settled` has the addresses that may have changed, each
     /// with its failure, if any.
-    fn publish(&self, mut settled: BTreeMap<SocketAddr, Option<String>>) {
+    fn publish_state(&self, mut settled: BTreeMap<SocketAddr, Option<String>>) {
         self.served.send_if_modified(|known| {
             settled.retain(|address, failure| known.unbound.get(address) != failure.as_ref());
             if settled.is_empty() && known.bound == self.open.len() {
@@ -361,19 +364,20 @@ mod tests {
     async fn a_bind_failure_is_reported_once() {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let mut vips = Vips::limited(DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics), Limits::PUBLIC);
+        let mut vips =
+            Vips::with_limits(DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics), Limits::PUBLIC);
         let mut served = vips.served();
         // The fixture's `vip_range` is not routed to this machine.
         let mut wanted = DesiredListeners::default();
         let (current, shutdown) = (view.borrow().clone(), CancellationToken::new());
-        let change = wanted.follow(&current);
+        let change = wanted.diff_listeners(&current);
         let withdrawn = Change { withdrawn: change.added.clone(), added: Vec::new() };
-        assert_eq!(wanted.follow(&current), Change::default());
+        assert_eq!(wanted.diff_listeners(&current), Change::default());
         vips.apply(change, &shutdown);
         let published = served.borrow_and_update().clone();
         let addresses: Vec<String> = published.unbound.keys().map(SocketAddr::to_string).collect();
         assert_eq!((published.bound, addresses), (0, vec!["10.11.0.1:80".to_owned()]));
-        vips.retry(&shutdown);
+        vips.retry_unbound(&shutdown);
         assert!(!served.has_changed().expect("the sender lives"), "a further try changes nothing");
         vips.apply(withdrawn, &shutdown);
         assert!(served.borrow_and_update().unbound.is_empty() && vips.wanted.is_empty());
@@ -406,7 +410,7 @@ mod tests {
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::limited(plane, Limits::PUBLIC), CancellationToken::new());
+        let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
         let address = Loopback::block().address(1, 20_005);
         let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80))];
         vips.apply(Change { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
@@ -419,7 +423,7 @@ mod tests {
         // The first listener closes when its task runs.
         while !vips.open.contains_key(&address) {
             tokio::task::yield_now().await;
-            vips.retry(&shutdown);
+            vips.retry_unbound(&shutdown);
         }
         assert_eq!(served(&vips), "shop/b");
         shutdown.cancel();
@@ -429,7 +433,7 @@ mod tests {
     async fn beyond_the_limit_the_lowest_addresses_are_served() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::limited(plane, Limits::PUBLIC), CancellationToken::new());
+        let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
         let target: Target = ("shop/web".parse().expect("a name"), 80);
         // These addresses cannot be bound.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)
@@ -453,7 +457,7 @@ mod tests {
     async fn few_unbound_addresses_are_retried_until_one_binds() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let mut vips = Vips::limited(plane, Limits::PUBLIC);
+        let mut vips = Vips::with_limits(plane, Limits::PUBLIC);
         let wanted = |network: [u8; 3]| {
             let [a, b, c] = network;
             let target = ("shop/web".parse().expect("a name"), 80);
@@ -464,7 +468,7 @@ mod tests {
         vips.apply(wanted([10, 11, 0]), &shutdown);
         assert!(vips.served.borrow().unbound.len() == 200 && vips.retried.is_none());
         for last in [64, 128, 192, 56] {
-            vips.retry(&shutdown);
+            vips.retry_unbound(&shutdown);
             assert_eq!(vips.retried, Some(([10, 11, 0, last], 18_080).into()));
         }
         // A range that was not routed becomes routed: one round binds all its addresses.
@@ -474,7 +478,7 @@ mod tests {
         vips.wanted = routed.iter().map(|(address, target)| (*address, vec![target.clone()])).collect();
         let unbound = vips.wanted.keys().map(|address| (*address, "not routed".to_owned())).collect();
         vips.served.send_replace(Arc::new(BoundListeners { bound: 0, unbound }));
-        vips.retry(&shutdown);
+        vips.retry_unbound(&shutdown);
         assert!(vips.served.borrow().unbound.is_empty() && vips.open.len() == 200);
         shutdown.cancel();
     }
@@ -492,7 +496,7 @@ mod tests {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
-        let mut vips = Vips::limited(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });
+        let mut vips = Vips::with_limits(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });
         let block = Loopback::block();
         let addresses = [1, 2, 3].map(|host| block.address(host, 80));
         let wanted = addresses.map(|address| (address, ("shop/reviews".parse().expect("valid"), 80)));

@@ -30,10 +30,10 @@ use std::time::{Duration, SystemTime};
 
 use attempts::{Attempts, ControlAddr, Proof};
 use isthmus_identity::{BearerToken, LiveIdentity, clock};
-use isthmus_model::locality::Locality;
-use isthmus_model::locality::plan::LookupKey;
+use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::TrustDomain;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::name::locality::Locality;
+use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{Site, View};
 use modules::Attachment;
 pub use modules::GatewayModules;
@@ -137,7 +137,7 @@ impl AgentState {
 
     /// Why the sidecar cannot serve traffic; `None` if it can.
     #[must_use]
-    pub fn lacking(&self, now: SystemTime) -> Option<String> {
+    pub fn unready_reason(&self, now: SystemTime) -> Option<String> {
         let lacking = match (self.is_certified(now), self.generation) {
             (false, _) => "no identity",
             (true, 0) => "no view of the federation",
@@ -239,7 +239,7 @@ impl Agent {
         let unknown: Locality = "unknown".parse().expect("a label");
         let TrustDomain { federation, cluster } = config.trust_domain.clone();
         let site = Site { federation, cluster, locality: unknown };
-        let (published, view) = watch::channel(Arc::new(views::blank(site.clone())));
+        let (published, view) = watch::channel(Arc::new(views::empty_view(site.clone())));
         let (demand, questions) = mpsc::channel(DEMAND_LEN);
         let (plaintext, reports) = PlaintextClients::new();
         let (limits, (dry_runs, asked)) = (FederatedLimits::default(), watch::channel(None));
@@ -297,8 +297,8 @@ impl Agent {
             let certified = !by_account && self.identity.trust().is_some() && self.identity.id().is_some();
             let (gateway, proof) = self.attempts.next(certified);
             let Err(error) = Box::pin(session::run(&mut self, &gateway, proof)).await;
-            self.detached(&gateway, proof, &error);
-            tokio::time::sleep(self.attempts.delay(random())).await;
+            self.on_detached(&gateway, proof, &error);
+            tokio::time::sleep(self.attempts.next_backoff(random())).await;
         }
     }
 
@@ -310,7 +310,7 @@ impl Agent {
         view.authorizations.values().map(|policy| policy.says.form()).max().unwrap_or(0).max(tokens).max(plugins)
     }
 
-    fn attached(&mut self, gateway: &ControlAddr) {
+    fn on_attached(&mut self, gateway: &ControlAddr) {
         info!(%gateway, "attached to gateway");
         self.last_errors.clear();
         let now = SystemTime::now();
@@ -319,11 +319,11 @@ impl Agent {
         });
     }
 
-    fn heard(&self) {
+    fn on_message(&self) {
         self.state.send_modify(|state| state.heard_at = Some(SystemTime::now()));
     }
 
-    fn detached(&mut self, gateway: &ControlAddr, proof: Proof, error: &connect::SessionError) {
+    fn on_detached(&mut self, gateway: &ControlAddr, proof: Proof, error: &connect::SessionError) {
         let now = SystemTime::now();
         let heard_at = self.state.borrow().heard_at;
         let silence = heard_at.and_then(|at| now.duration_since(at).ok()).map(|silence| silence.as_secs());
@@ -347,8 +347,8 @@ impl Agent {
     }
 
     /// Publishes the stream's view, unless it is held back. `impatient` ends the holding back.
-    fn publish(&mut self, impatient: bool) {
-        if let Some(view) = self.views.publish(&self.questions, impatient) {
+    fn publish_view(&mut self, impatient: bool) {
+        if let Some(view) = self.views.view_to_publish(&self.questions, impatient) {
             let generation = view.generation;
             self.published.send_replace(view);
             self.state.send_modify(|state| state.generation = generation);
@@ -356,7 +356,7 @@ impl Agent {
     }
 
     /// Records a new certificate: schedules its renewal, and has it saved.
-    fn certified(&mut self, now: SystemTime) {
+    fn on_certificate(&mut self, now: SystemTime) {
         let remaining = self.note_certificate(now);
         self.changed.notify_one();
         info!(
@@ -368,8 +368,9 @@ impl Agent {
 
     /// Schedules the next renewal. Returns the remaining lifetime of the certificate.
     fn note_certificate(&mut self, now: SystemTime) -> Duration {
-        let until = self.identity.lifetime().map(|(_, not_after)| not_after);
-        let remaining = until.and_then(|until| until.duration_since(now).ok()).unwrap_or_default();
+        let lifetime = self.identity.lifetime();
+        let until = lifetime.map(|(_, not_after)| not_after);
+        let remaining = lifetime.map(|lifetime| identity_file::remaining_validity(lifetime, now)).unwrap_or_default();
         self.certified_at = now;
         self.renew_at = now + identity_file::renew_after(remaining, random());
         self.state.send_modify(|state| state.certified_until = until);

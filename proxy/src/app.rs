@@ -317,7 +317,7 @@ impl Sidecar {
 mod tests {
     use std::collections::BTreeMap;
 
-    use isthmus_model::catalog::Place;
+    use isthmus_model::service::Place;
     use tokio::sync::watch;
     use tokio::time::timeout;
 

@@ -41,7 +41,7 @@ use std::time::Duration;
 use introduction::Introduced;
 pub use introduction::TokenSource;
 use ipnet::IpNet;
-use isthmus_model::catalog::Place;
+use isthmus_model::service::Place;
 use section::{ConfigError, Dialect, Section, number, read_text, text};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 pub use workload_api::WorkloadApiConfig;
@@ -295,7 +295,7 @@ impl<T: fmt::Display> fmt::Display for Quoted<T> {
 #[cfg(test)]
 mod tests {
     use isthmus_identity::BearerToken;
-    use isthmus_model::registry::token::Digest;
+    use isthmus_model::value::digest::Digest;
 
     use super::*;
     use crate::agent::Introduction;
@@ -324,7 +324,7 @@ mod tests {
     fn the_smallest_file_gets_the_usual_ports() {
         let token = token();
         let config = parse(&format!("token: {token}\nworkload_address: 10.0.7.21\n")).expect("valid");
-        let workload = Workload { own_ports: [15001, 15006, 15022], ..Workload::at([10, 0, 7, 21].into()) };
+        let workload = Workload { own_ports: [15001, 15006, 15022], ..Workload::at_address([10, 0, 7, 21].into()) };
         assert_eq!(config.workload(), workload);
         let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
         assert_eq!(gateways, token.contacts);

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::catalog::{Place, Preference};
-use isthmus_model::locality::plan::{Lookup, LookupKey};
+use isthmus_model::decision::plan::{Lookup, LookupKey};
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::telemetry::{Edge, Tally};
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::telemetry::{Edge, Tally};
+use isthmus_model::service::{Place, Preference};
 use isthmus_model::view::{Service, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -45,7 +45,7 @@ pub struct EmptyServices(Arc<Mutex<BTreeSet<ServiceName>>>);
 
 impl EmptyServices {
     /// Records a call of `service`, if it has no instance.
-    pub fn note(&self, service: &Service) {
+    pub fn record_call(&self, service: &Service) {
         if !service.has_instances() {
             let mut called = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             if called.len() < EMPTY_SERVICES_MAX {
@@ -56,7 +56,7 @@ impl EmptyServices {
 
     /// Returns the recorded services that still have no instance.
     #[must_use]
-    pub fn current(&self, view: &View) -> Vec<ServiceName> {
+    pub fn still_empty(&self, view: &View) -> Vec<ServiceName> {
         let mut called = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         called.retain(|name| view.services.get(name).is_some_and(|service| !service.has_instances()));
         called.iter().cloned().collect()
@@ -68,9 +68,9 @@ pub type Demand = mpsc::Sender<LookupKey>;
 
 /// The data plane of one process. Clones share everything.
 #[derive(Clone)]
-pub struct DataPlane(Arc<Shared>);
+pub struct DataPlane(Arc<DataPlaneState>);
 
-struct Shared {
+struct DataPlaneState {
     view: watch::Receiver<Arc<View>>,
     demand: Option<Demand>,
     /// The agent, in a sidecar.
@@ -115,7 +115,7 @@ impl DataPlane {
         identity: LiveIdentity,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self::with(view, identity, metrics, Options { demand, ..Options::default() })
+        Self::with_options(view, identity, metrics, Options { demand, ..Options::default() })
     }
 
     /// The data plane of a gateway, with limits for clients without a sidecar.
@@ -127,7 +127,7 @@ impl DataPlane {
         clients: ClientLimits,
         istiod: Option<Istiod>,
     ) -> Self {
-        Self::with(view, identity, metrics, Options { clients: Some(clients), istiod, ..Options::default() })
+        Self::with_options(view, identity, metrics, Options { clients: Some(clients), istiod, ..Options::default() })
     }
 
     /// The data plane of a sidecar at `place`.
@@ -141,10 +141,15 @@ impl DataPlane {
     ) -> Self {
         let AgentHandle { view, demand, identity, .. } = agent.clone();
         let options = Options { demand: Some(demand), agent: Some(agent.clone()), names, place, clients: None, istiod };
-        Self::with(view, identity, metrics, options)
+        Self::with_options(view, identity, metrics, options)
     }
 
-    fn with(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>, options: Options) -> Self {
+    fn with_options(
+        view: watch::Receiver<Arc<View>>,
+        identity: LiveIdentity,
+        metrics: Arc<Metrics>,
+        options: Options,
+    ) -> Self {
         let Options { demand, agent, names, place, clients, istiod } = options;
         let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
         let balancer = Balancer::new(metrics.clone(), place);
@@ -152,7 +157,7 @@ impl DataPlane {
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
         let (calls, empty_services) = (AtomicU64::new(0), EmptyServices::default());
         let federated_limits = agent.as_ref().map(|agent| agent.limits.clone()).unwrap_or_default();
-        let shared = Shared {
+        let shared = DataPlaneState {
             view,
             demand,
             agent,
@@ -179,14 +184,14 @@ impl DataPlane {
     /// The reason that the application gets for a failed call: `error`, unless its own sidecar cannot serve traffic.
     pub(crate) fn failure_reason(&self, error: impl Into<String>) -> String {
         let state = self.0.agent.as_ref().map(|agent| agent.state.borrow().clone());
-        let lacking = state.and_then(|state| state.lacking(SystemTime::now()));
+        let lacking = state.and_then(|state| state.unready_reason(SystemTime::now()));
         lacking.map_or_else(|| error.into(), |lacking| format!("this workload's own sidecar has {lacking}"))
     }
 
     /// Reports to the gateway that `client` calls the workload in plaintext.
     pub(crate) fn note_plaintext(&self, client: IpAddr) {
         if let Some(agent) = &self.0.agent {
-            agent.plaintext.note(client);
+            agent.plaintext.report_client(client);
         }
     }
 
@@ -198,7 +203,7 @@ impl DataPlane {
 
     /// Records a call of a service without instances, and returns the error message for it.
     pub(crate) fn no_instance(&self, service: &Service) -> String {
-        self.0.empty_services.note(service);
+        self.0.empty_services.record_call(service);
         match service.preference {
             Preference::OnlyNode => format!("no instance of {} is ready on this node", service.name),
             _ => format!("no instance of {} is known anywhere", service.name),
@@ -213,7 +218,7 @@ impl DataPlane {
 
     /// Subscribes to changes of the view.
     #[must_use]
-    pub fn watch(&self) -> watch::Receiver<Arc<View>> {
+    pub fn watch_view(&self) -> watch::Receiver<Arc<View>> {
         self.0.view.clone()
     }
 
@@ -325,7 +330,7 @@ impl DataPlane {
     }
 
     /// Takes a permit for a mirrored request, if one is free.
-    pub(crate) fn enter_copy(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn try_start_mirror(&self) -> Option<OwnedSemaphorePermit> {
         self.0.copies.clone().try_acquire_owned().ok()
     }
 
@@ -335,24 +340,24 @@ impl DataPlane {
         // Only a name without a dot depends on the caller's namespace.
         let own = if host.contains('.') { None } else { self.identity().id() };
         let namespace = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
-        self.find(ANSWER_WITHIN, |view| view.find_host(host, port, namespace)).await
+        self.look_up(ANSWER_WITHIN, |view| view.find_host(host, port, namespace)).await
     }
 
     /// Looks up a service by name, like [`find_host`](Self::find_host).
     pub async fn find_service(&self, service: &ServiceName, port: u16) -> Lookup {
-        self.find(ANSWER_WITHIN, |view| view.find_service(service, port)).await
+        self.look_up(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
     /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `patience`.
     pub async fn find_address(&self, address: SocketAddr, patience: Duration) -> Lookup {
-        self.find(patience, |view| view.find_address(address)).await
+        self.look_up(patience, |view| view.find_address(address)).await
     }
 
-    async fn find(&self, patience: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
+    async fn look_up(&self, patience: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
         let found = look(&self.view());
         match (&found, &self.0.demand) {
             (Lookup::NotRequested(_), Some(demand)) => {
-                let answer = Box::pin(tokio::time::timeout(patience, self.ask(demand, look)));
+                let answer = Box::pin(tokio::time::timeout(patience, self.subscribe_and_wait(demand, look)));
                 answer.await.unwrap_or(found)
             }
             _ => found,
@@ -360,7 +365,7 @@ impl DataPlane {
     }
 
     /// Asks until the view has an answer. An address may resolve to a name that has to be asked for in turn.
-    async fn ask(&self, demand: &Demand, look: impl Fn(&View) -> Lookup) -> Lookup {
+    async fn subscribe_and_wait(&self, demand: &Demand, look: impl Fn(&View) -> Lookup) -> Lookup {
         let mut view = self.0.view.clone();
         let mut asked = None;
         loop {

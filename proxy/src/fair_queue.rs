@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use isthmus_model::name::Label;
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::tenancy::SharedLimit;
 use tokio::sync::watch;
 
 /// Slots for work, divided by the fair shares of a [`SharedLimit`]. One namespace can use all of them, but loses some
 /// as soon as another needs them, because its work may never end. Clones share the slots.
 #[derive(Clone)]
-pub struct FairQueue(Arc<Shared>);
+pub struct FairQueue(Arc<QueueState>);
 
-struct Shared {
+struct QueueState {
     places: SharedLimit,
     waiting: Mutex<Waiting>,
     granted: watch::Sender<BTreeSet<u64>>,
@@ -36,7 +36,7 @@ impl FairQueue {
     /// An empty queue.
     #[must_use]
     pub fn new(places: SharedLimit) -> Self {
-        Self(Arc::new(Shared { places, waiting: Mutex::default(), granted: watch::Sender::default() }))
+        Self(Arc::new(QueueState { places, waiting: Mutex::default(), granted: watch::Sender::default() }))
     }
 
     /// Queues for a slot.
@@ -51,7 +51,7 @@ impl FairQueue {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Waiting) -> T) -> T {
-        let Shared { places, waiting, granted } = &*self.0;
+        let QueueState { places, waiting, granted } = &*self.0;
         let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let changed = change(&mut waiting);
         let oldest = waiting.tickets.iter().flat_map(|(namespace, tickets)| {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use isthmus_identity::tls::{IstioCredentials, istio_request, server_name, server_tls_config};
 use isthmus_identity::{PrivateKey, clock};
-use isthmus_model::server_tls::ServerTls;
+use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_wire::istio_ca::IstioCertificateRequest;
 use isthmus_wire::istio_ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use prometheus_client::metrics::gauge::Gauge;

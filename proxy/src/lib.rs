@@ -14,6 +14,7 @@ pub mod app_health;
 pub mod config;
 pub mod data_plane;
 pub mod fair_queue;
+pub mod help;
 pub mod http;
 pub mod istiod;
 pub mod listeners;

@@ -29,9 +29,9 @@ use tokio_util::sync::CancellationToken;
 use crate::data_plane::DataPlane;
 use crate::net::accept::{Accepting, BindError, Owner};
 use crate::net::limits::{ConnectionLimit, Limits};
-pub use crate::pipeline::arrival::{ChainCertificates, GatewayPorts, Security};
 pub use crate::pipeline::authorize::{Inbound, LandingSite, Workload};
 pub use crate::pipeline::identify::ClientSources;
+pub use crate::pipeline::ingress_port::{ChainCertificates, GatewayPorts, Security};
 use crate::pipeline::listener::Listener;
 pub use crate::pipeline::listener::{OutboundPolicy, Role};
 
@@ -62,13 +62,13 @@ impl BoundListener {
 
     /// Counts this listener's connections against `limit`, which other listeners share.
     #[must_use]
-    pub fn sharing(self, limit: ConnectionLimit) -> Self {
-        Self { accepting: self.accepting.sharing(limit), ..self }
+    pub fn with_shared_limit(self, limit: ConnectionLimit) -> Self {
+        Self { accepting: self.accepting.with_gate(limit), ..self }
     }
 
     /// Keeps the `X-Forwarded-*` fields of requests that come from these networks.
     #[must_use]
-    pub fn trusting(self, trusted_proxies: Vec<IpNet>) -> Self {
+    pub fn with_trusted_proxies(self, trusted_proxies: Vec<IpNet>) -> Self {
         Self { trusted_proxies, ..self }
     }
 
@@ -97,25 +97,27 @@ impl BoundListener {
     pub async fn serve(self, shutdown: CancellationToken) {
         let Self { mut accepting, plane, role, trusted_proxies, port, ready } = self;
         let metrics = plane.metrics().clone();
-        let own = |limits| Some(ConnectionLimit::shown(limits, role.direction(), &metrics));
+        let own = |limits| Some(ConnectionLimit::with_gauge(limits, role.direction(), &metrics));
         let limit = match &role {
             Role::ForwardProxy { .. } => own(Limits::PUBLIC),
-            Role::Ingress { security: Security::Gateway { shared, .. }, .. } => Some(shared.connections.clone()),
-            Role::Ingress { .. } => own(Limits::ingress(plane.client_limits())),
+            Role::Ingress { security: Security::Gateway { shared, port, .. }, .. } => {
+                Some(shared.connections.for_gateway(port.gateway.as_ref()))
+            }
+            Role::Ingress { .. } => own(Limits::for_ingress(plane.client_limits())),
             _ => None,
         };
         if let Some(limit) = limit {
-            accepting = accepting.sharing(limit);
+            accepting = accepting.with_gate(limit);
         }
         let workload = if let Role::Inbound(workload) = &role { Some(workload.address) } else { None };
         let listener = Arc::new(Listener::new(&plane, role, trusted_proxies, port));
         let handle = |accepted| {
             let is_ready = ready.as_ref().is_none_or(|ready| *ready.borrow());
-            listener.clone().handle(plane.clone(), is_ready, accepted)
+            listener.clone().serve_connection(plane.clone(), is_ready, accepted)
         };
         let following = async {
             match workload {
-                Some(address) => listener.departures.follow(plane.watch(), address).await,
+                Some(address) => listener.drain.track_services(plane.watch_view(), address).await,
                 None => std::future::pending().await,
             }
         };

@@ -8,8 +8,8 @@ pub mod exposition;
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use isthmus_model::authorization::Permitted;
 use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::rules::authorization::Permitted;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -17,7 +17,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
 use pairs::{Called, End, Pair, PairKey, Pairs, Protocol, Reporter};
 use peer::WorkloadNames;
 use telemetry::Telemetry;

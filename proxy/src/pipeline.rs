@@ -12,16 +12,15 @@
 //! connections.
 
 mod affinity;
-pub(crate) mod arrival;
 mod authenticate;
 pub(crate) mod authorize;
 mod changes;
 pub mod classify;
 mod connection;
 mod cors;
-pub(crate) mod departures;
+pub(crate) mod drain;
 pub mod dry_run;
-mod enter;
+mod egress;
 mod export;
 mod ext_proc;
 mod extend;
@@ -29,7 +28,8 @@ pub(crate) mod external;
 mod filter;
 mod forward;
 pub(crate) mod identify;
-mod leave;
+mod ingress;
+pub(crate) mod ingress_port;
 mod limit;
 pub(crate) mod listener;
 mod observe;
@@ -51,10 +51,10 @@ use forward::Servers;
 use http::header::ORIGIN;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response, Uri};
-use isthmus_model::authorization::Permitted;
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::plugin::Phase;
+use isthmus_model::rules::authorization::Permitted;
 use isthmus_model::rules::http::{self as rules, Rule, Scheme};
+use isthmus_model::rules::plugin::Phase;
+use isthmus_model::service::AppProtocol;
 use observe::{Record, Underway};
 use read::{Exchange, is_grpc};
 use resolve::Destination;
@@ -82,18 +82,18 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -
             return underway.finish(&connection, idle.as_ref(), Err(error));
         }
         let Underway { exchange, record } = &mut underway;
-        exchange.trace(&connection);
+        exchange.start_span(&connection);
         if let Some(idle) = &idle {
             exchange.request.body_mut().watch(idle);
         }
-        let mut serving = Box::pin(stages(&connection, exchange, record));
+        let mut serving = Box::pin(run_stages(&connection, exchange, record));
         let served = match &idle {
             None => serving.await,
             Some(idle) => {
                 let _part = idle.part();
                 let served = tokio::select! {
                     biased;
-                    () = idle.expired() => Err(Error::idle(idle.has_whole_request())),
+                    () = idle.expired() => Err(Error::idle_timeout(idle.has_whole_request())),
                     served = serving.as_mut() => served,
                 };
                 drop(serving);
@@ -105,18 +105,18 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -
     })
 }
 
-async fn stages(
+async fn run_stages(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     record: &mut Record,
 ) -> Result<Response<Body>, Error> {
     let served = match &connection.scope {
-        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) => call(connection, exchange, record).await,
-        Scope::Routes(arrival) => Box::pin(enter::enter(connection, arrival, exchange, record)).await,
-        Scope::Session(..) | Scope::Application(_) => land(connection, exchange, record).await,
+        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) => serve_outbound(connection, exchange, record).await,
+        Scope::Routes(ingress) => Box::pin(ingress::serve_ingress(connection, ingress, exchange, record)).await,
+        Scope::Session(..) | Scope::Application(_) => serve_inbound(connection, exchange, record).await,
     };
     let mut response = match exchange.extensions.take() {
-        Some(extensions) => Box::pin(extensions.respond(exchange, served)).await?,
+        Some(extensions) => Box::pin(extensions.process_response(exchange, served)).await?,
         None => served?,
     };
     let permit = exchange.permit.take();
@@ -131,7 +131,7 @@ async fn stages(
 }
 
 /// The caller's side: a request of a workload, or of a client without a sidecar.
-async fn call(
+async fn serve_outbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     record: &mut Record,
@@ -139,17 +139,17 @@ async fn call(
     connection.plane.count_call();
     let destination = resolve::resolve(connection, exchange).await?;
     extend::begin_for_workload(connection, exchange, || destination.port());
-    if let Some(reply) = extend::pass(connection, exchange, Phase::Last).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Last).await? {
         return Ok(reply);
     }
     let Destination::Service(called) = &destination else {
-        return Box::pin(leave::leave(connection, &destination, exchange, record)).await;
+        return Box::pin(egress::serve_egress(connection, &destination, exchange, record)).await;
     };
     record.set_service(&called.service.name, called.port.port);
     if exchange.is_connect {
         return Box::pin(tunnel::connect_to_service(connection, called.clone(), exchange)).await;
     }
-    exchange.introduce(connection);
+    exchange.write_caller_headers(connection);
     let port = called.port.port;
     let Some(routes) = called.service.routes.for_port(port) else {
         return Box::pin(forward::to_service(connection, called, exchange, None, record)).await;
@@ -160,16 +160,20 @@ async fn call(
         let written = || exchange.authority(Scheme::Http).map(|authority| authority.host);
         let host = || written().unwrap_or_else(|_| called.service.name.host());
         let called = Called { scheme: Scheme::Http, host: &host, port };
-        apply(connection, routes.find(&head), &exchange.request, &head, &called)?
+        apply(connection, routes.match_request(&head), &exchange.request, &head, &called)?
     };
     // A client uses HTTP/1 on a port declared so. Its version then says nothing about the port of the rule's backend.
     exchange.prefers_http2 &= called.port.protocol != AppProtocol::Http || is_grpc(exchange.request.headers());
     let port = CalledPort { extent: called.extent, port };
-    follow(connection, matched, port, Some(&destination), exchange, record).await
+    apply_rule(connection, matched, port, Some(&destination), exchange, record).await
 }
 
 /// Sets the path to the form that was authorized, and runs the external authorization checks.
-async fn settle(connection: &Connection, permitted: Permitted, exchange: &mut Exchange) -> Result<Verdict, Error> {
+async fn finish_authorization(
+    connection: &Connection,
+    permitted: Permitted,
+    exchange: &mut Exchange,
+) -> Result<Verdict, Error> {
     let checks = permitted.checks().to_vec();
     connection.plane.metrics().count_dry_run(&permitted);
     exchange.audited = permitted.audited().cloned();
@@ -178,7 +182,7 @@ async fn settle(connection: &Connection, permitted: Permitted, exchange: &mut Ex
     }
     match checks.as_slice() {
         [] => Ok(Verdict::Admitted(HeaderMap::new())),
-        checks => Box::pin(ext_authz::ask(connection, checks, exchange)).await,
+        checks => Box::pin(ext_authz::call_authorizers(connection, checks, exchange)).await,
     }
 }
 
@@ -197,23 +201,23 @@ fn apply<'a, 'h>(
     called: &Called<'_>,
 ) -> Result<Matched<'a>, Error> {
     let rules::Matched { rule, path: matched } = found.ok_or_else(route::no_match)?;
-    if let Some(answer) = rule.cors.as_ref().and_then(|cors| cors::preflight(cors, request)) {
+    if let Some(answer) = rule.cors.as_ref().and_then(|cors| cors::preflight_response(cors, request)) {
         return Ok(Matched::Answer(Box::new(answer)));
     }
     if !rule.limits.is_empty() {
-        limit::count(connection, &rule.limits, request, head)?;
+        limit::check_rate_limits(connection, &rule.limits, request, head)?;
     }
     let route = RouteMatch { rule, matched, head };
-    match filter::respond(connection, &route, called) {
+    match filter::direct_response(connection, &route, called) {
         Some(responded) => responded.map(|mut response| {
-            cors::permit(rule.cors.as_deref(), request.headers().get(ORIGIN), response.headers_mut());
+            cors::write_cors_headers(rule.cors.as_deref(), request.headers().get(ORIGIN), response.headers_mut());
             Matched::Answer(Box::new(response))
         }),
-        None => Ok(Matched::Forward(rule, filter::target(&route)?.map(Box::new))),
+        None => Ok(Matched::Forward(rule, filter::rewritten_target(&route)?.map(Box::new))),
     }
 }
 
-async fn follow(
+async fn apply_rule(
     connection: &Connection,
     matched: Matched<'_>,
     called: CalledPort,
@@ -227,32 +231,32 @@ async fn follow(
     };
     let mut added = None;
     if let Some(authorizer) = &rule.authorizer {
-        match Box::pin(ext_authz::ask(connection, std::slice::from_ref(authorizer), exchange)).await? {
+        match Box::pin(ext_authz::call_authorizers(connection, std::slice::from_ref(authorizer), exchange)).await? {
             Verdict::Admitted(headers) => added = Some(Box::new(headers)),
-            Verdict::Refused(response) => return Ok(record.denied(*response)),
+            Verdict::Refused(response) => return Ok(record.record_denial(*response)),
         }
     }
     let mut processing = None;
     if !rule.processors.is_empty() {
-        let (begun, reply) = Box::pin(ext_proc::begin(connection, &rule.processors, exchange)).await?;
+        let (begun, reply) = Box::pin(ext_proc::process_request(connection, &rule.processors, exchange)).await?;
         if let Some(reply) = reply {
-            return Box::pin(begun.respond(reply)).await;
+            return Box::pin(begun.process_response(reply)).await;
         }
         processing = Some(begun);
     }
     if let Some(fault) = &rule.fault {
-        Box::pin(filter::inject(fault, connection.plane.balancer())).await?;
+        Box::pin(filter::inject_fault(fault, connection.plane.balancer())).await?;
     }
-    let (destination, backend) = route::backend(&connection.plane, rule, called, origin).await?;
+    let (destination, backend) = route::resolve_rule(&connection.plane, rule, called, origin).await?;
     if matches!(origin, Some(Destination::External(_))) && destination.external.is_none() {
-        exchange.introduce(connection);
+        exchange.write_caller_headers(connection);
     }
     match &destination.external {
         Some(host) => record.set_external(Some(host.clone()), destination.port.port),
         None => record.set_service(&destination.service.name, destination.port.port),
     }
     let origin = rule.cors.as_ref().and_then(|_| exchange.request.headers().get(ORIGIN).cloned());
-    exchange.headers_of_copies = filter::request(Some(connection), rule, backend, &mut exchange.request);
+    exchange.headers_of_copies = filter::modify_request(Some(connection), rule, backend, &mut exchange.request);
     if let Some(target) = target {
         exchange.original_target = Some(Box::new(std::mem::replace(exchange.request.uri_mut(), *target)));
     }
@@ -262,61 +266,68 @@ async fn follow(
     drop(paused);
     let variables =
         Variables { connection: Some(connection), request: &exchange.request, upstream: record.other.upstream };
-    filter::response(rule, backend, variables, &mut response);
-    cors::permit(rule.cors.as_deref(), origin.as_ref(), response.headers_mut());
+    filter::modify_response(rule, backend, variables, &mut response);
+    cors::write_cors_headers(rule.cors.as_deref(), origin.as_ref(), response.headers_mut());
     if let Some(processing) = processing {
-        response = Box::pin(processing.respond(response)).await?;
+        response = Box::pin(processing.process_response(response)).await?;
     }
     if let Some(added) = added {
-        ext_authz::add(response.headers_mut(), &added);
+        ext_authz::append_headers(response.headers_mut(), &added);
     }
     Ok(response)
 }
 
 /// The landing side (inbound): authorizes a request and forwards it to the local application.
-async fn land(
+async fn serve_inbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     record: &mut Record,
 ) -> Result<Response<Body>, Error> {
-    record.is_dry_run = dry_run::arrives(&connection.scope, &mut exchange.request)?;
+    record.is_dry_run = dry_run::detect_dry_run(&connection.scope, &mut exchange.request)?;
     if !record.is_dry_run {
         let port = authorize::application_port(connection, &exchange.request);
         extend::begin_for_workload(connection, exchange, port);
     }
-    if let Some(reply) = extend::pass(connection, exchange, Phase::Authentication).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Authentication).await? {
         return Ok(reply);
     }
     authorize::check_tokens(connection, exchange)?;
-    if let Some(reply) = extend::pass(connection, exchange, Phase::Authorization).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Authorization).await? {
         return Ok(reply);
     }
     let endpoints = authorize_landing(connection, exchange, record)?;
     if record.is_dry_run {
-        return Box::pin(dry_run::answer(&connection.plane, &endpoints)).await;
+        return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
     let LocalEndpoints { addresses, protocol, tls, idle_timeout, istio, permitted } = endpoints;
     let servers = Servers { addresses: &addresses, protocol, tls: tls.as_ref(), idle_timeout, istio: Some(&istio) };
     if exchange.is_connect {
         let istio = |address| servers.istio_pool(&connection.plane, address);
-        return Box::pin(tunnel::connect_to_address(connection, &addresses, protocol, &istio, exchange, record.pair()))
-            .await;
+        return Box::pin(tunnel::connect_to_address(
+            connection,
+            &addresses,
+            protocol,
+            &istio,
+            exchange,
+            record.workload_pair(),
+        ))
+        .await;
     }
     record.set_application(addresses[0]);
-    exchange.introduce(connection);
-    let mut added = match settle(connection, permitted, exchange).await? {
+    exchange.write_caller_headers(connection);
+    let mut added = match finish_authorization(connection, permitted, exchange).await? {
         Verdict::Admitted(added) => added,
-        Verdict::Refused(response) => return Ok(record.denied(*response)),
+        Verdict::Refused(response) => return Ok(record.record_denial(*response)),
     };
-    if let Some(reply) = extend::pass(connection, exchange, Phase::Last).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Last).await? {
         return Ok(reply);
     }
     if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target()) {
         // The application must get the request as it was authorized.
         let permitted = authorize_landing(connection, exchange, record)?.permitted;
-        match settle(connection, permitted, exchange).await? {
+        match finish_authorization(connection, permitted, exchange).await? {
             Verdict::Admitted(headers) => added = headers,
-            Verdict::Refused(response) => return Ok(record.denied(*response)),
+            Verdict::Refused(response) => return Ok(record.record_denial(*response)),
         }
     }
     let host = || match &connection.scope {
@@ -324,7 +335,7 @@ async fn land(
         _ => addresses[0].to_string(),
     };
     let mut response = Box::pin(forward::to_application(connection, &servers, exchange, &host)).await?;
-    ext_authz::add(response.headers_mut(), &added);
+    ext_authz::append_headers(response.headers_mut(), &added);
     Ok(response)
 }
 

@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::plugin::Plugin;
-use isthmus_model::registry::token::Digest;
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::plugin::Plugin;
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::value::digest::Digest;
 use isthmus_model::view::View;
 use isthmus_wire::plugin::Call;
 use link::Link;
@@ -38,10 +38,33 @@ const STARTING: SharedLimit = SharedLimit { limit: 2, unit: "plug-ins that start
 /// The limit of replaced versions that still have requests. Versions beyond it are stopped at once.
 const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins" };
 
+/// The reason for which a data plane cannot get a plug-in's program.
+#[derive(Debug, thiserror::Error)]
+pub enum ModuleError {
+    /// The gateway has not finished its own download.
+    #[error("the program is being fetched")]
+    Pending,
+    /// The sidecar has no connection to a gateway.
+    #[error("no gateway is attached")]
+    Detached,
+    /// The gateway refused the download, or broke it off.
+    #[error("{}", .0.message())]
+    Gateway(#[from] tonic::Status),
+    /// The download exceeds this many bytes.
+    #[error("the program from the gateway is larger than {0} bytes")]
+    TooLarge(usize),
+    /// The download does not have this digest.
+    #[error("the program from the gateway does not have the SHA-256 {0}")]
+    WrongDigest(Digest),
+    /// The download took longer than this.
+    #[error("the gateway did not send the program within {0:?}")]
+    Timeout(Duration),
+}
+
 /// The source of plug-ins' programs.
 pub trait Modules: Send + Sync + 'static {
     /// Fetches the program with this SHA-256.
-    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>>;
+    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, ModuleError>> + Send + '_>>;
 }
 
 /// Makes an outgoing call for a plug-in, and sends the response over the link. The number identifies the calling
@@ -60,9 +83,9 @@ pub(crate) struct Launcher {
 
 /// The plug-ins of a data plane. Clones share them.
 #[derive(Clone, Default)]
-pub struct Plugins(Arc<Shared>);
+pub struct Plugins(Arc<PluginTable>);
 
-struct Shared {
+struct PluginTable {
     is_any: AtomicBool,
     /// The plug-ins, in the order in which requests pass them.
     running: Mutex<Arc<[Arc<Running>]>>,
@@ -73,7 +96,7 @@ struct Shared {
     retiring: FairQueue,
 }
 
-impl Default for Shared {
+impl Default for PluginTable {
     fn default() -> Self {
         let (is_any, running, states, metrics) = Default::default();
         Self {

@@ -20,7 +20,7 @@ const LINK_LOCAL: [&str; 2] = ["169.254.0.0/16", "fe80::/10"];
 
 /// The connections to redirect.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = EXAMPLES, after_long_help = format!("{FORMER_SPELLINGS}\n\n{EXAMPLES}"))]
+#[command(after_help = EXAMPLES)]
 pub struct RedirectArgs {
     /// Redirect all TCP connections, in and out: for a pod or container of its own
     #[arg(long, conflicts_with = "port")]
@@ -55,16 +55,11 @@ const EXAMPLES: &str = "\
 Needs root and the program nft. The rules replace those of an earlier call.
 
 Examples:
-  # On a machine: calls to virtual addresses go out through the sidecar, and clients of port 9080 come in through it
+  # On a machine: redirect calls to virtual addresses, and clients of port 9080
   isthmus-proxy redirect --to 10.11.0.0/16 --port 9080 --uid isthmus-sidecar
   # In a pod
   isthmus-proxy redirect --all
   isthmus-proxy redirect --undo";
-
-const FORMER_SPELLINGS: &str = "\
-Former spellings:
-  --print   for --dry-run
-  --remove  for --undo";
 
 /// Validates a user name or number for use in a rule.
 fn user(text: &str) -> Result<String, &'static str> {

@@ -78,11 +78,11 @@ impl StatusListener {
         let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
-            let (connection, pending) = (connection(status.clone(), stream), entry.pend());
+            let (connection, pending) = (connection(status.clone(), stream), entry.mark_pending());
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
                 tokio::select! {
                     () = connection => {}
-                    () = pending.displaced() => {}
+                    () = pending.evicted() => {}
                 }
                 drop(entry);
             }));
@@ -143,7 +143,7 @@ impl Status {
         if self.draining.is_cancelled() {
             return Some("draining".to_owned());
         }
-        state.lacking(SystemTime::now()).or_else(|| self.istiod.as_ref()?.lacking())
+        state.unready_reason(SystemTime::now()).or_else(|| self.istiod.as_ref()?.lacking())
     }
 }
 

@@ -10,6 +10,7 @@ use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
+use crate::takeover::keepers;
 use crate::workload::{Mesh, Offer, manifests};
 
 fn shown(path: &Path) -> &str {
@@ -202,7 +203,10 @@ async fn settled_alone(cluster: &Cluster) {
 async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backup() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let (key, recipient) = keygen(&east, "backup.key").await;
-    // West does not vote, so it has no root to save.
+    // A cluster that is no keeper has no root to save.
+    east.ask(["cluster", "set-role", "us-west", "voter"]).await;
+    west.join_token("us-west").await;
+    keepers(&west, 1).await;
     let refused = west.cli(["backup", "create", shown(&west.path("b")), "--recipient", &recipient]).await;
     assert!(stderr_of(&refused).contains("us-east/"), "{}", stderr_of(&refused));
     let file = backup(&east, &recipient).await;

@@ -83,7 +83,8 @@ async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
     for (certificates, offset) in [(2, "+30h"), (3, "+0")] {
         federation.set_clock(offset).await;
         recovers(&client, &federation.east, offset).await;
-        assert!(client.log().matches("certified").count() >= certificates, "{}", client.log());
+        let is_renewed = async || client.log().matches("certified").count() >= certificates;
+        wait_until(RECOVERED_WITHIN, "a new certificate", is_renewed).await;
     }
 }
 

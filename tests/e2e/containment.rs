@@ -4,14 +4,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::{Connect, channel};
+use isthmus_federation::dial::{Connect, tls_channel};
 use isthmus_identity::{GatewayCredentials, LiveIdentity, OpeningKey, PeerUsage, PrivateKey, TrustBundle, VerifyError};
-use isthmus_model::catalog::{AppProtocol, Export, ServicePort};
-use isthmus_model::command::{Command, Refusal};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::service::{AppProtocol, Export, ServicePort};
 use isthmus_tests::harness::wait_until;
 use isthmus_wire::peer::election_client::ElectionClient;
 use isthmus_wire::peer::health_client::HealthClient;
@@ -20,7 +22,9 @@ use isthmus_wire::peer::join_reply::Result as JoinResult;
 use isthmus_wire::peer::propose_reply::Result as ProposeResult;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::registry_client::RegistryClient;
-use isthmus_wire::peer::{Candidacy, HealthRequest, JoinRequest, ProposeRequest, RaftMessage, SnapshotPiece, Spoken};
+use isthmus_wire::peer::{
+    Candidacy, CommandSignature, HealthRequest, JoinRequest, ProposeRequest, RaftMessage, SnapshotPiece, Spoken,
+};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -134,7 +138,7 @@ impl Thief {
 }
 
 fn gateway_of(cluster: &Cluster, config: Arc<ClientConfig>) -> Channel {
-    channel(&Connect::tcp(), cluster.at(port::EAST_WEST), format!("gateway.{}.{DOMAIN}", cluster.name), config)
+    tls_channel(&Connect::tcp(), cluster.at(port::EAST_WEST), format!("gateway.{}.{DOMAIN}", cluster.name), config)
 }
 
 fn export() -> Export {
@@ -148,7 +152,7 @@ fn set_export() -> Command {
 
 /// The protocol versions and capabilities that the last release announces.
 fn spoken() -> Option<Spoken> {
-    Some(Spoken { earliest: 2, latest: 3, capabilities: 1, software: "0.1.0".to_owned() })
+    Some(Spoken { earliest: 3, latest: 5, capabilities: 1, software: "0.3.0".to_owned() })
 }
 
 /// A candidate's message, from the node of that id.
@@ -260,7 +264,7 @@ async fn a_stolen_cluster_key_impersonates_only_that_clusters_workloads() {
 
 /// Asks to be admitted with a token that was made up.
 async fn redeem(contact: &Cluster, config: Arc<ClientConfig>) -> Refusal {
-    let channel = channel(&Connect::tcp(), contact.at(port::EAST_WEST), format!("join.{DOMAIN}"), config);
+    let channel = tls_channel(&Connect::tcp(), contact.at(port::EAST_WEST), format!("join.{DOMAIN}"), config);
     let csr = || PrivateKey::generate().and_then(|key| key.csr()).expect("a request");
     let request = JoinRequest {
         token_id: "00000000000000ff".to_owned(),
@@ -279,11 +283,20 @@ async fn redeem(contact: &Cluster, config: Arc<ClientConfig>) -> Refusal {
     serde_json::from_slice(&refusal).expect("a refusal")
 }
 
-/// Proposes as that gateway, to the leader.
-async fn propose(channel: &Channel, command: &Command) -> Result<(), Refusal> {
+/// Proposes to the leader, with the signature of the gateway of `robbed`.
+async fn propose(robbed: &Cluster, channel: &Channel, command: &Command) -> Result<(), Refusal> {
+    static NUMBER: AtomicU64 = AtomicU64::new(1_000);
     let command = serde_json::to_vec(command).expect("serializable");
-    let reply =
-        RegistryClient::new(channel.clone()).propose(ProposeRequest { command, ..ProposeRequest::default() }).await;
+    let credentials = GatewayCredentials::load(&robbed.path("data/identity")).expect("a gateway's");
+    let node = robbed.status().await["registry"]["node"].as_u64().expect("a number");
+    let (number, key) = (NUMBER.fetch_add(1, Ordering::Relaxed), credentials.key());
+    let text =
+        [b"isthmus registry command\0".as_slice(), &[0; 32], &node.to_be_bytes(), &number.to_be_bytes(), &command]
+            .concat();
+    let signature = Some(CommandSignature { node, number, key: key.public(), bytes: key.sign(&text).expect("signed") });
+    let reply = RegistryClient::new(channel.clone())
+        .propose(ProposeRequest { command, signature, ..ProposeRequest::default() })
+        .await;
     match reply.expect("an answer").into_inner().result.expect("a result") {
         ProposeResult::Outcome(_) => Ok(()),
         ProposeResult::Refusal(refusal) => Err(serde_json::from_slice(&refusal).expect("a refusal")),
@@ -318,14 +331,14 @@ async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
     let next = term.as_u64().expect("a number") + 1;
     for len in [u64::MAX, 1 << 40] {
         let status = raft.snapshot(snapshot(own, next, len)).await.expect_err("no snapshot is as large");
-        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+        assert!(status.message().contains("other clusters do not have the snapshot"), "{status}");
     }
     let after = east.status().await["registry"].clone();
     assert_eq!((&after["term"], &after["role"]), (&term, &"leader".into()), "{after}");
 
     // Exports are filed under the proposer's cluster, whatever it proposes.
     let service = || "shop/details".parse().expect("valid");
-    propose(&channel, &Command::WithdrawExport { service: service() }).await.expect("it had none to take back");
+    propose(&west, &channel, &Command::WithdrawExport { service: service() }).await.expect("it had none to take back");
     west.sees("details", "us-east", 1).await;
     let origin = || "us-west".parse().expect("valid");
     let east_name = || "us-east".parse().expect("valid");
@@ -335,13 +348,13 @@ async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
         control: None,
         locality: "us-east-1/a".parse().expect("valid"),
     };
-    assert_eq!(propose(&channel, &moved).await, Err(Refusal::NotOwner { origin: origin() }));
+    assert_eq!(propose(&west, &channel, &moved).await, Err(Refusal::NotOwner { origin: origin() }));
     let fence = Command::Fence { cluster: east_name(), why: "because".to_owned() };
-    assert_eq!(propose(&channel, &fence).await, Err(Refusal::NotAdministrator { origin: origin() }));
-    assert!(propose(&channel, &Command::Leave { cluster: east_name() }).await.is_err());
-    assert!(propose(&channel, &Command::Drain { cluster: east_name(), draining: true }).await.is_err());
+    assert_eq!(propose(&west, &channel, &fence).await, Err(Refusal::NotAdministrator { origin: origin() }));
+    assert!(propose(&west, &channel, &Command::Leave { cluster: east_name() }).await.is_err());
+    assert!(propose(&west, &channel, &Command::Drain { cluster: east_name(), draining: true }).await.is_err());
     let promote = Command::SetAdministrator { cluster: origin(), administrator: true };
-    assert_eq!(propose(&channel, &promote).await, Err(Refusal::NotAdministrator { origin: origin() }));
+    assert_eq!(propose(&west, &channel, &promote).await, Err(Refusal::NotAdministrator { origin: origin() }));
     west.sees("details", "us-east", 1).await;
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use isthmus_tests::harness::dns::{self, Answer, RecordType};
@@ -205,7 +205,7 @@ impl Cluster {
     pub(crate) async fn cli<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Output {
         let admin = format!("unix:{}", self.path("data/admin.sock").display());
         let mut command = tokio::process::Command::new(BINARY);
-        command.env("ISTHMUS_ADMIN", admin).args(["-o", "json"]).args(args);
+        command.stdin(Stdio::null()).env("ISTHMUS_ADMIN", admin).args(["-o", "json"]).args(args);
         command.output().await.expect("the binary runs")
     }
 
@@ -214,6 +214,30 @@ impl Cluster {
         let output = self.cli(args).await;
         assert!(output.status.success(), "{}: {}", self.name, String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).expect("JSON")
+    }
+
+    /// Asserts that a command fails, with this in its message.
+    pub(crate) async fn refuses<'a>(&self, args: impl IntoIterator<Item = &'a str>, reason: &str) {
+        let output = self.cli(args).await;
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && message.contains(reason), "{}: {message}", self.name);
+    }
+
+    /// Waits until the federation survives this, as `isthmus status` puts it, and there are no problems.
+    pub(crate) async fn survives(&self, line: &str) {
+        let says = |status: Value| status["survives"] == line && status["problems"] == 0;
+        wait_until(SOON, &format!("{} to survive {line}", self.name), async || {
+            self.admin("/v1/status").await.is_some_and(says)
+        })
+        .await;
+    }
+
+    /// Starts a further gateway of this cluster.
+    pub(crate) async fn add_gateway(&self, name: &str) -> Self {
+        let mut sibling = Self::replica(self, name);
+        sibling.start(Some(&self.join_token(self.name).await));
+        sibling.ready().await;
+        sibling
     }
 
     /// `isthmus status`.
@@ -316,13 +340,15 @@ pub(crate) async fn federate(clusters: &mut [Cluster]) {
 
 /// Waits until a gateway reaches that many clusters and sees the expected number of voters.
 pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
-    // An even number of voters tolerates no more failures than one less.
-    let voters = if clusters.is_multiple_of(2) { clusters - 1 } else { clusters };
-    let what = format!("{} to see {clusters} clusters and {voters} voters", cluster.name);
+    let what = format!("{} to see {clusters} clusters and their voters", cluster.name);
     wait_until(SOON, &what, async || {
         let Some(status) = cluster.admin("/v1/status").await else { return false };
+        let [voters, learners] =
+            ["voters", "learners"].map(|list| status["registry"][list].as_array().map_or(0, Vec::len));
+        // An even number of voters tolerates no more failures than one less.
+        let possible = clusters.max((voters + learners).min(3));
         status["clusters"]["up"] == clusters
-            && status["registry"]["voters"].as_array().is_some_and(|list| list.len() == voters)
+            && voters == possible - (possible + 1) % 2
             && status["registry"]["stale_since"].is_null()
     })
     .await;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use isthmus_federation::data_dir::DataDir;
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_tests::harness::Loopback;
-use isthmus_tests::hostile::client_hello::{self, Reading};
+use isthmus_tests::hostile::client_hello::{self, Interpretation};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -181,9 +181,9 @@ pub(crate) async fn odd_names(at: &str, address: SocketAddr, sni: &str, looks_fi
         let begins = matches!(first, Ok(Ok(1))) && kind == [HANDSHAKE];
         println!("{at}: {what}: {}", if begins { "a handshake" } else { "refused" });
         match reading {
-            Reading::Right => assert!(begins, "{at}: {what}: {first:?} {kind:?}"),
-            Reading::Lenient if !looks_first => {}
-            Reading::Lenient | Reading::NoName => {
+            Interpretation::Right => assert!(begins, "{at}: {what}: {first:?} {kind:?}"),
+            Interpretation::Lenient if !looks_first => {}
+            Interpretation::Lenient | Interpretation::NoName => {
                 assert!(!begins, "{at}: {what}: a handshake began");
                 let heard = hears_until_closed(&mut stream, what).await;
                 assert!(heard.len() < ALERT_LEN_MAX, "{at}: {what}: {heard:?}");

@@ -1,6 +1,7 @@
 //! Objects mean what they mean in Istio and the Gateway API, as curl sees it.
 
 mod external;
+mod guards;
 mod policies;
 mod routes;
 mod side_by_side;
@@ -45,7 +46,7 @@ pub(crate) async fn certify_app(directory: &Path, hosts: &str) {
 /// Returns an object. `name` is `namespace/name`, and `spec` is in flow YAML without its braces.
 fn object(kind: &str, name: &str, spec: &str) -> String {
     let version = match kind {
-        "HTTPRoute" => "gateway.networking.k8s.io/v1",
+        "HTTPRoute" | "ReferenceGrant" => "gateway.networking.k8s.io/v1",
         "WasmPlugin" => "extensions.istio.io/v1alpha1",
         "AuthorizationPolicy" | "PeerAuthentication" | "RequestAuthentication" => "security.istio.io/v1",
         _ => "networking.istio.io/v1",
@@ -92,7 +93,7 @@ enum From {
 /// Two clusters. The first has an ingress, and the services `echo`, with a sidecar, and `other`, without one.
 struct Shop {
     east: Cluster,
-    _west: Cluster,
+    west: Cluster,
     near: Client,
     far: Client,
     echo: Ipv4Addr,
@@ -113,7 +114,7 @@ impl Shop {
             [("echo", echo), ("other", other)].map(|(name, ip)| app(east.directory(), name, (ip, HTTP).into(), &[]));
         let processes = [first, second, sidecar(&east, "echo", echo, "").await];
         let (near, far) = (Client::run(&east, "productpage", 30).await, Client::run(&west, "productpage", 30).await);
-        Self { east, _west: west, near, far, echo, _processes: processes }
+        Self { east, west, near, far, echo, _processes: processes }
     }
 
     async fn call(&self, from: From, path: &str, options: &[&str]) -> String {

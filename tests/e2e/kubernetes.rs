@@ -1,9 +1,11 @@
-//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of two, whose pods can be reached from here, and in which the image of
-//! the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside` and
+//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of one or more pairs, whose pods can be reached from here, and in which
+//! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside` and
 //! `isthmus-system` are made and deleted.
 //!
-//! The clusters are joined once. The tests then have them in turns, in any order.
+//! The clusters of a pair are joined once. Each test then takes whichever pair is free, in any order.
 
+// Tests start in the order of their names, and this one takes longest.
+mod administration;
 mod bookinfo;
 mod clock;
 mod conformance;
@@ -11,6 +13,7 @@ mod door;
 mod ingress;
 mod joining;
 mod listeners;
+mod losses;
 mod machines;
 mod mesh;
 mod migrate;
@@ -20,11 +23,11 @@ mod outbound;
 mod pods;
 mod quotas;
 mod tenancy;
-mod walkthrough;
 
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use isthmus_tests::harness::{wait_for, wait_until};
 use isthmus_tests::skip;
 use serde_json::{Value, json};
@@ -139,32 +142,67 @@ struct Clusters {
     dns: &'static str,
     /// Whether [`Self::with_reviews`] has run.
     has_reviews: &'static OnceCell<()>,
-    _turn: MutexGuard<'static, Option<&'static Joined>>,
+    _turn: Turn,
 }
 
+/// The state of a pair while its clusters are joined.
 struct Joined {
-    clusters: [Kubernetes; 2],
     dns: String,
     has_reviews: OnceCell<()>,
 }
 
-/// The right to use the clusters, and their state while they are joined.
-static TURN: Mutex<Option<&'static Joined>> = Mutex::const_new(None);
+/// Two clusters, and the right to use them.
+struct Pair {
+    clusters: [Kubernetes; 2],
+    joined: Mutex<Option<&'static Joined>>,
+}
+
+/// A pair that no other test uses while this value lives.
+struct Turn {
+    clusters: &'static [Kubernetes; 2],
+    joined: MutexGuard<'static, Option<&'static Joined>>,
+}
+
+impl Turn {
+    /// Waits for the first pair that is free. `None`, out loud, if there are no clusters.
+    async fn take() -> Option<Self> {
+        static PAIRS: OnceCell<Vec<Pair>> = OnceCell::const_new();
+        let Ok(config) = std::env::var("ISTHMUS_TEST_KUBECONFIG") else {
+            skip("ISTHMUS_TEST_KUBECONFIG does not name Kubernetes clusters");
+            return None;
+        };
+        let turn = async |pair: &'static Pair| Self { clusters: &pair.clusters, joined: pair.joined.lock().await };
+        let pairs = PAIRS.get_or_init(|| Pair::all_in(&config)).await;
+        Some(select_all(pairs.iter().map(|pair| Box::pin(turn(pair)))).await.0)
+    }
+}
+
+impl Pair {
+    /// Pairs the contexts of a kubeconfig, in the order of their names.
+    async fn all_in(config: &str) -> Vec<Self> {
+        let mut contexts = Command::new("kubectl");
+        let contexts = contexts.env("KUBECONFIG", config).args(["config", "get-contexts", "-o", "name"]).output().await;
+        let contexts = String::from_utf8(contexts.expect("kubectl is installed").stdout).expect("text");
+        let contexts: Vec<&str> = contexts.lines().collect();
+        assert!(contexts.len() >= 2, "{config} has fewer than two contexts");
+        let cluster = |context: &str| Kubernetes { config: config.to_owned(), context: context.to_owned() };
+        let pair = |contexts: &[&str; 2]| Self { clusters: contexts.map(cluster), joined: Mutex::default() };
+        contexts.as_chunks().0.iter().map(pair).collect()
+    }
+}
 
 impl Clusters {
     /// `None`, out loud, if there are none.
     async fn joined() -> Option<Self> {
-        let mut turn = TURN.lock().await;
-        if turn.is_none() {
-            let clusters = Kubernetes::given().await?;
-            for cluster in &clusters {
-                cluster.prepare().await;
-            }
-            let dns = clusters[1].dns().await;
-            joining::install(&clusters).await;
-            *turn = Some(Box::leak(Box::new(Joined { clusters, dns, has_reviews: OnceCell::new() })));
+        let mut turn = Turn::take().await?;
+        let clusters @ [east, west] = turn.clusters;
+        if turn.joined.is_none() {
+            tokio::join!(east.prepare(), west.prepare());
+            let dns = west.dns().await;
+            joining::install(clusters).await;
+            *turn.joined = Some(Box::leak(Box::new(Joined { dns, has_reviews: OnceCell::new() })));
         }
-        let Joined { clusters: [east, west], dns, has_reviews } = (*turn)?;
+        let Joined { dns, has_reviews } = (*turn.joined)?;
         Some(Self { east, west, dns, has_reviews, _turn: turn })
     }
 
@@ -173,9 +211,7 @@ impl Clusters {
     async fn with_reviews(&self) -> (String, String) {
         let export = service_export("reviews").replace("shop", "books");
         let run = async || {
-            self.east.run_reviews("books").await;
-            self.west.run_reviews("books").await;
-            self.east.run_reviews("mesh").await;
+            tokio::join!(self.east.run_reviews("books"), self.west.run_reviews("books"), self.east.run_reviews("mesh"));
             self.east.apply(&export).await;
         };
         self.has_reviews.get_or_init(run).await;
@@ -194,19 +230,6 @@ struct Kubernetes {
 }
 
 impl Kubernetes {
-    async fn given() -> Option<[Self; 2]> {
-        let Ok(config) = std::env::var("ISTHMUS_TEST_KUBECONFIG") else {
-            skip("ISTHMUS_TEST_KUBECONFIG does not name Kubernetes clusters");
-            return None;
-        };
-        let mut contexts = Command::new("kubectl");
-        let contexts =
-            contexts.env("KUBECONFIG", &config).args(["config", "get-contexts", "-o", "name"]).output().await;
-        let contexts = String::from_utf8(contexts.expect("kubectl is installed").stdout).expect("text");
-        let mut contexts = contexts.lines().map(|context| Self { config: config.clone(), context: context.to_owned() });
-        Some([contexts.next().expect("a context"), contexts.next().expect("a second context")])
-    }
-
     fn command<'a>(&self, program: &str, args: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = Command::new(program);
         command.env("KUBECONFIG", &self.config).args(["--context", &self.context]).args(args).kill_on_drop(true);

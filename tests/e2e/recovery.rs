@@ -52,7 +52,8 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     let token = west.join_token("us-east").await;
     assert!(west.revision().await > known);
     let ca = west.ask(["ca", "status"]).await;
-    assert_eq!(ca["roots"][0]["keepers"].as_array().map(Vec::len), Some(1), "{ca}");
+    let keepers = ca["roots"][0]["keepers"].as_array().expect("a list");
+    assert!(keepers.iter().any(|keeper| keeper["cluster"] == "us-west"), "{ca}");
 
     // A gateway that kept its identity returns with it; one that lost everything joins again.
     eu.discard_registry().await;
@@ -140,7 +141,7 @@ async fn roll_back(cluster: &mut Cluster) {
 }
 
 /// Waits until `isthmus problem list` of a gateway contains `text`.
-async fn reports(cluster: &Cluster, text: &str) {
+pub(crate) async fn reports(cluster: &Cluster, text: &str) {
     wait_until(SOON, &format!("{} to report: {text}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
         let is_reported = |problem: &Value| problem["reason"].as_str().is_some_and(|reason| reason.contains(text));
@@ -169,7 +170,7 @@ async fn an_only_voter_that_was_rolled_back_stops_writing() {
     reports(&east, "was rolled back to an earlier state").await;
     assert!(!east.cli(["token", "create", "--cluster", "ap-south", "--ttl", "1h"]).await.status.success());
 
-    // Only us-east can open the root's key: it continues with the old state, and the other gateway adopts that.
+    // us-east continues with the old state, and the other gateway adopts that.
     east.crash().await;
     let (code, why, _) = recover(&east, "recover", &["--force"]).await;
     assert_eq!(code, Some(0), "{why}");

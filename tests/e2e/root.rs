@@ -66,7 +66,7 @@ async fn import_refused(cluster: &Cluster, reason: &str) {
 }
 
 /// Founds a federation under the vault's root, with certificates that are due at once.
-async fn founded_from_files(vault: &Vault) -> Cluster {
+pub(crate) async fn founded_from_files(vault: &Vault) -> Cluster {
     let mut east = Cluster::new("us-east", "");
     fs::copy(vault.path().join("root/root.crt"), east.path("root.crt")).expect("carried");
     done(east.directory(), &INIT_OFFLINE).await;

@@ -14,7 +14,7 @@ use hyper::client::conn::http2 as client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_identity::{GatewayCredentials, LiveIdentity, TrustBundle};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_tests::harness::{http as plain, peak, wait_until};
 use isthmus_tests::hostile::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, Outcome, PING, Peer, Stream, field, frame, request,

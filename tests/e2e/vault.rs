@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_api::ca_files::{RequestsFile, Signed, SignedFile};
 use isthmus_identity::RootAuthority;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use serde_json::Value;
 use tempfile::TempDir;
 

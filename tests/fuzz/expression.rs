@@ -1,7 +1,7 @@
 //! Fuzzes the expressions of `Telemetry` objects, which select the requests to log.
 
 use bolero::check;
-use isthmus_model::telemetry::{Expression, LoggedRequest};
+use isthmus_model::rules::telemetry::{Expression, LoggedRequest};
 
 use crate::bends::{Bends, corpus};
 
@@ -23,7 +23,7 @@ const REQUESTS: [LoggedRequest<'static>; 3] = [
 fn evaluate(text: &str) -> Option<[bool; REQUESTS.len()]> {
     let expression: Expression = text.parse().ok()?;
     assert_eq!(expression.to_string(), text);
-    Some(REQUESTS.each_ref().map(|request| expression.holds(request)))
+    Some(REQUESTS.each_ref().map(|request| expression.matches(request)))
 }
 
 #[test]

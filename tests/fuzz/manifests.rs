@@ -7,23 +7,23 @@ use bolero::check;
 use serde_json::Value;
 
 use self::bends::{Bends, corpus};
-use super::{Chunk, PROBLEMS_PER_FILE_MAX, ReadOptions, Reading, parse, read};
+use super::{Chunk, PROBLEMS_PER_FILE_MAX, ParsedFile, ReadOptions, parse, read};
 use crate::object::{Object, ObjectKey};
 
 #[path = "bends.rs"]
 mod bends;
 
-fn reading(text: &str) -> Reading {
+fn reading(text: &str) -> ParsedFile {
     read("shop.yaml", text.as_bytes(), &ReadOptions { allow_loopback: true, ..ReadOptions::default() })
 }
 
 /// Returns the accepted objects with their line numbers, shifted by `more`.
-fn objects(reading: &Reading, more: u32) -> Vec<(ObjectKey, u32, Object)> {
+fn objects(reading: &ParsedFile, more: u32) -> Vec<(ObjectKey, u32, Object)> {
     let accepted = reading.accepted.iter();
     accepted.map(|accepted| (accepted.key.clone(), accepted.line + more, Object::clone(&accepted.object))).collect()
 }
 
-fn problems(reading: &Reading, more: u32) -> Vec<(Option<u32>, String)> {
+fn problems(reading: &ParsedFile, more: u32) -> Vec<(Option<u32>, String)> {
     let list = reading.problems.list.iter();
     list.map(|problem| (problem.line.map(|line| line + more), problem.reason.clone())).collect()
 }
@@ -58,7 +58,7 @@ fn escaped(json: &str) -> String {
 }
 
 /// Returns the keys of the invalid objects. The name of a nameless one is a hash of its text, which is left out.
-fn keys(reading: &Reading) -> BTreeSet<ObjectKey> {
+fn keys(reading: &ParsedFile) -> BTreeSet<ObjectKey> {
     let name = |key: &ObjectKey| if key.name.starts_with("unreadable-") { String::new() } else { key.name.clone() };
     reading.broken.keys().map(|key| ObjectKey { name: name(key), ..key.clone() }).collect()
 }
@@ -68,7 +68,7 @@ fn is_the_same_in_json(text: &str) {
     let Ok(value) = parse::<Value>(&Chunk { line: 1, text }) else { return };
     let json = escaped(&serde_json::to_string(&value).expect("JSON"));
     let (yaml, json) = (reading(text), reading(&json));
-    let without_lines = |reading: &Reading| -> Vec<(ObjectKey, Object)> {
+    let without_lines = |reading: &ParsedFile| -> Vec<(ObjectKey, Object)> {
         objects(reading, 0).into_iter().map(|(key, _, object)| (key, object)).collect()
     };
     assert_eq!((without_lines(&yaml), keys(&yaml)), (without_lines(&json), keys(&json)));

@@ -2,7 +2,7 @@
 
 use bolero::check;
 use isthmus_proxy::http::server::Protocol;
-use isthmus_proxy::pipeline::classify::protocol;
+use isthmus_proxy::pipeline::classify::detect_protocol;
 
 use crate::bends::{Bends, corpus};
 
@@ -23,9 +23,9 @@ fn begins_with_request(bytes: &[u8]) -> bool {
 }
 
 fn holds(bytes: &[u8]) {
-    let whole = protocol(bytes);
+    let whole = detect_protocol(bytes);
     for end in 0..bytes.len() {
-        if let Some(clear) = protocol(&bytes[..end]) {
+        if let Some(clear) = detect_protocol(&bytes[..end]) {
             assert_eq!(whole, Some(clear), "a prefix gives no other protocol than the whole");
         }
     }

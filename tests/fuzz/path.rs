@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bolero::check;
-use isthmus_model::path::canonical;
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{
     Action, Backend, ByService, HttpRoute, Match, Parent, PathMatch, PathRewrite, Request, Routes, Rule, Scheme,
 };
+use isthmus_model::rules::path::canonical;
 use isthmus_model::rules::text::TextMatch;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 
 use crate::bends::{Bends, corpus};
 
@@ -56,12 +56,14 @@ fn found(path: &str, prefix: &str, asked: &str) -> Option<u16> {
     let route = HttpRoute { parents, rules: rules.into(), ..HttpRoute::default() };
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
     let all = OrdMap::unit(name, Arc::new(route));
-    let (routes, of_service) =
-        (Routes::of(&all, "public"), ByService::of(&all).table(&"shop/reviews".parse().expect("valid"), &[], None));
-    let in_mesh = of_service.for_port(80).expect("it has routes").find(&Asked(asked));
-    let at_edge = routes.find(Scheme::Https, "example.com", &Asked(asked));
+    let (routes, of_service) = (
+        Routes::for_gateway(&all, "public"),
+        ByService::from_catalog(&all).routes_for(&"shop/reviews".parse().expect("valid"), &[], None),
+    );
+    let in_mesh = of_service.for_port(80).expect("it has routes").match_request(&Asked(asked));
+    let at_edge = routes.match_request(Scheme::Https, "example.com", &Asked(asked));
     assert_eq!(at_edge.map(|(matched, _)| matched), in_mesh);
-    in_mesh?.rule.backend(0).map(|backend| backend.port)
+    in_mesh?.rule.pick_backend(0).map(|backend| backend.port)
 }
 
 fn holds(bytes: &[u8]) {

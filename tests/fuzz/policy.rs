@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use bolero::check;
 use bolero::generator::*;
-use isthmus_model::catalog::Endpoint;
-use isthmus_model::membership::{Denial, may_call, may_call_at};
+use isthmus_model::decision::membership::{Denial, may_call, may_call_at};
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::Endpoint;
 use isthmus_model::view::{Coverage, RemoteCluster, Service, Site, View};
 
 /// An instance: its host, and its application's port for each of two service ports.
@@ -75,7 +75,7 @@ impl World {
             let cluster = RemoteCluster { name: name.parse().expect("valid"), locality, proximity, gateways };
             view.clusters.insert(cluster.name.clone(), cluster.into());
         }
-        view.with(self.services.iter().map(Offered::service))
+        view.with_services(self.services.iter().map(Offered::service))
     }
 
     /// Returns the last definition of a service, which overrides earlier ones.

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bolero::check;
 use bolero::generator::*;
-use isthmus_model::catalog::{AppProtocol, Endpoint, ServicePort};
-use isthmus_model::health::{Capacity, Reach};
-use isthmus_model::locality::Proximity;
-use isthmus_model::locality::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, plan};
-use isthmus_model::selection::{Selection, SidecarGroup, SidecarId};
+use isthmus_model::decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, plan};
+use isthmus_model::health::Reach;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarId};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServicePort};
 use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
 
 /// The requested port, and another one.
@@ -252,7 +252,7 @@ fn members_are_right(plan: &LocalityPlan, facts: &HashMap<SocketAddr, Fact>) {
 fn orders_are_right(plan: &LocalityPlan) {
     let mut first = vec![0; plan.levels.len()];
     for random in 0..WHOLE {
-        let order: Vec<_> = plan.order(random).map(|level| level.proximity).collect();
+        let order: Vec<_> = plan.failover_order(random).map(|level| level.proximity).collect();
         assert_eq!(order.iter().collect::<BTreeSet<_>>().len(), plan.levels.len());
         assert!(order.get(1..).is_none_or(<[_]>::is_sorted), "the others nearest first");
         if let Some(begun) = order.first() {

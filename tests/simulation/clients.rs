@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use isthmus_federation::member::{EnrollError, Patience};
 use isthmus_identity::BearerToken;
-use isthmus_model::catalog::{AppProtocol, Export, ServicePort};
-use isthmus_model::command::{Command, Outcome, Refusal};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::service::{AppProtocol, Export, ServicePort};
 use isthmus_tests::history::History;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Sets a fault on all links from the machines in `from` to the others, and on the reverse links if `both_ways`.
-    fn block(&self, from: &[MachineId], lane: Lane, both_ways: bool) {
+    pub(crate) fn block(&self, from: &[MachineId], lane: Lane, both_ways: bool) {
         let outside = (0..self.hosts.len()).filter(|machine| !from.contains(machine));
         for other in outside {
             for machine in from {

@@ -16,10 +16,11 @@ use isthmus_federation::store::Disk;
 use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Voting, exports, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::fixture;
 use isthmus_model::health::{FailedEndpoints, PeerTable};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
 use isthmus_tests::wan::{Accepted, MachineId, VirtualWan};
 use tempfile::TempDir;
@@ -34,7 +35,7 @@ use crate::setting::{EventLog, Setting};
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
 const PORT: u16 = 15_443;
 /// A lost voter is replaced soon, so that runs exercise the replacement.
-const VOTING: Voting = Voting { seats: 5, replace_after: Duration::from_secs(30) };
+const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(30) };
 
 /// The federation's name.
 pub(crate) fn federation() -> FederationDomain {
@@ -97,7 +98,7 @@ pub(crate) fn address(machine: MachineId) -> SocketAddr {
 
 fn connect(wan: &VirtualWan, from: MachineId) -> Connect {
     let wan = wan.clone();
-    Connect::by(move |to| {
+    Connect::from_fn(move |to| {
         let wan = wan.clone();
         Box::pin(async move { Ok(Box::new(wan.connect(from, to).await?) as Box<dyn Wire>) })
     })
@@ -136,9 +137,10 @@ impl Host {
         DataDir::open(self.dir.path()).expect("opens")
     }
 
-    /// Founds the federation, and runs.
+    /// Founds the federation, and runs. Each run decides whether commands are signed.
     pub(crate) async fn found(&mut self) {
-        let member = member::found(&self.name, &self.data()).expect("founds");
+        let mut member = member::found(&self.name, &self.data()).expect("founds");
+        fixture::without_roles(&mut member.founding);
         self.run(member).await;
     }
 
@@ -166,7 +168,7 @@ impl Host {
 
     /// The time on this machine's clock.
     pub(crate) fn time(&self) -> UnixMillis {
-        self.clocks().own()
+        self.clocks().local_time()
     }
 
     async fn run(&mut self, mut member: Member) {
@@ -225,7 +227,7 @@ impl Host {
         stop: &CancellationToken,
     ) -> watch::Receiver<Arc<View>> {
         let (peers, failed) = (self.peers.subscribe(), self.failed.subscribe());
-        tasks.spawn(exports::keep(handle.clone(), node, catalog.clone(), peers.clone(), stop.clone()));
+        tasks.spawn(exports::sync(handle.clone(), node, catalog.clone(), peers.clone(), stop.clone()));
         let site =
             Site { federation: federation(), cluster: self.name.cluster.clone(), locality: self.name.locality.clone() };
         let (registry, status) = (handle.registry(), handle.status());
@@ -235,6 +237,7 @@ impl Host {
                 vip_range: None,
                 ingress: None,
                 pod_networks: Default::default(),
+                forwarders: Arc::default(),
                 registry,
                 catalog,
                 peers,

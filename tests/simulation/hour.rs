@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::Options;
-use isthmus_model::catalog::{AppProtocol, LocalCatalog, LocalService, ServicePort};
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::service::{AppProtocol, LocalService, ServicePort};
 use isthmus_model::view::View;
 use rand::Rng;
 use tokio::sync::watch;

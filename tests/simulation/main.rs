@@ -14,4 +14,5 @@ mod ordeal;
 mod runs;
 mod seeds;
 mod setting;
+mod takeovers;
 mod world;

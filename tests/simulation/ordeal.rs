@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use isthmus_model::command::Command;
+use isthmus_model::registry::command::Command;
 use isthmus_tests::history::{Verdict, check_partitioned, monotonic_reads};
 use rand::Rng;
 

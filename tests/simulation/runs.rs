@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use isthmus_federation::status::Role;
-use isthmus_model::catalog::Export;
-use isthmus_model::command::Command;
-use isthmus_model::fixture;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::token::NEVER_USED_UP;
+use isthmus_model::service::Export;
 use isthmus_tests::wan::{Fault as Lane, Shape};
 use tokio::time::Instant;
 
@@ -184,9 +184,9 @@ fn writes_acknowledged_before_they_are_synced_are_found() {
 
 #[test]
 fn a_token_that_admits_two_is_found() {
-    fixture::set_tokens_never_wear_out(true);
+    NEVER_USED_UP.set(true);
     let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::Right));
-    fixture::set_tokens_never_wear_out(false);
+    NEVER_USED_UP.set(false);
     let found = found.expect("a seed finds it");
     println!("{found}");
     assert!(found.contains("Token"), "something else was found");

@@ -5,10 +5,11 @@ use std::time::Duration;
 use isthmus_federation::Handle;
 use isthmus_federation::simulation::seed_this_thread;
 use isthmus_identity::BearerToken;
-use isthmus_model::catalog::Export;
-use isthmus_model::command::{Command, Outcome};
-use isthmus_model::fixture;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
+use isthmus_model::registry::token::{ClusterRole, Grant, Invitation};
+use isthmus_model::service::Export;
 use isthmus_tests::wan::{Shape, VirtualWan};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -54,6 +55,8 @@ impl World {
             if machine == 0 {
                 self.hosts[0].found().await;
                 self.see(0, "the founding", |registry| registry.federation().is_some()).await;
+                let roles = Command::SetRole { cluster: self.hosts[0].name.cluster.clone(), role: ClusterRole::Keeper };
+                self.handle(0).propose(roles).await.expect("it is the administrator");
             } else {
                 let token = self.mint(0, &format!("c{machine}")).await;
                 if let Err(error) = self.hosts[machine].join(&token, PATIENCE).await {
@@ -136,7 +139,11 @@ impl World {
         let mint = Command::MintToken {
             id: token.id.clone(),
             secret_hash: token.secret.hash(),
-            grant: fixture::join(cluster),
+            grant: Grant::Join(Invitation {
+                cluster: token.cluster.clone(),
+                role: Some(ClusterRole::Keeper),
+                ..Invitation::default()
+            }),
             expires_at: self.hosts[host].time().saturating_add(TOKEN_LIFE),
             gateway: "gw-1".parse().expect("valid"),
             root,

@@ -79,14 +79,25 @@ const ALLOWED: [(&str, &[&str]); 15] = [
     ("isthmus", &["isthmus-cli", "isthmus-gateway", "isthmus-demo"]),
     ("isthmus-tests", &[]),
 ];
-/// The floors of the large crates, from the bottom up. A module uses only modules of lower floors. ARCHITECTURE.md shows
-/// the same rows.
-const FLOORS: [(&str, &[&str]); 3] = [
-    ("federation", &["simulation", "rpc", "raft", "member", "node", "addresses exports publish signing"]),
+/// The floors of the large crates and of the model's rules, by directory, from the bottom up. A module uses only modules of
+/// lower floors. ARCHITECTURE.md shows the same rows.
+const FLOORS: [(&str, &[&str]); 5] = [
+    ("federation/model/src", &["value", "name", "service", "registry rules", "catalog health", "view", "decision"]),
     (
-        "proxy",
+        "federation/model/src/rules",
         &[
-            "fair_queue log on_wake rate_limit",
+            "path selector server_tls tenancy text",
+            "pattern traffic",
+            "http subsets",
+            "authentication external ingress",
+            "authorization plugin telemetry",
+        ],
+    ),
+    ("federation/src", &["simulation", "rpc", "raft", "member", "node", "addresses exports publish signing"]),
+    (
+        "proxy/src",
+        &[
+            "fair_queue help log on_wake rate_limit",
             "observe plugins",
             "metrics",
             "net",
@@ -101,7 +112,7 @@ const FLOORS: [(&str, &[&str]); 3] = [
         ],
     ),
     (
-        "gateway",
+        "gateway/src",
         &[
             "fetch http_server process quotas sidecars warnings",
             "east_west ingress own_identity probe vips",
@@ -117,6 +128,8 @@ const FLOORS: [(&str, &[&str]); 3] = [
 ];
 /// Crates that the sidecar must not contain: the registry, Kubernetes, and the DNS server.
 const NOT_IN_PROXY: [&str; 5] = ["openraft", "redb", "kube", "hickory-server", "hickory-resolver"];
+/// Features that only tests may switch on.
+const TEST_FEATURES: [&str; 4] = ["test-util", "fixture", "simulation", "cache_metrics"];
 
 fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -288,15 +301,18 @@ fn documented_messages_exist() {
     assert_none(&gone.collect::<Vec<_>>(), "write the message's present text into docs/messages.md");
 }
 
+/// Runs Cargo in the repository, and returns what it prints.
+fn cargo(arguments: &[&str]) -> String {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let output = Command::new(cargo).args(arguments).current_dir(root()).output().expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("text")
+}
+
 /// Our packages, from `cargo metadata`. Without dependencies, so that it needs no network.
 fn packages() -> Vec<Value> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let output = Command::new(cargo)
-        .args(["metadata", "--no-deps", "--offline", "--format-version", "1"])
-        .current_dir(root())
-        .output()
-        .expect("cargo runs");
-    let mut metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo metadata is JSON");
+    let metadata = cargo(&["metadata", "--no-deps", "--offline", "--format-version", "1"]);
+    let mut metadata: Value = serde_json::from_str(&metadata).expect("cargo metadata is JSON");
     serde_json::from_value(metadata["packages"].take()).expect("a list of packages")
 }
 
@@ -337,11 +353,13 @@ fn modules_after<'a>(prefix: &'a str, code: &'a str) -> impl Iterator<Item = &'a
 #[test]
 fn modules_use_only_lower_floors() {
     let mut offenders = Vec::new();
-    for (name, floors) in FLOORS {
+    for (directory, floors) in FLOORS {
+        let (_, parents) = directory.split_once("/src").expect("a directory of sources");
+        let from_crate = format!("crate{}::", parents.replace('/', "::"));
         let floor_of = |module: &str| floors.iter().position(|floor| floor.split(' ').any(|one| one == module));
         for path in sources().filter(|path| !is_test(path) && !path.ends_with("fixture.rs")) {
             let short = short(&path);
-            let Some(within) = short.strip_prefix(&format!("{name}/src/")) else { continue };
+            let Some(within) = short.strip_prefix(&format!("{directory}/")) else { continue };
             let own = within.split(['/', '.']).next().unwrap_or_default();
             if own == "lib" || own == "bin" {
                 continue;
@@ -353,7 +371,9 @@ fn modules_use_only_lower_floors() {
             let text = without_tests(&path);
             let code: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
             let (code, to_root) = (code.join("\n"), "super::".repeat(within.split('/').count()));
-            let used = modules_after("crate::", &code).chain(modules_after(&to_root, &code));
+            let used = modules_after(&from_crate, &code).chain(modules_after(&to_root, &code));
+            // The module of a directory may have types and functions for all its floors. That of a crate may not.
+            let used = used.filter(|used| parents.is_empty() || floor_of(used).is_some());
             let above = used.filter(|used| *used != own && floor_of(used).is_none_or(|other| other >= floor));
             offenders.extend(above.map(|used| format!("{short} -> {used}")));
         }
@@ -461,6 +481,20 @@ fn the_sidecar_stays_small() {
     let heavy: Vec<String> =
         NOT_IN_PROXY.into_iter().filter(|heavy| reached.contains(*heavy)).map(Into::into).collect();
     assert_none(&heavy, "the proxy must not depend on these, not even through others");
+}
+
+/// Cargo gives a library every feature that one of the selected packages asks for.
+#[test]
+fn features_for_tests_reach_no_program() {
+    let with_test_features = |selection: &[&str]| {
+        let tree = cargo(&[&["tree", "--offline", "--prefix", "none", "--format", "{p} {f}"], selection].concat());
+        let is_for_tests = |line: &&str| line.split([' ', ',']).any(|word| TEST_FEATURES.contains(&word));
+        tree.lines().filter(is_for_tests).map(str::to_owned).collect::<Vec<_>>()
+    };
+    assert!(with_test_features(&["--workspace"]).len() >= TEST_FEATURES.len(), "the tests' build has them");
+    for members in [&["--edges", "no-dev"][..], &["--edges", "no-dev", "--workspace"]] {
+        assert_none(&with_test_features(members), "ask for this feature under [dev-dependencies]");
+    }
 }
 
 /// The lines of a manifest that declare dependencies, in the sections whose header `wanted` picks.

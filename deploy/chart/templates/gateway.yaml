@@ -86,6 +86,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: NODE_IP
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            - name: DATA_DIR
+              value: {{ .Values.config.data_dir | toJson }}
+            # For commands in the pod.
+            - name: ISTHMUS_ADMIN
+              value: unix:$(DATA_DIR)/admin.sock
           ports:
             - {name: east-west, containerPort: 15443}
             - {name: dns, containerPort: 15053, protocol: UDP}

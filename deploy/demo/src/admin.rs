@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use isthmus_api::{Clusters, Grant, Invitation, Services, Status, TokenCreated, TokenRequest, Tokens};
 use isthmus_cli::client::{AdminAddress, AdminClient};
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::spiffe::WorkloadName;
 use serde::de::DeserializeOwned;
 
 use super::layout::{Cluster, NAMESPACE, Workload, service_name};
@@ -52,7 +52,11 @@ impl Admin {
     /// Creates a token with which `cluster` may join.
     pub(super) async fn mint_join(&self, cluster: &Cluster) -> anyhow::Result<String> {
         let cluster = Some(cluster.config.cluster.clone());
-        self.mint(Grant::Join(Invitation { cluster, region: None, from: None, uses: 1 }), JOIN_TTL).await
+        self.mint(
+            Grant::Join(Invitation { cluster, region: None, from: None, uses: 1, role: None, replaces: false }),
+            JOIN_TTL,
+        )
+        .await
     }
 
     /// Creates a token with which sidecars of `workload` get its identity.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::{try_join, try_join_all};
-use isthmus_api::{Clusters, Grant, Seat, TokenState, Tokens};
+use isthmus_api::{Clusters, Grant, RaftRole, TokenState, Tokens};
 use isthmus_identity::BearerToken;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use super::admin::{Admin, offering, workload_name};
 use super::layout::{Cluster, Layout, SERVICES, Workload};
@@ -151,7 +151,7 @@ fn knows_all(names: &[&ClusterName], viewer: &ClusterName, listed: &Clusters) ->
     for name in names {
         let found = listed.clusters.iter().find(|cluster| cluster.name == **name);
         let found = found.with_context(|| format!("{viewer} does not know {name} yet"))?;
-        let replicates = found.gateways.iter().any(|gateway| gateway.seat != Seat::Absent);
+        let replicates = found.gateways.iter().any(|gateway| gateway.role != RaftRole::Absent);
         ensure!(replicates, "{name} is no replica yet, as {viewer} sees it");
         ensure!(*name == viewer || found.reach == Reach::Up, "{viewer} does not reach {name} yet");
     }
@@ -172,17 +172,17 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use isthmus_api as api;
-    use isthmus_model::locality::Proximity;
+    use isthmus_model::name::locality::Proximity;
 
     use super::*;
 
-    fn cluster(name: &str, reach: Reach, seat: Seat) -> api::Cluster {
+    fn cluster(name: &str, reach: Reach, role: RaftRole) -> api::Cluster {
         let gateway = api::Gateway {
             node: 1,
             name: "gw-1".parse().expect("valid"),
             east_west: (Ipv4Addr::LOCALHOST, 15_443).into(),
             reach,
-            seat,
+            role,
             heard_at: None,
             heard_ago_ms: None,
         };
@@ -192,6 +192,7 @@ mod tests {
             proximity: Proximity::OtherRegion,
             reach,
             administrator: false,
+            role: None,
             draining_since: None,
             exports: 0,
             gateways: vec![gateway],
@@ -203,11 +204,11 @@ mod tests {
         let names: [ClusterName; 2] = ["us-east", "us-west"].map(|name| name.parse().expect("valid"));
         let whole =
             |clusters| knows_all(&names.each_ref(), &names[0], &Clusters { clusters, departed: Vec::new() }).is_ok();
-        let east = || cluster("us-east", Reach::Up, Seat::Leader);
-        let guest = || cluster("ap-south", Reach::Down, Seat::Learner);
-        assert!(whole(vec![guest(), east(), cluster("us-west", Reach::Up, Seat::Voter)]));
+        let east = || cluster("us-east", Reach::Up, RaftRole::Leader);
+        let guest = || cluster("ap-south", Reach::Down, RaftRole::Learner);
+        assert!(whole(vec![guest(), east(), cluster("us-west", Reach::Up, RaftRole::Voter)]));
         assert!(!whole(vec![guest(), east()]), "one of the demo's own is not known");
-        assert!(!whole(vec![east(), cluster("us-west", Reach::Up, Seat::Absent)]));
-        assert!(!whole(vec![east(), cluster("us-west", Reach::Down, Seat::Voter)]));
+        assert!(!whole(vec![east(), cluster("us-west", Reach::Up, RaftRole::Absent)]));
+        assert!(!whole(vec![east(), cluster("us-west", Reach::Down, RaftRole::Voter)]));
     }
 }

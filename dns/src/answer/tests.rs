@@ -1,7 +1,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use isthmus_model::catalog::{AppProtocol, Endpoint, ServicePort};
+use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
 use isthmus_model::view::Site;
 
 use super::*;
@@ -34,7 +34,7 @@ fn view(coverage: Coverage) -> View {
         cluster: "us-east".parse().expect("a label"),
         locality: "us-east-1/a".parse().expect("a locality"),
     };
-    View::empty(site, coverage).with(services)
+    View::empty(site, coverage).with_services(services)
 }
 
 fn ask_in(view: &View, name: &str, kind: RecordType) -> Answer {
@@ -115,7 +115,7 @@ fn instances_of_headless_services_have_names() {
         labels: None,
     };
     let other = Service { endpoints: Arc::from([own]), ..service("shop/other", None, &[]) };
-    let view = view(Coverage::Complete).with([db, other]);
+    let view = view(Coverage::Complete).with_services([db, other]);
     let ask = |name: &str, kind| ask_in(&view, &format!("{name}db.shop.svc.clusterset.local."), kind);
     assert_eq!(ask("", RecordType::A), found(&["10.0.0.1", "10.1.0.1"]));
     assert_eq!(ask("", RecordType::AAAA), found(&["fd00::2"]));
@@ -211,7 +211,7 @@ fn other_names_are_not_ours_and_query_only_types_are_refused() {
 }
 
 #[test]
-fn a_partial_view_does_not_deny_what_it_never_asked_for() {
+fn a_partial_view_gives_no_nxdomain_for_unsubscribed_names() {
     let absent = HashSet::from(["shop/gone".parse().expect("a service name")]);
     let partial = view(Coverage::Partial { absent, absent_addresses: HashSet::new() });
     let name = |service: &str| format!("{service}.svc.clusterset.local.");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use isthmus_dns::{DnsConfig, DnsServer, Metrics};
-use isthmus_model::catalog::{AppProtocol, ServicePort};
+use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::{Coverage, Service, Site, View};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -43,7 +43,7 @@ pub(crate) fn view(generation: u64, services: Vec<Service>) -> Arc<View> {
         locality: "us-east-1/a".parse().expect("a locality"),
     };
     let empty = View { generation, ..View::empty(site, Coverage::Complete) };
-    Arc::new(empty.with(services))
+    Arc::new(empty.with_services(services))
 }
 
 /// A running server; stops when dropped.

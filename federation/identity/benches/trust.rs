@@ -14,7 +14,7 @@ use isthmus_identity::{
     TrustBundle,
 };
 use isthmus_model::name::FederationDomain;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use rcgen::{KeyUsagePurpose, SanType};
 use rustix::time::{ClockId, clock_gettime};

@@ -18,8 +18,8 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::rand;
 use data_encoding::BASE64URL_NOPAD;
 use isthmus_model::registry::node::SealingKey;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Envelope;
+use isthmus_model::value::digest::Digest;
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;

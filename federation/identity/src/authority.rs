@@ -10,7 +10,7 @@ mod tests;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::rand;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType,
     SerialNumber,

@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use isthmus_model::name::TrustDomain;
-use isthmus_model::registry::token::{Digest, TokenId};
-use isthmus_model::spiffe::{SpiffeId, parse_trust_domain_uri};
+use isthmus_model::name::spiffe::{SpiffeId, parse_trust_domain_uri};
+use isthmus_model::registry::token::TokenId;
+use isthmus_model::value::digest::Digest;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::oid_registry::{

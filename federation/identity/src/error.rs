@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::name::{FederationDomain, NameError, TrustDomain};
-use isthmus_model::spiffe::{SpiffeId, WorkloadName};
 
 use crate::certificate::CERTIFICATE_LEN_MAX;
 use crate::request::CSR_LEN_MAX;
@@ -204,7 +204,7 @@ pub enum VerifyError {
         federation: FederationDomain,
     },
     /// The peer has a valid identity, but not the expected one.
-    #[error("the peer is {0}, which is not who was called")]
+    #[error("the peer is {0}, which is not the identity that was called")]
     Unexpected(SpiffeId),
     /// A peer with a certificate of Istio is not the workload that was called.
     #[error("the peer is {found}, and {called} was called")]

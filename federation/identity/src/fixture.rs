@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{FederationDomain, TrustDomain};
-use isthmus_model::spiffe::SpiffeId;
 use rustls::pki_types::CertificateDer;
 
 use crate::authority::{ClusterAuthority, INTERMEDIATE_LIFETIME, RootAuthority};

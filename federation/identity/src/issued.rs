@@ -6,8 +6,8 @@
 use std::time::SystemTime;
 
 use isthmus_model::name::FederationDomain;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::node::{Certificates, Requests};
-use isthmus_model::spiffe::SpiffeId;
 use rustls::pki_types::CertificateDer;
 
 use crate::certificate::{self, Window};
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn the_roots_answer_is_taken_and_its_end_is_read_from_it() {
         let case = Case::new();
-        let claimed = Certificates { not_after: isthmus_model::time::UnixMillis(u64::MAX), ..case.good.clone() };
+        let claimed = Certificates { not_after: isthmus_model::value::time::UnixMillis(u64::MAX), ..case.good.clone() };
         assert_eq!(case.judge(&claimed, case.federation.now), Ok(case.good.clone()), "the file's word is not taken");
         let late = case.judge(&case.good, case.federation.now + HOUR + Duration::from_secs(2));
         assert!(late.is_err_and(|why| why.contains("not valid now")));

@@ -12,8 +12,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::node::{Certificates, Requests};
-use isthmus_model::spiffe::SpiffeId;
 use rustls::pki_types::CertificateDer;
 
 use crate::authority::ClusterAuthority;

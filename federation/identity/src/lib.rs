@@ -26,6 +26,7 @@ pub mod keyring;
 mod request;
 pub mod sealing;
 pub mod stored;
+pub mod takeover;
 pub mod tls;
 pub mod token;
 pub mod verify;
@@ -46,7 +47,7 @@ pub use sealing::{OpeningKey, seal};
 pub use stored::StoredIdentity;
 pub use tls::{
     Certificate, ClientAuth, ClientAuthorities, Expected, ExportedSvid, FormerIdentity, IngressTls, IngressTlsOptions,
-    LiveIdentity, Peer, PublicCertificates, Reading, SelfSigned, pinned_client_config,
+    LiveIdentity, LoadedCertificates, Peer, PublicCertificates, SelfSigned, pinned_client_config,
 };
 pub use token::{BearerToken, CONTACTS_MAX, TokenParseError, TokenSecret};
 pub use verify::{CHAIN_LEN_MAX, PeerUsage, ROOTS_MAX, TrustBundle, Verified};

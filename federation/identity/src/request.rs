@@ -2,7 +2,7 @@
 //! key signed it. A CSR that asks for more is refused rather than trimmed, because its sender would not get the
 //! certificate that it expects.
 
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use rcgen::{PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PublicKeyData, SubjectPublicKeyInfo};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use isthmus_model::name::FederationDomain;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::token::TokenId;
-use isthmus_model::spiffe::SpiffeId;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;

@@ -30,7 +30,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 use std::time::SystemTime;
 
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
@@ -46,7 +46,7 @@ pub use ingress::{ClientAuthorities, IngressTls, IngressTlsOptions};
 pub use istio::{IstioCredentials, istio_request};
 pub use peer::Peer;
 pub use pinned::pinned_client_config;
-pub use public::{Certificate, PublicCertificates, Reading};
+pub use public::{Certificate, LoadedCertificates, PublicCertificates};
 pub use self_signed::SelfSigned;
 pub use web::{ServerTlsError, server_name, server_tls_config, web_client_config};
 

@@ -15,7 +15,8 @@ use std::str::FromStr;
 use aws_lc_rs::rand;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use isthmus_model::name::{ClusterName, FederationDomain};
-use isthmus_model::registry::token::{Digest, TokenId};
+use isthmus_model::registry::token::TokenId;
+use isthmus_model::value::digest::Digest;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::key::sha256;

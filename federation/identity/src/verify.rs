@@ -15,9 +15,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{FederationDomain, TrustDomain};
-use isthmus_model::registry::token::{Digest, TokenId};
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::registry::token::TokenId;
+use isthmus_model::value::digest::Digest;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
 use webpki::aws_lc_rs::{ECDSA_P256_SHA256, ECDSA_P384_SHA384};
 use webpki::{EndEntityCert, KeyUsage};

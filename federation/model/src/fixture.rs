@@ -1,27 +1,13 @@
 //! Fake members, keys and certificates for tests of this crate and of those that depend on it.
 
-use std::cell::Cell;
-
-use crate::blob::Blob;
-use crate::command::{Command, Introduction};
 use crate::name::FederationDomain;
-use crate::registry::node::{Certificates, Node, NodeId, Pending, Requests, SealingKey};
-use crate::registry::token::{Digest, Grant, Invitation};
+use crate::registry::command::Command;
+use crate::registry::node::{Certificates, Introduction, Node, NodeId, Pending, Requests, SealingKey};
+use crate::registry::token::{Grant, Invitation};
 use crate::registry::trust::{Custody, Envelope, Envelopes, Root};
-use crate::time::UnixMillis;
-
-thread_local! {
-    static TOKENS_NEVER_WEAR_OUT: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Injects a bug that tests must detect: on this thread, a token admits any number of gateways.
-pub fn set_tokens_never_wear_out(broken: bool) {
-    TOKENS_NEVER_WEAR_OUT.set(broken);
-}
-
-pub(crate) fn tokens_never_wear_out() -> bool {
-    TOKENS_NEVER_WEAR_OUT.get()
-}
+use crate::value::blob::Blob;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 /// The node id of the founder.
 pub const FOUNDER: NodeId = 1;
@@ -84,7 +70,20 @@ pub const ROOT: u8 = 0xaa;
 /// The command with which `founder` founds the federation and keeps the root's key.
 #[must_use]
 pub fn found(federation: FederationDomain, founder: Introduction) -> Command {
-    Command::Found { federation, root: root(ROOT, [FOUNDER]), founder, certificates: certificates(ROOT) }
+    Command::Found {
+        federation,
+        root: root(ROOT, [FOUNDER]),
+        founder,
+        certificates: certificates(ROOT),
+        with_roles: false,
+    }
+}
+
+/// Turns a founding into one of version 0.2.0, whose registry has neither roles nor signatures.
+pub fn without_roles(founding: &mut Option<Command>) {
+    if let Some(Command::Found { with_roles, .. }) = founding {
+        *with_roles = false;
+    }
 }
 
 /// The command that issues certificates for `requests(key)`.
@@ -100,7 +99,7 @@ pub fn issue(node: NodeId, key: u8, root: u8) -> Command {
 #[must_use]
 pub fn join(cluster: &str) -> Grant {
     let cluster = Some(cluster.parse().expect("a cluster name"));
-    Grant::Join(Invitation { cluster, region: None, from: None, uses: 1 })
+    Grant::Join(Invitation { cluster, ..Invitation::default() })
 }
 
 /// A certified member.
@@ -108,8 +107,8 @@ pub fn join(cluster: &str) -> Grant {
 pub fn member(cluster: &str, locality: &str, key: u8) -> Node {
     let introduction = introduction(cluster, "gw-1", locality, key);
     let at = UnixMillis(0);
-    let mut node = Node::admitted(&introduction, at);
+    let mut node = Node::from_introduction(&introduction, at);
     node.pending = None;
-    node.certify(Pending { requests: introduction.requests, since: at }, certificates(ROOT), at);
+    node.record_certificates(Pending { requests: introduction.requests, since: at }, certificates(ROOT), at);
     node
 }

@@ -3,20 +3,12 @@
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::headless::Instances;
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
-use crate::selection::{Sidecars, Variants};
-use crate::time::UnixMillis;
-
-/// The number of ready and total instances that a cluster has for a service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capacity {
-    /// Ready instances.
-    pub ready: u32,
-    /// All instances.
-    pub total: u32,
-}
+use crate::service::Capacity;
+use crate::service::headless::Instances;
+use crate::service::selection::{Sidecars, Variants};
+use crate::value::time::UnixMillis;
 
 /// Whether a remote gateway answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +57,9 @@ pub struct PeerHealth {
     /// The milliseconds by which its clock was ahead at its last message, if it reports its time.
     #[serde(default)]
     pub clock_ahead: Option<i64>,
+    /// The address that it has announced, while the registry has another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<std::net::SocketAddr>,
 }
 
 /// The last known state of every remote gateway. Cheap to clone.

@@ -4,6 +4,9 @@
 //! refuses upper case instead of folding it where the source of the name is a manifest, a certificate
 //! or a peer. Only host names typed by a client are folded, in [`ServiceName::from_host`].
 
+pub mod locality;
+pub mod spiffe;
+
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;

@@ -5,15 +5,23 @@
 
 pub mod admission;
 pub mod audit;
+pub mod command;
 pub mod departure;
 pub mod exporters;
 pub mod exports;
+pub mod import;
 mod keepers;
+pub mod merge;
 pub mod node;
+pub mod outcome;
 pub mod restoration;
+pub mod roles;
+mod rotation;
 mod signatures;
+pub mod takeover;
 pub mod token;
 pub mod trust;
+pub mod vip;
 pub mod voucher;
 
 use std::collections::BTreeSet;
@@ -23,20 +31,22 @@ use std::time::Duration;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Entry, Introduction, Outcome, Refusal};
 use crate::name::{ClusterName, FederationDomain};
-use crate::time::UnixMillis;
-use crate::vip::VipTable;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 use audit::{Event, Record};
+use command::{Command, Entry};
 use departure::{Denied, Departure};
 use exporters::ExportRules;
 use exports::{Exports, Offered};
-use node::{Certificates, Node, NodeId, Pending};
+use node::{Certificates, Introduction, Node, NodeId, Pending};
+use outcome::{Outcome, Refusal};
 use restoration::Lineage;
 use signatures::Accepted;
-use token::{Digest, Token, TokenId};
-use trust::{Phase, Root, Trust};
+use token::{Token, TokenId};
+use trust::{Root, Trust};
+use vip::VipTable;
 
 /// Maximum number of gateways. Far above the 200 that are planned for; each learner costs the leader a stream.
 pub const NODES_MAX: usize = 1_000;
@@ -63,12 +73,18 @@ pub struct Federation {
     pub administrators: BTreeSet<ClusterName>,
     /// The time of the founding.
     pub founded_at: UnixMillis,
-    /// The id of the last restore, which distinguishes this registry from its source. `None` if never restored.
+    /// The id of the last restore or takeover, which distinguishes this registry from its source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lineage: Option<Lineage>,
-    /// The time of the last restore.
+    /// The time of the last restore or takeover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<UnixMillis>,
+    /// The clusters' roles. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<roles::Roles>,
+    /// The takeovers that led to this registry, oldest first. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forks: Vec<takeover::Fork>,
 }
 
 /// The version of the registry's state, for readers that receive parts of it: they never replace a newer state with an
@@ -200,7 +216,7 @@ impl Registry {
     /// The recorded exports of `cluster`.
     #[must_use]
     pub fn exports_of(&self, cluster: &ClusterName) -> Offered {
-        self.exports.of(cluster).cloned().unwrap_or_default()
+        self.exports.of_cluster(cluster).cloned().unwrap_or_default()
     }
 
     /// The numbers from which virtual addresses are derived.
@@ -238,7 +254,7 @@ impl Registry {
         let at = entry.at.max(self.now);
         let admitted_before = self.next_node;
         let signature = self.check_signature(entry)?;
-        let outcome = self.dispatch(entry, at)?;
+        let outcome = self.apply_command(entry, at)?;
         self.now = at;
         signature.into_iter().for_each(|(node, accepted)| self.note_signature(node, accepted));
         // A repeated redemption also returns `Admitted`, but changes nothing.
@@ -248,7 +264,7 @@ impl Registry {
         Ok(outcome)
     }
 
-    fn dispatch(&mut self, entry: &Entry, at: UnixMillis) -> Result<Outcome, Refusal> {
+    fn apply_command(&mut self, entry: &Entry, at: UnixMillis) -> Result<Outcome, Refusal> {
         let origin = &entry.origin;
         match &entry.command {
             Command::Found { .. } => {}
@@ -257,8 +273,13 @@ impl Registry {
             _ => self.check_member(origin)?,
         }
         match &entry.command {
-            Command::Found { federation, root, founder, certificates } => {
-                self.found(federation, root, founder, certificates, at)
+            Command::Found { federation, root, founder, certificates, with_roles } => {
+                let outcome = self.found_federation(federation, root, founder, certificates, at)?;
+                if *with_roles && outcome != Outcome::Unchanged {
+                    self.begin_roles();
+                    self.signatures = Some(OrdMap::new());
+                }
+                Ok(outcome)
             }
             Command::MintToken { id, secret_hash, grant, expires_at, gateway, root } => {
                 let token = Token {
@@ -272,15 +293,15 @@ impl Registry {
                     revoked_at: None,
                     redemptions: Vec::new(),
                 };
-                self.mint(id, token, at)
+                self.mint_token(id, token, at)
             }
-            Command::RevokeToken { id } => self.revoke(origin, id, at),
+            Command::RevokeToken { id } => self.revoke_token(origin, id, at),
             Command::RedeemToken { id, secret_hash, newcomer, from } => {
-                self.redeem(origin, id, secret_hash, newcomer, *from, at)
+                self.redeem_token(origin, id, secret_hash, newcomer, *from, at)
             }
             Command::RequestCertificates { node, requests } => self.request_certificates(origin, *node, requests, at),
             Command::Issue { node, authority_key, certificates } => {
-                self.issue(origin, *node, authority_key, certificates, at)
+                self.issue_certificates(origin, *node, authority_key, certificates, at)
             }
             Command::UpdateNode { node, east_west, control, locality } => {
                 self.check_address(east_west)?;
@@ -293,18 +314,20 @@ impl Registry {
                 Ok(if changed { Outcome::Changed } else { Outcome::Unchanged })
             }
             Command::Drain { cluster, draining } => self.drain(origin, cluster, *draining, at),
-            Command::Leave { cluster } => self.leave(origin, cluster, at),
-            Command::Fence { cluster, why } => self.fence(origin, cluster, why, at),
-            Command::Unfence { cluster } => self.unfence(origin, cluster, at),
+            Command::Leave { cluster } => self.leave_federation(origin, cluster, at),
+            Command::Fence { cluster, why } => self.fence_cluster(origin, cluster, why, at),
+            Command::Unfence { cluster } => self.unfence_cluster(origin, cluster, at),
             Command::SetAdministrator { cluster, administrator } => {
                 self.set_administrator(origin, cluster, *administrator, at)
             }
             Command::SetExporters { scope, clusters } => self.set_exporters(origin, scope, clusters, at),
             Command::SetExport { service, export } => self.set_export(origin, service, export, at),
-            Command::WithdrawExport { service } => Ok(self.withdraw(origin, service)),
+            Command::WithdrawExport { service } => Ok(self.withdraw_export(origin, service)),
             Command::ReleaseAddresses { services } => Ok(self.release_addresses(services)),
             Command::RequireSignatures => Ok(self.require_signatures(origin, at)),
             Command::SetKeepers { clusters } => self.set_keepers(origin, clusters, at),
+            Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
+            Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
             | Command::Acknowledge { .. }
@@ -352,7 +375,7 @@ impl Registry {
         self.audit.push_back(Record { at, origin: origin.clone(), event });
     }
 
-    fn found(
+    fn found_federation(
         &mut self,
         domain: &FederationDomain,
         root: &Root,
@@ -368,10 +391,14 @@ impl Registry {
                 Err(Refusal::AlreadyFounded { federation: federation.domain.clone() })
             };
         }
-        let id = self.admit(founder, at);
+        let id = self.admit_gateway(founder, at);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.pending = None;
-            node.certify(Pending { requests: founder.requests.clone(), since: at }, certificates.clone(), at);
+            node.record_certificates(
+                Pending { requests: founder.requests.clone(), since: at },
+                certificates.clone(),
+                at,
+            );
         }
         self.federation = Some(Arc::new(Federation {
             domain: domain.clone(),
@@ -380,6 +407,8 @@ impl Registry {
             founded_at: at,
             lineage: None,
             restored_at: None,
+            roles: None,
+            forks: Vec::new(),
         }));
         self.record(at, &founder.cluster, Event::Founded);
         Ok(Outcome::Admitted { node: id })
@@ -410,69 +439,6 @@ impl Registry {
         self.record(at, origin, Event::AdministratorSet { cluster: cluster.clone(), administrator });
         Ok(Outcome::Changed)
     }
-
-    /// The gateways that have not completed the current phase of a rotation. In the last phase an acknowledgement is
-    /// not enough: the gateway's latest certificates must be signed by the new root.
-    #[must_use]
-    pub fn rotation_waits_for(&self) -> Vec<NodeId> {
-        let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
-        else {
-            return Vec::new();
-        };
-        let reissued = |node: &Node| node.latest().is_some_and(|issued| issued.certificates.root == root.key);
-        let done = |id: &NodeId, node: &Node| {
-            rotation.done.contains(id) && (rotation.phase < Phase::Reissue || reissued(node))
-        };
-        self.members().filter(|(id, node)| !done(id, node)).map(|(id, _)| *id).collect()
-    }
-
-    /// Applies a command that reseals or rotates a root.
-    fn change_trust(&mut self, origin: &ClusterName, command: &Command, at: UnixMillis) -> Result<Outcome, Refusal> {
-        match command {
-            Command::Reseal { root, envelopes } => self.check_reseal(origin, root, envelopes)?,
-            Command::Acknowledge { node, .. } => {
-                self.own_node(origin, *node)?;
-            }
-            _ => self.check_administrator(origin)?,
-        }
-        if let Command::StartRotation { root } = command {
-            self.check_envelopes(&root.custody)?;
-        }
-        let missing = self.rotation_waits_for();
-        let has_signed = self.has_signed_since_its_rotation();
-        let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
-        let (changed, event) = match command {
-            Command::Reseal { root, envelopes } => {
-                let keepers = envelopes.0.keys().copied().collect();
-                (trust.reseal(root, envelopes)?, Some(Event::Resealed { root: *root, keepers }))
-            }
-            Command::StartRotation { root } => {
-                (trust.start(root, at)?, Some(Event::RotationStarted { root: root.key }))
-            }
-            Command::Acknowledge { node, root, phase } => (trust.acknowledge(*node, root, *phase), None),
-            Command::AdvanceRotation { root, from } => {
-                (trust.advance(root, *from, missing, at)?, Some(Event::RotationAdvanced { from: *from }))
-            }
-            _ => (trust.abort(has_signed)?, Some(Event::RotationAborted)),
-        };
-        if !changed {
-            return Ok(Outcome::Unchanged);
-        }
-        if let Some(event) = event {
-            self.record(at, origin, event);
-        }
-        Ok(Outcome::Changed)
-    }
-
-    /// Whether the new root has signed any certificate during the current rotation.
-    fn has_signed_since_its_rotation(&self) -> bool {
-        let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
-        else {
-            return false;
-        };
-        let mut issued = self.nodes.values().flat_map(|node| &node.issued);
-        issued.any(|one| one.certificates.root == root.key && one.at >= rotation.started_at)
-    }
 }
 
 /// Removes the entries whose value fails `keep`.
@@ -483,7 +449,7 @@ fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keep: impl Fn(&V) ->
     }
 }
 
-fn limit(what: &str, limit: usize) -> Refusal {
+fn limit_reached(what: &str, limit: usize) -> Refusal {
     Refusal::LimitReached { what: what.to_owned(), limit }
 }
 

@@ -1,15 +1,28 @@
-//! Routing rules by protocol: pure values that the gateway builds from its cluster's objects and that data planes
-//! apply.
+//! The rules of the mesh: routes, access policies, traffic policies, plug-ins and telemetry. A gateway builds them from
+//! its cluster's objects, and data planes apply them. They stay in their cluster, so the registry knows none of them.
 
+pub mod authentication;
+pub mod authorization;
+pub mod external;
 pub mod http;
+pub mod ingress;
+pub mod path;
+pub mod pattern;
+pub mod plugin;
+pub mod selector;
+pub mod server_tls;
+pub mod subsets;
+pub mod telemetry;
+pub mod tenancy;
 pub mod text;
+pub mod traffic;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::AppProtocol;
 use crate::name::{NameError, NamespacedName};
+use crate::service::AppProtocol;
 
 /// The latest version ("form") of the format of routing and authorization rules. A sidecar reports the version that it
 /// supports, and gets only rules that this version can express. Otherwise it would ignore unknown conditions, and admit

@@ -20,23 +20,24 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use crate::authentication::RequestAuthentication;
-use crate::authorization::AuthorizationPolicy;
-use crate::catalog::ServicePort;
-use crate::external::{self, Egress, EgressPolicy, ExternalHosts};
-use crate::headless::{Instances, NamedInstance};
-use crate::health::{Agreement, Capacity, Reach};
-use crate::locality::{Locality, Proximity};
+use crate::health::{Agreement, Reach};
+use crate::name::locality::{Locality, Proximity};
+use crate::name::spiffe::{SpiffeId, WorkloadName};
 use crate::name::{ClusterName, FederationDomain, Label, NameParts, NamespacedName, ServiceName, TrustDomain};
-use crate::plugin::WasmPlugin;
 use crate::registry::Epoch;
 use crate::registry::node::NodeId;
-use crate::registry::token::Digest;
+use crate::rules::authentication::RequestAuthentication;
+use crate::rules::authorization::AuthorizationPolicy;
+use crate::rules::external::{self, Egress, EgressPolicy, ExternalHosts};
 use crate::rules::http::Routes;
-use crate::selection::{SidecarId, Sidecars, VariantId, Variants};
-use crate::spiffe::{SpiffeId, WorkloadName};
-use crate::telemetry::Telemetry;
-use crate::time::UnixMillis;
+use crate::rules::plugin::WasmPlugin;
+use crate::rules::telemetry::Telemetry;
+use crate::rules::tenancy::TrustedForwarders;
+use crate::service::headless::{Instances, NamedInstance};
+use crate::service::selection::{SidecarId, Sidecars, VariantId, Variants};
+use crate::service::{AppProtocol, Capacity, ServicePort};
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 pub use build::Sources;
 pub use builder::Builder;
@@ -125,7 +126,7 @@ impl RemoteBackend {
     /// Whether a server with identity `id` may serve this backend (secure naming).
     #[must_use]
     pub fn may_answer(&self, id: &SpiffeId) -> bool {
-        use crate::spiffe::Principal;
+        use crate::name::spiffe::Principal;
         id.trust_domain.cluster == self.cluster.name
             && match &id.principal {
                 Principal::Workload(workload) => self.identities.contains(workload),
@@ -210,6 +211,8 @@ pub struct View {
     pub egress: Option<Arc<Egress>>,
     /// The local cluster's authorization policies. A sidecar has those that select its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
+    /// The callers whose statements about another client are believed.
+    pub forwarders: Arc<TrustedForwarders>,
     /// The rules for the JWTs that local workloads accept. A sidecar has those that select its workload.
     pub authentications: OrdMap<NamespacedName, RequestAuthentication>,
     /// The local cluster's telemetry settings. Set only on gateways, which send each data plane its effective settings.
@@ -255,6 +258,7 @@ impl View {
             egress_policies: OrdMap::new(),
             egress: None,
             authorizations: OrdMap::new(),
+            forwarders: Arc::default(),
             authentications: OrdMap::new(),
             telemetry: OrdMap::new(),
             plugins: OrdMap::new(),
@@ -264,7 +268,7 @@ impl View {
 
     /// This view, with more services.
     #[must_use]
-    pub fn with(mut self, services: impl IntoIterator<Item = Service>) -> Self {
+    pub fn with_services(mut self, services: impl IntoIterator<Item = Service>) -> Self {
         services.into_iter().for_each(|service| self.insert(Arc::new(service)));
         self
     }
@@ -297,8 +301,25 @@ impl View {
     }
 
     /// The services that have a local instance at `address`, sorted by name.
-    pub fn at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         names_at(&self.local_instances, address).filter_map(|name| self.services.get(name))
+    }
+
+    /// The HTTP that a Service's `appProtocol` promises to the application at `address`, a workload of `namespace`. It
+    /// holds for the calls of all Services that lead there.
+    #[must_use]
+    pub fn promised_http(&self, address: SocketAddr, namespace: Option<&Label>) -> Option<AppProtocol> {
+        let promised = |service: &Arc<Service>| {
+            let tunnels = service.tunnels.as_ref().filter(|_| service.has_instance_at(address.ip(), namespace))?;
+            let mut ports = service.endpoints_at(address.ip()).iter().flat_map(|endpoint| &endpoint.ports);
+            let (port, _) = ports.find(|(port, own)| **own == address.port() && tunnels.http_only.contains(port))?;
+            Some(service.port(*port)?.protocol)
+        };
+        match self.coverage {
+            Coverage::Complete => self.services_at(address.ip()).find_map(promised),
+            // A sidecar has no index, and few services.
+            Coverage::Partial { .. } => self.services.values().find_map(promised),
+        }
     }
 
     /// The headless services with an instance in another cluster at `address`. Empty if a local instance has the same
@@ -307,7 +328,7 @@ impl View {
         let is_own = names_at(&self.local_instances, address).next().is_some();
         let names = names_at(&self.remote_instances, address).filter(move |_| !is_own);
         let services = names.filter_map(|name| self.services.get(name));
-        services.filter(move |service| service.elsewhere(address, &self.site.cluster).is_some())
+        services.filter(move |service| service.remote_instance_at(address, &self.site.cluster).is_some())
     }
 
     /// The instances of a headless service, except remote ones whose address collides with a local instance's.
@@ -324,7 +345,7 @@ impl View {
     /// The service and port served at `address` by an instance that has a sidecar or is in another cluster. Scans all
     /// instances: sidecars call this once per connection, and know few services.
     #[must_use]
-    pub fn instance(&self, address: SocketAddr) -> Option<(&Arc<Service>, &ServicePort)> {
+    pub fn instance_at(&self, address: SocketAddr) -> Option<(&Arc<Service>, &ServicePort)> {
         let own = self.services.values().find_map(|service| {
             let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == address.ip());
             let ports = &there.find(|endpoint| endpoint.is_in_mesh())?.ports;
@@ -333,7 +354,7 @@ impl View {
         });
         own.or_else(|| {
             self.services.values().find_map(|service| {
-                let (_, instance) = service.elsewhere(address.ip(), &self.site.cluster)?;
+                let (_, instance) = service.remote_instance_at(address.ip(), &self.site.cluster)?;
                 Some((service, service.port(instance.service_port(address.port())?)?))
             })
         })
@@ -347,7 +368,7 @@ impl View {
 
     /// The region of a cluster.
     #[must_use]
-    pub fn region(&self, cluster: &ClusterName) -> Option<&str> {
+    pub fn region_of(&self, cluster: &ClusterName) -> Option<&str> {
         let locality = match self.clusters.get(cluster) {
             Some(cluster) => &cluster.locality,
             None if *cluster == self.site.cluster => &self.site.locality,

@@ -10,14 +10,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_identity::{csr_key_digest, sha256};
-use isthmus_model::command::{Command, Introduction, Outcome, Refusal};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Issued, NodeId, Requests, SealingKey};
-use isthmus_model::registry::token::{Admitted, Digest, Redemption, TokenId};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::{Introduction, Issued, NodeId, Requests, SealingKey};
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::registry::token::{Admitted, Grant, Redemption, Token, TokenId};
 use isthmus_model::registry::trust::Custody;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
-use isthmus_wire::peer::{Admission, JoinReply, JoinRequest, Waiting, join_server};
+use isthmus_wire::peer::{Admission, Greeting, JoinReply, JoinRequest, Waiting, join_server};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -27,6 +29,7 @@ use super::rate_limit::Attempts;
 use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, Spoken};
 use crate::rpc::caller;
+use crate::rpc::greet::{Answer, greet};
 
 /// Concurrent joins. Each costs at most one write; further ones are asked to retry.
 const JOINS_AT_ONCE: usize = 8;
@@ -57,7 +60,7 @@ impl JoinService {
     }
 
     /// Validates the request and redeems its token.
-    async fn admit(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
+    async fn admit_gateway(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::from_wire(request.spoken.clone());
         let Newcomer { id, secret_hash, introduction } = Newcomer::read(request)?;
@@ -65,21 +68,21 @@ impl JoinService {
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
         // part.
         let (own, newcomer) = (format!("the gateway in {}", self.proposer.cluster), format!("{cluster}/{gateway}"));
-        protocol::agree(&Spoken::own(), &own, &spoken, &newcomer)?;
+        protocol::negotiate(&Spoken::supported(), &own, &spoken, &newcomer)?;
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
         let requests = introduction.requests.clone();
-        match self.check(&id, &secret_hash, &introduction, from).await {
+        match self.check_token(&id, &secret_hash, &introduction, from).await {
             // An admitted gateway polls until the root has signed, which costs no write.
             Ok(Some(node)) => return Ok(Admittance::Admitted { node, requests }),
             Ok(None) => {}
             Err(refusal) => {
                 // A caller with a valid secret is not guessing, so other refusals do not count for the rate limit.
                 if matches!(refusal, Refusal::TokenUnknown | Refusal::TokenSecretMismatch) {
-                    self.attempts().failed(from, Instant::now());
+                    self.lock_attempts().record_failure(from, Instant::now());
                 }
                 tracing::warn!(token = %id, %cluster, ?from, %refusal, "refused a join");
-                return refused(&refusal).map(Admittance::Refused);
+                return refusal_reply(&refusal).map(Admittance::Refused);
             }
         }
         let command = Command::RedeemToken { id: id.clone(), secret_hash, newcomer: introduction, from };
@@ -91,19 +94,19 @@ impl JoinService {
             Ok(other) => Err(Status::internal(format!("the registry answered a redemption with {other:?}"))),
             Err(ProposeError::Refused(refusal)) => {
                 tracing::warn!(token = %id, %cluster, ?from, %refusal, "refused a join");
-                refused(&refusal).map(Admittance::Refused)
+                refusal_reply(&refusal).map(Admittance::Refused)
             }
             Err(error @ ProposeError::NoQuorum { .. }) => Err(Status::unavailable(error.to_string())),
         }
     }
 
-    fn attempts(&self) -> std::sync::MutexGuard<'_, Attempts> {
+    fn lock_attempts(&self) -> std::sync::MutexGuard<'_, Attempts> {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks the token against the local registry, after waiting briefly for it to replicate. Returns the newcomer's
     /// node id if this token has already admitted it.
-    async fn check(
+    async fn check_token(
         &self,
         id: &TokenId,
         secret_hash: &Digest,
@@ -115,19 +118,35 @@ impl JoinService {
         // A timeout needs no handling: the lookup below reports an unknown token.
         let _ = tokio::time::timeout(TOKEN_ARRIVAL, known).await;
         let registry = self.registry.borrow().clone();
-        match registry.token(id)?.admits(secret_hash, newcomer, from, self.proposer.local.clocks.own())? {
+        match registry.token(id)?.check_join(secret_hash, newcomer, from, self.proposer.local.clocks.local_time())? {
             Admitted::Again(Redemption { node, .. }) if registry.nodes().contains_key(&node) => Ok(Some(node)),
-            _ => Ok(None),
+            Admitted::Again(_) => Ok(None),
+            Admitted::New => self.check_name(&registry, registry.token(id)?, newcomer).await.map(|()| None),
         }
     }
 
+    /// Refuses the name of a running gateway, which the newcomer would replace, unless the token is meant for that.
+    async fn check_name(&self, registry: &Registry, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
+        let is_meant = matches!(&token.grant, Grant::Join(invitation) if invitation.replaces);
+        let Some((id, node)) = registry.member(&newcomer.cluster, &newcomer.gateway).filter(|_| !is_meant) else {
+            return Ok(());
+        };
+        let is_this = id == self.proposer.local.raft.metrics().borrow().id;
+        if !is_this && matches!(greet(&self.proposer.dialer, &node.into(), Greeting::default()).await, Answer::Silence)
+        {
+            return Ok(());
+        }
+        Err(Refusal::NameInUse { cluster: node.cluster.clone(), gateway: node.gateway.clone() })
+    }
+
     /// Replies with the gateway's certificates if they are issued in time, and with `Waiting` otherwise.
-    async fn certified(&self, id: NodeId, requests: &Requests) -> JoinReply {
+    async fn reply_with_certificates(&self, id: NodeId, requests: &Requests) -> JoinReply {
         let mut registry = self.registry.clone();
-        let answered = registry.wait_for(|registry| issued(registry, id, requests).is_some() || is_offline(registry));
+        let answered =
+            registry.wait_for(|registry| issued_for(registry, id, requests).is_some() || is_offline(registry));
         let _ = tokio::time::timeout(SIGNED_WITHIN, answered).await;
         let registry = self.registry.borrow().clone();
-        let result = match issued(&registry, id, requests) {
+        let result = match issued_for(&registry, id, requests) {
             Some(issued) => ReplyResult::Admission(Admission {
                 node: id,
                 intermediate: issued.certificates.intermediate.0.clone(),
@@ -152,11 +171,11 @@ fn is_offline(registry: &Registry) -> bool {
     registry.trust().is_some_and(|trust| trust.issuer().custody == Custody::Offline)
 }
 
-fn issued<'a>(registry: &'a Registry, id: NodeId, requests: &Requests) -> Option<&'a Issued> {
+fn issued_for<'a>(registry: &'a Registry, id: NodeId, requests: &Requests) -> Option<&'a Issued> {
     registry.nodes().get(&id)?.issued_for(requests)
 }
 
-fn refused(refusal: &Refusal) -> Result<JoinReply, Status> {
+fn refusal_reply(refusal: &Refusal) -> Result<JoinReply, Status> {
     let refusal = serde_json::to_vec(refusal).map_err(|error| Status::internal(error.to_string()))?;
     Ok(JoinReply { result: Some(ReplyResult::Refusal(refusal)) })
 }
@@ -170,28 +189,28 @@ struct Newcomer {
 
 impl Newcomer {
     fn read(request: JoinRequest) -> Result<Self, Status> {
-        fn field<T, E: std::fmt::Display>(name: &str, value: Result<T, E>) -> Result<T, Status> {
+        fn required_field<T, E: std::fmt::Display>(name: &str, value: Result<T, E>) -> Result<T, Status> {
             value.map_err(|error| Status::invalid_argument(format!("{name}: {error}")))
         }
         if request.gateway_request.len().max(request.authority_request.len()) > CSR_LEN_MAX {
             return Err(Status::invalid_argument(format!("a certificate request is longer than {CSR_LEN_MAX} bytes")));
         }
         let requests = Requests {
-            gateway_key: field("gateway_request", csr_key_digest(&request.gateway_request))?,
-            authority_key: field("authority_request", csr_key_digest(&request.authority_request))?,
+            gateway_key: required_field("gateway_request", csr_key_digest(&request.gateway_request))?,
+            authority_key: required_field("authority_request", csr_key_digest(&request.authority_request))?,
             gateway: request.gateway_request.into(),
             authority: request.authority_request.into(),
         };
         let sealing_key = <[u8; 32]>::try_from(request.sealing_key).map_err(|_| "expected 32 bytes");
         Ok(Self {
-            id: field("token_id", request.token_id.parse::<TokenId>())?,
+            id: required_field("token_id", request.token_id.parse::<TokenId>())?,
             secret_hash: sha256(&request.token_secret),
             introduction: Introduction {
-                cluster: field("cluster", request.cluster.parse())?,
-                gateway: field("gateway", request.gateway.parse())?,
-                locality: field("locality", request.locality.parse())?,
-                east_west: field("east_west", request.east_west.parse())?,
-                sealing_key: SealingKey(Digest(field("sealing_key", sealing_key)?)),
+                cluster: required_field("cluster", request.cluster.parse())?,
+                gateway: required_field("gateway", request.gateway.parse())?,
+                locality: required_field("locality", request.locality.parse())?,
+                east_west: required_field("east_west", request.east_west.parse())?,
+                sealing_key: SealingKey(Digest(required_field("sealing_key", sealing_key)?)),
                 requests,
             },
         })
@@ -201,21 +220,21 @@ impl Newcomer {
 #[tonic::async_trait]
 impl join_server::Join for JoinService {
     async fn redeem(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        let (from, proof) = (caller::source(&request), caller::proof(&request));
-        if !self.attempts().may_try(from, Instant::now()) {
+        let (from, proof) = (caller::source_address(&request), caller::connection_proof(&request));
+        if !self.lock_attempts().may_try(from, Instant::now()) {
             return Err(Status::resource_exhausted("too many failed joins from this address: wait a minute"));
         }
         let busy = |_| Status::resource_exhausted("too many joins at once: try again");
         let admitted = {
             let _permit = self.at_once.try_acquire().map_err(busy)?;
-            self.admit(request.into_inner(), from).await?
+            self.admit_gateway(request.into_inner(), from).await?
         };
         // The permit is released, so waiting for the signature blocks no other join.
         Ok(Response::new(match admitted {
             Admittance::Refused(reply) => reply,
             Admittance::Admitted { node, requests } => {
-                proof.give();
-                self.certified(node, &requests).await
+                proof.record_authorized();
+                self.reply_with_certificates(node, &requests).await
             }
         }))
     }

@@ -15,10 +15,10 @@ pub use file::write_file;
 use isthmus_identity::{ArchiveReader, ArchiveWriter, IdentityError, OpeningKey, Recipient, RootAuthority};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Custody, Envelope, Envelopes, Root};
 use isthmus_model::registry::{Federation, Registry};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::codec::{self, NotUnderstood};
@@ -160,7 +160,7 @@ pub enum ReadError {
     #[error("the backup cannot be opened: {0}")]
     Archive(io::Error),
     /// The file decrypts, but is not a backup, or has fields of a later version that a restore would lose.
-    #[error("the backup is not one, or not one for this version: {0}")]
+    #[error("the file is not a backup that this version can read: {0}")]
     Content(NotUnderstood),
     /// Written by a later version.
     #[error("the backup has format {0}, this version reads format {FORMAT}: use the version that wrote it")]
@@ -217,7 +217,7 @@ impl Image {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use isthmus_model::command::Entry;
+    use isthmus_model::registry::command::Entry;
     use tempfile::TempDir;
 
     use super::*;
@@ -276,7 +276,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_who_keeps_the_root_makes_one_and_only_of_a_federation() {
+    fn a_backup_needs_a_keeper_and_a_founded_federation() {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut member, registry) = founded(&dir);
         let key = OpeningKey::generate().expect("made");

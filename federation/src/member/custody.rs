@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority};
-use isthmus_model::command::Command;
 use isthmus_model::name::FederationDomain;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -67,7 +67,7 @@ impl Seen {
 }
 
 /// Returns the tasks of `keeper`, given the current voters.
-fn tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
+fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
     let Some(trust) = registry.trust() else { return Vec::new() };
     let keepers = registry.keepers(voters);
     let mut tasks = Vec::new();
@@ -96,7 +96,7 @@ enum TaskError {
     Identity(#[from] IdentityError),
     #[error("{0}")]
     Propose(#[from] crate::raft::propose::ProposeError),
-    #[error("the state changed meanwhile")]
+    #[error("the registry changed while the task ran")]
     Outdated,
 }
 
@@ -108,14 +108,19 @@ impl Keeper {
     /// Performs a task, based on the state in `registry`.
     async fn carry_out(&self, registry: &Registry, task: &Task) -> Result<(), TaskError> {
         let command = match task {
-            Task::Reseal { root, keepers } => self.reseal(registry, root, keepers)?,
+            Task::Reseal { root, keepers } => self.reseal_command(registry, root, keepers)?,
             Task::Sign { node, authority_key } => self.sign(registry, *node, authority_key)?,
         };
         self.proposer.propose(command).await?;
         Ok(())
     }
 
-    fn reseal(&self, registry: &Registry, key: &Digest, keepers: &BTreeSet<NodeId>) -> Result<Command, TaskError> {
+    fn reseal_command(
+        &self,
+        registry: &Registry,
+        key: &Digest,
+        keepers: &BTreeSet<NodeId>,
+    ) -> Result<Command, TaskError> {
         let trust = registry.trust().ok_or(TaskError::Outdated)?;
         let root = trust.roots().iter().find(|root| root.key == *key).ok_or(TaskError::Outdated)?;
         let authority = self.open(root)?;
@@ -140,7 +145,7 @@ impl Keeper {
     }
 
     /// Performs tasks until shutdown. `leadership` returns whether this replica leads, and the voters.
-    pub(crate) async fn keep(
+    pub(crate) async fn run(
         self,
         leadership: impl Fn() -> (bool, BTreeSet<NodeId>) + Send,
         mut registry: watch::Receiver<Arc<Registry>>,
@@ -154,7 +159,7 @@ impl Keeper {
                 Some(seen) => seen.clone(),
                 None => Seen { task, since: Instant::now(), not_before: Instant::now() },
             };
-            seen = tasks(&current, self.node, &voters).into_iter().map(known).collect();
+            seen = keeper_tasks(&current, self.node, &voters).into_iter().map(known).collect();
             for seen in seen.iter_mut().filter(|seen| seen.is_due(leads)) {
                 let Err(error) = self.carry_out(&current, &seen.task).await else {
                     // The registry has changed, so the remaining tasks must be recomputed.
@@ -174,10 +179,10 @@ impl Keeper {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::command::Entry;
     use isthmus_model::fixture::{self, FOUNDER, ROOT};
+    use isthmus_model::registry::command::Entry;
     use isthmus_model::registry::token::TokenId;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -197,8 +202,8 @@ mod tests {
     fn newcomers_are_signed_for_and_voters_sealed_to_once_they_are_certified() {
         let mut registry = founded();
         let voters = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<_>>();
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[1])), []);
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[])), [], "no voters are known yet");
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), []);
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[])), [], "no voters are known yet");
         let (id, secret_hash) = (TokenId::from_random([1; 8]), Digest([0; 32]));
         let (grant, gateway) = (fixture::join("us-west"), "gw-1".parse().expect("valid"));
         let expires_at = UnixMillis(u64::MAX);
@@ -209,15 +214,19 @@ mod tests {
         let newcomer = fixture::introduction("us-west", "gw-1", "r2", 2);
         apply(&mut registry, Command::RedeemToken { id, secret_hash, newcomer, from: None });
         let sign = Task::Sign { node: 2, authority_key: fixture::requests(2).authority_key };
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[1, 2])), [sign], "not sealed to one that is not certified");
-        assert_eq!(tasks(&registry, 2, &voters(&[1])), [], "it does not keep the root");
+        assert_eq!(
+            keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])),
+            [sign],
+            "not sealed to one that is not certified"
+        );
+        assert_eq!(keeper_tasks(&registry, 2, &voters(&[1])), [], "it does not keep the root");
         apply(&mut registry, fixture::issue(2, 2, ROOT));
         let reseal = |to: &[NodeId]| Task::Reseal { root: Digest([ROOT; 32]), keepers: voters(to) };
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[1, 2])), [reseal(&[1, 2])]);
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])), [reseal(&[1, 2])]);
         let keepers = |name: &str| Command::SetKeepers { clusters: [name.parse().expect("valid")].into() };
         apply(&mut registry, keepers("us-east"));
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[1, 2])), [], "the other one was not named");
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])), [], "the other one was not named");
         apply(&mut registry, keepers("us-west"));
-        assert_eq!(tasks(&registry, FOUNDER, &voters(&[1])), [reseal(&[2])], "also if it does not vote");
+        assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1])), [reseal(&[2])], "also if it does not vote");
     }
 }

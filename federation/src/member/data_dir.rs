@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use data_encoding::BASE64;
-use isthmus_model::blob::Blob;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io = |source| DataDirError::Io { path: path.display().to_string(), source };
         std::fs::create_dir_all(path).map_err(io)?;
-        restrict(path).map_err(|source| match source.kind() {
+        restrict_permissions(path).map_err(|source| match source.kind() {
             std::io::ErrorKind::PermissionDenied => DataDirError::NotOwned(path.display().to_string()),
             _ => io(source),
         })?;
@@ -115,23 +115,23 @@ impl DataDir {
 
     /// The registry's file.
     #[must_use]
-    pub fn registry(&self) -> PathBuf {
+    pub fn registry_path(&self) -> PathBuf {
         self.path.join("registry.redb")
     }
 
     /// The registry of a recovery that is under way, sealed to the gateway itself.
     #[must_use]
-    pub fn recovery(&self) -> PathBuf {
+    pub fn recovery_path(&self) -> PathBuf {
         self.path.join("recovery.backup")
     }
 
     /// The gateway's keys and certificates.
     #[must_use]
-    pub fn identity(&self) -> PathBuf {
+    pub fn identity_path(&self) -> PathBuf {
         self.path.join("identity")
     }
 
-    /// Keys that become [`identity`](Self::identity) once they are certified. They are stored so that a retried join,
+    /// Keys that become [`identity_path`](Self::identity_path) once they are certified. They are stored so that a retried join,
     /// founding or renewal uses the same keys.
     #[must_use]
     pub fn next_identity(&self) -> PathBuf {
@@ -152,16 +152,16 @@ impl DataDir {
 
     /// The command that founds the federation, stored until it is committed.
     #[must_use]
-    pub fn founding(&self) -> PathBuf {
+    pub fn founding_path(&self) -> PathBuf {
         self.path.join("founding.json")
     }
 
-    /// Removes [`founding`](Self::founding), once the founding is committed or another registry replaces it.
+    /// Removes [`founding_path`](Self::founding_path), once the founding is committed or another registry replaces it.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn forget_founding(&self) -> Result<(), DataDirError> {
-        let path = self.founding();
+        let path = self.founding_path();
         match std::fs::remove_file(&path) {
             Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
                 Err(DataDirError::Io { path: path.display().to_string(), source })
@@ -236,7 +236,7 @@ impl DataDir {
         let mut draft = path.as_os_str().to_owned();
         draft.push(".new");
         let draft = Path::new(&draft);
-        let mut file = private(draft).map_err(io)?;
+        let mut file = create_private(draft).map_err(io)?;
         file.write_all(bytes).and_then(|()| file.sync_all()).map_err(io)?;
         std::fs::rename(draft, path).map_err(io)?;
         std::fs::File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io)
@@ -265,8 +265,10 @@ impl DataDir {
     pub fn put_membership_aside(&self, now: UnixMillis) -> Result<(), DataDirError> {
         let aside = self.path.join(format!("lost-{}", now.0));
         let io = |path: &Path, source| DataDirError::Io { path: path.display().to_string(), source };
-        std::fs::create_dir(&aside).and_then(|()| restrict(&aside)).map_err(|source| io(&aside, source))?;
-        for path in [self.registry(), self.identity(), self.next_identity(), self.sealing_key(), self.node_file()] {
+        std::fs::create_dir(&aside).and_then(|()| restrict_permissions(&aside)).map_err(|source| io(&aside, source))?;
+        for path in
+            [self.registry_path(), self.identity_path(), self.next_identity(), self.sealing_key(), self.node_file()]
+        {
             match std::fs::rename(&path, aside.join(path.file_name().unwrap_or_default())) {
                 Err(source) if source.kind() != std::io::ErrorKind::NotFound => return Err(io(&path, source)),
                 _ => {}
@@ -358,7 +360,7 @@ impl NodeFile {
     /// Records a restored registry and clears the rollback mark, because the gateway has acknowledged nothing in that
     /// registry.
     #[must_use]
-    pub fn restored(self, registry: Digest, lineage: Blob) -> Self {
+    pub fn with_restored(self, registry: Digest, lineage: Blob) -> Self {
         Self { registry: Some(registry), lineage, rolled_back: false, ..self }
     }
 
@@ -387,12 +389,12 @@ impl NodeFile {
     }
 }
 
-fn private(path: &Path) -> std::io::Result<std::fs::File> {
+fn create_private(path: &Path) -> std::io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
     std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-fn restrict(path: &Path) -> std::io::Result<()> {
+fn restrict_permissions(path: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
 }

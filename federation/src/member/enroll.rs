@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use isthmus_identity::keyring::{self, GatewayCredentials, GatewayKeys};
 use isthmus_identity::{IdentityError, OpeningKey};
-use isthmus_model::command::{Command, Introduction, Refusal};
-use isthmus_model::locality::Locality;
+use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
-use isthmus_model::registry::node::{Certificates, NodeId};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::{Certificates, Introduction, NodeId};
+use isthmus_model::registry::outcome::Refusal;
 
 use super::data_dir::{DataDir, DataDirError, NodeFile};
 
@@ -68,9 +69,9 @@ pub(super) struct NewGateway {
 
 impl NewGateway {
     /// Loads the keys of an earlier attempt, or generates new ones.
-    pub(super) fn prepare(name: &GatewayName, data: &DataDir) -> Result<Self, EnrollError> {
+    pub(super) fn load_or_generate(name: &GatewayName, data: &DataDir) -> Result<Self, EnrollError> {
         // After a crash between the last two steps, the installed keys are the ones that were admitted.
-        keyring::set_back(&data.identity(), &data.next_identity())?;
+        keyring::set_back(&data.identity_path(), &data.next_identity())?;
         let keys = GatewayKeys::load_or_generate(&data.next_identity())?;
         let opening_key = if data.sealing_key().exists() {
             OpeningKey::load(&data.sealing_key())?
@@ -91,7 +92,7 @@ impl NewGateway {
     }
 
     /// Installs the certificates and becomes a member. `node.json` is written last.
-    pub(super) fn settle(
+    pub(super) fn into_member(
         self,
         name: &GatewayName,
         data: &DataDir,
@@ -100,7 +101,7 @@ impl NewGateway {
         roots: Vec<Vec<u8>>,
     ) -> Result<Member, EnrollError> {
         let credentials = self.keys.certified(certificates)?;
-        credentials.install(&data.next_identity(), &data.identity())?;
+        credentials.install(&data.next_identity(), &data.identity_path())?;
         let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
         data.write_node(&NodeFile::new(federation, cluster, gateway, node, &roots))?;
         let (name, data, opening_key) = (name.clone(), data.clone(), self.opening_key);
@@ -210,14 +211,14 @@ pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<Member>, Enro
     let Some(file) = data.read_node()? else { return Ok(None) };
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
     let roots = file.roots().map_err(|reason| DataDirError::Damaged { path: "node.json".to_owned(), reason })?;
-    keyring::recover(&data.next_identity(), &data.identity())?;
+    keyring::recover(&data.next_identity(), &data.identity_path())?;
     Ok(Some(Member {
         name: name.clone(),
         node: file.node,
-        credentials: GatewayCredentials::load(&data.identity())?,
+        credentials: GatewayCredentials::load(&data.identity_path())?,
         opening_key: OpeningKey::load(&data.sealing_key())?,
         roots,
-        founding: data.read_json(&data.founding())?,
+        founding: data.read_json(&data.founding_path())?,
         data: data.clone(),
     }))
 }

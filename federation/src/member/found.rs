@@ -7,12 +7,12 @@
 use std::time::SystemTime;
 
 use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, RootAuthority, RootCertificate, check_issued};
-use isthmus_model::blob::Blob;
-use isthmus_model::command::Command;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Certificates, NodeId, Requests};
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::data_dir::DataDir;
@@ -34,7 +34,7 @@ struct RootRequest {
 /// # Errors
 /// [`EnrollError`] if the key cannot be generated or stored.
 pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollError> {
-    Ok(NewGateway::prepare(name, data)?.introduction.requests.gateway_key)
+    Ok(NewGateway::load_or_generate(name, data)?.introduction.requests.gateway_key)
 }
 
 /// Founds a federation under a new root, whose key is sealed to this gateway.
@@ -58,13 +58,13 @@ pub fn found_under(
     if data.founding_request().exists() {
         return Err(EnrollError::WaitsForRoot { path: data.founding_request().display().to_string() });
     }
-    let newborn = NewGateway::prepare(name, data)?;
-    let command = match data.read_json(&data.founding())? {
+    let newborn = NewGateway::load_or_generate(name, data)?;
+    let command = match data.read_json(&data.founding_path())? {
         // Reuse the command of an interrupted attempt.
         Some(command) => command,
-        None => sealed(name, &newborn, &root()?)?,
+        None => founding_command(name, &newborn, &root()?)?,
     };
-    settle(newborn, name, data, command)
+    store_founding(newborn, name, data, command)
 }
 
 /// Prepares a founding under an offline root: generates the gateway's keys, and returns the requests for the root to
@@ -73,10 +73,10 @@ pub fn found_under(
 /// # Errors
 /// [`EnrollError`] if the keys cannot be generated or stored, or another founding was begun.
 pub fn ask_root(name: &GatewayName, data: &DataDir, root: &RootCertificate) -> Result<Requests, EnrollError> {
-    if data.founding().exists() {
+    if data.founding_path().exists() {
         return Err(EnrollError::Begun);
     }
-    let newborn = NewGateway::prepare(name, data)?;
+    let newborn = NewGateway::load_or_generate(name, data)?;
     data.write_json(&data.founding_request(), &RootRequest { root: root.der().to_vec().into() })?;
     Ok(newborn.introduction.requests)
 }
@@ -93,52 +93,61 @@ pub fn found_signed(
     let asked: RootRequest = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
     let now = SystemTime::now();
     let root = RootCertificate::new(asked.root.0, &name.federation, now)?;
-    let newborn = NewGateway::prepare(name, data)?;
+    let newborn = NewGateway::load_or_generate(name, data)?;
     let founder = newborn.introduction.clone();
     let certificates = answer(&founder.requests).ok_or(EnrollError::NotForThisGateway)?;
-    let certificates = check(name, &newborn, root.der(), &certificates, now)?;
+    let certificates = verify_certificates(name, &newborn, root.der(), &certificates, now)?;
     let root = Root { certificate: root.der().to_vec().into(), key: root.key(), custody: Custody::Offline };
-    let command = Command::Found { federation: name.federation.clone(), root, founder, certificates };
-    let member = settle(newborn, name, data, command)?;
+    let command = Command::Found { federation: name.federation.clone(), root, founder, certificates, with_roles: true };
+    let member = store_founding(newborn, name, data, command)?;
     data.remove(&data.founding_request())?;
     Ok(member)
 }
 
-fn identity(name: &GatewayName) -> SpiffeId {
+fn gateway_id(name: &GatewayName) -> SpiffeId {
     SpiffeId::gateway(name.federation.trust_domain(&name.cluster), name.gateway.clone())
 }
 
 /// Verifies that other gateways will accept the certificates, before anything depends on them.
-fn check(
+fn verify_certificates(
     name: &GatewayName,
     newborn: &NewGateway,
     root: &[u8],
     certificates: &Certificates,
     now: SystemTime,
 ) -> Result<Certificates, IdentityError> {
-    check_issued(root, &name.federation, &newborn.introduction.requests, &identity(name), certificates, now)
+    check_issued(root, &name.federation, &newborn.introduction.requests, &gateway_id(name), certificates, now)
 }
 
-fn sealed(name: &GatewayName, newborn: &NewGateway, authority: &RootAuthority) -> Result<Command, EnrollError> {
+fn founding_command(
+    name: &GatewayName,
+    newborn: &NewGateway,
+    authority: &RootAuthority,
+) -> Result<Command, EnrollError> {
     let now = SystemTime::now();
     let founder = newborn.introduction.clone();
-    let certificates = authority.certify(&founder.requests, &identity(name), INTERMEDIATE_LIFETIME, now)?;
-    let certificates = check(name, newborn, authority.certificate(), &certificates, now)?;
+    let certificates = authority.certify(&founder.requests, &gateway_id(name), INTERMEDIATE_LIFETIME, now)?;
+    let certificates = verify_certificates(name, newborn, authority.certificate(), &certificates, now)?;
     let envelope = authority.seal(FOUNDER, &founder.sealing_key)?;
     let root = Root {
         certificate: authority.certificate().to_vec().into(),
         key: authority.digest(),
         custody: Custody::Sealed { envelopes: Envelopes([(FOUNDER, envelope)].into()) },
     };
-    Ok(Command::Found { federation: name.federation.clone(), root, founder, certificates })
+    Ok(Command::Found { federation: name.federation.clone(), root, founder, certificates, with_roles: true })
 }
 
 /// Stores the founding command, and becomes the first member.
-fn settle(newborn: NewGateway, name: &GatewayName, data: &DataDir, command: Command) -> Result<Member, EnrollError> {
-    data.write_json(&data.founding(), &command)?;
+fn store_founding(
+    newborn: NewGateway,
+    name: &GatewayName,
+    data: &DataDir,
+    command: Command,
+) -> Result<Member, EnrollError> {
+    data.write_json(&data.founding_path(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };
     let roots = vec![root.certificate.0.clone()];
-    let mut member = newborn.settle(name, data, FOUNDER, certificates, roots)?;
+    let mut member = newborn.into_member(name, data, FOUNDER, certificates, roots)?;
     member.founding = Some(command);
     Ok(member)
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 use isthmus_identity::{
     BearerToken, Expected, PeerUsage, TrustBundle, VerifyError, certificate_key_digest, pinned_client_config,
 };
-use isthmus_model::command::Refusal;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::node::Certificates;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::registry::outcome::Refusal;
 use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, JoinRequest};
@@ -44,7 +44,7 @@ pub async fn join(
     connect: &Connect,
 ) -> Result<Member, EnrollError> {
     check_token(name, token)?;
-    let newborn = NewGateway::prepare(name, data)?;
+    let newborn = NewGateway::load_or_generate(name, data)?;
     let introduction = &newborn.introduction;
     let request = JoinRequest {
         token_id: token.id.to_string(),
@@ -56,7 +56,7 @@ pub async fn join(
         gateway_request: introduction.requests.gateway.0.clone(),
         authority_request: introduction.requests.authority.0.clone(),
         sealing_key: introduction.sealing_key.0.0.to_vec(),
-        spoken: Some(Spoken::own().to_wire()),
+        spoken: Some(Spoken::supported().to_wire()),
     };
     let (contact, admission) = ask_contacts(token, &request, patience, connect).await?;
     let bad = |reason: String| EnrollError::BadAdmission { contact, reason };
@@ -81,7 +81,7 @@ pub async fn join(
         root: token.root,
         not_after: verified.not_after().into(),
     };
-    newborn.settle(name, data, admission.node, &certificates, roots)
+    newborn.into_member(name, data, admission.node, &certificates, roots)
 }
 
 fn check_token(name: &GatewayName, token: &BearerToken) -> Result<(), EnrollError> {
@@ -107,7 +107,7 @@ async fn ask_contacts(
     let (mut logged, mut waits) = (false, false);
     loop {
         for contact in &token.contacts {
-            match ask(*contact, token, request, patience.attempt, connect).await {
+            match request_admission(*contact, token, request, patience.attempt, connect).await {
                 Ok(Answer::Admitted(admission)) => return Ok((*contact, admission)),
                 Ok(Answer::Waiting { offline }) => {
                     if !waits {
@@ -143,7 +143,7 @@ fn wait_for_signature(token: &BearerToken, offline: bool) {
             where the root's key is, `isthmus csr import` at the member brings the answer"
         );
     } else {
-        tracing::info!(cluster, "admitted; waiting for a voter to sign this gateway's certificates");
+        tracing::info!(cluster, "admitted; waiting for a keeper of the root's key to sign this gateway's certificates");
     }
 }
 
@@ -153,7 +153,7 @@ enum Answer {
     Waiting { offline: bool },
 }
 
-async fn ask(
+async fn request_admission(
     contact: SocketAddr,
     token: &BearerToken,
     request: &JoinRequest,
@@ -162,7 +162,7 @@ async fn ask(
 ) -> Result<Answer, EnrollError> {
     let expected: Expected = Arc::new(SpiffeId::is_gateway);
     let tls = pinned_client_config(token.root, token.federation.clone(), expected, None, &[ALPN_H2]);
-    let mut client = JoinClient::new(dial::channel(connect, contact, token.federation.join_sni(), tls));
+    let mut client = JoinClient::new(dial::tls_channel(connect, contact, token.federation.join_sni(), tls));
     let mut call = Request::new(request.clone());
     call.set_timeout(timeout);
     let reply = client.redeem(call).await.map_err(|status| {
@@ -177,7 +177,7 @@ async fn ask(
             let federation = &token.federation;
             EnrollError::Unreachable { last: format!("it closed the connection: is it a gateway of {federation}?") }
         } else {
-            EnrollError::Unreachable { last: describe(&status) }
+            EnrollError::Unreachable { last: describe_status(&status) }
         }
     })?;
     match reply.into_inner().result {
@@ -188,7 +188,7 @@ async fn ask(
                 .map_err(|error| EnrollError::BadAdmission { contact, reason: error.to_string() })?;
             Err(refusal.into())
         }
-        None => Err(EnrollError::BadAdmission { contact, reason: "it is empty".to_owned() }),
+        None => Err(EnrollError::BadAdmission { contact, reason: "the answer is empty".to_owned() }),
     }
 }
 
@@ -201,7 +201,7 @@ fn was_closed(status: &tonic::Status) -> bool {
 }
 
 /// Formats a status with its chain of causes.
-fn describe(status: &tonic::Status) -> String {
+fn describe_status(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

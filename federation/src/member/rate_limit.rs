@@ -30,7 +30,7 @@ struct Failures {
 
 impl Failures {
     /// Returns the failures that still count at `now`.
-    fn at(self, now: Instant) -> Self {
+    fn decayed_at(self, now: Instant) -> Self {
         let forgiven = now.saturating_duration_since(self.since).as_secs() / FORGIVEN_EVERY.as_secs();
         match u32::try_from(forgiven) {
             Ok(forgiven) if forgiven < self.count => {
@@ -42,7 +42,7 @@ impl Failures {
 }
 
 /// A host has an IPv4 address, or a whole /64 of IPv6 (RFC 6177).
-fn source(from: IpAddr) -> IpAddr {
+fn source_key(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(six) => Ipv6Addr::from(u128::from(six) & !u128::from(u64::MAX)).into(),
         four => four,
@@ -52,22 +52,22 @@ fn source(from: IpAddr) -> IpAddr {
 impl Attempts {
     /// Whether `from` may try again. An unknown source is not limited.
     pub(crate) fn may_try(&self, from: Option<IpAddr>, now: Instant) -> bool {
-        let known = from.and_then(|from| self.failures.get(&source(from)));
-        known.is_none_or(|failures| failures.at(now).count < BURST)
+        let known = from.and_then(|from| self.failures.get(&source_key(from)));
+        known.is_none_or(|failures| failures.decayed_at(now).count < BURST)
     }
 
     /// Records a failure of `from`.
-    pub(crate) fn failed(&mut self, from: Option<IpAddr>, now: Instant) {
-        let Some(from) = from.map(source) else { return };
+    pub(crate) fn record_failure(&mut self, from: Option<IpAddr>, now: Instant) {
+        let Some(from) = from.map(source_key) else { return };
         if self.failures.len() >= SOURCES_MAX && !self.failures.contains_key(&from) {
-            self.failures.retain(|_, failures| failures.at(now).count > 0);
+            self.failures.retain(|_, failures| failures.decayed_at(now).count > 0);
             if self.failures.len() >= SOURCES_MAX {
                 let oldest = self.failures.iter().min_by_key(|(_, failures)| failures.since).map(|(ip, _)| *ip);
                 oldest.map(|ip| self.failures.remove(&ip));
             }
         }
         let failures = self.failures.entry(from).or_insert(Failures { count: 0, since: now });
-        *failures = failures.at(now);
+        *failures = failures.decayed_at(now);
         failures.count = (failures.count + 1).min(BURST);
     }
 }
@@ -82,12 +82,12 @@ mod tests {
         let (bad, good) = (Some([10, 0, 0, 1].into()), Some([10, 0, 0, 2].into()));
         for _ in 0..BURST {
             assert!(attempts.may_try(bad, now));
-            attempts.failed(bad, now);
+            attempts.record_failure(bad, now);
         }
         assert!(!attempts.may_try(bad, now) && attempts.may_try(good, now) && attempts.may_try(None, now));
         assert!(!attempts.may_try(bad, now + FORGIVEN_EVERY / 2));
         assert!(attempts.may_try(bad, now + FORGIVEN_EVERY));
-        attempts.failed(bad, now + FORGIVEN_EVERY);
+        attempts.record_failure(bad, now + FORGIVEN_EVERY);
         assert!(!attempts.may_try(bad, now + FORGIVEN_EVERY));
         assert!(attempts.may_try(bad, now + FORGIVEN_EVERY * BURST * 2));
     }
@@ -96,7 +96,7 @@ mod tests {
     fn neighbours_in_one_ipv6_network_are_one_source() {
         let (mut attempts, now) = (Attempts::default(), Instant::now());
         let address = |last: u16| Some(IpAddr::from([0x2001, 0xdb8, 0, 7, 0, 0, 0, last]));
-        (0..BURST).for_each(|last| attempts.failed(address(u16::try_from(last).expect("small")), now));
+        (0..BURST).for_each(|last| attempts.record_failure(address(u16::try_from(last).expect("small")), now));
         assert!(!attempts.may_try(address(999), now));
     }
 
@@ -104,7 +104,7 @@ mod tests {
     fn sources_are_bounded() {
         let (mut attempts, now) = (Attempts::default(), Instant::now());
         for number in 0..=SOURCES_MAX as u32 {
-            attempts.failed(Some(std::net::Ipv4Addr::from(number).into()), now);
+            attempts.record_failure(Some(std::net::Ipv4Addr::from(number).into()), now);
         }
         assert!(attempts.failures.len() <= SOURCES_MAX);
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use isthmus_identity::Recipient;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use super::backup::{self, Author, BackupError, Image, ReadError};
 use super::data_dir::{DataDir, DataDirError};
@@ -23,7 +23,9 @@ use crate::raft::store::{self, Survey};
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The data directory belongs to no member.
-    #[error("{path} is no member's: recover on a gateway that has its data, or restore a backup")]
+    #[error(
+        "{path} is not the data directory of a member: recover on a gateway that has its data, or restore a backup"
+    )]
     NoMember {
         /// The data directory.
         path: String,
@@ -97,18 +99,18 @@ pub struct Remains {
 ///
 /// # Errors
 /// [`RecoverError`].
-pub fn remains(name: &GatewayName, data: &DataDir) -> Result<Remains, RecoverError> {
-    let member = member(name, data)?;
-    let path = data.registry();
+pub fn read_remains(name: &GatewayName, data: &DataDir) -> Result<Remains, RecoverError> {
+    let member = load_member(name, data)?;
+    let path = data.registry_path();
     if !path.exists() {
-        let interrupted = data.recovery().exists();
+        let interrupted = data.recovery_path().exists();
         let missing = RecoverError::NoRegistry { path: path.display().to_string() };
         return Err(if interrupted { RecoverError::Interrupted } else { missing });
     }
-    Ok(Remains { survey: store::survey(&path)?, node: member.node })
+    Ok(Remains { survey: store::inspect_file(&path)?, node: member.node })
 }
 
-fn member(name: &GatewayName, data: &DataDir) -> Result<Member, RecoverError> {
+fn load_member(name: &GatewayName, data: &DataDir) -> Result<Member, RecoverError> {
     let path = data.path().display().to_string();
     resume(name, data)?.ok_or(RecoverError::NoMember { path })
 }
@@ -118,15 +120,15 @@ fn member(name: &GatewayName, data: &DataDir) -> Result<Member, RecoverError> {
 /// # Errors
 /// [`RecoverError`]. The recovery can be run again after a failure at any step.
 pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverError> {
-    let (member, now) = (member(name, data)?, SystemTime::now().into());
-    let (registry, saved) = (data.registry(), data.recovery());
+    let (member, now) = (load_member(name, data)?, SystemTime::now().into());
+    let (registry, saved) = (data.registry_path(), data.recovery_path());
     if registry.exists() {
         save(&member, data, now)?;
         put_aside(&registry, now)?;
     } else if !saved.exists() {
         return Err(RecoverError::NoRegistry { path: registry.display().to_string() });
     }
-    let file = fs::File::open(&saved).map_err(|source| failed("open", &saved, source))?;
+    let file = fs::File::open(&saved).map_err(|source| file_error("open", &saved, source))?;
     let image = Image::read(io::BufReader::new(file), &member.opening_key);
     let image = image.map_err(|reason| RecoverError::Saved { path: saved.display().to_string(), reason })?;
     let restored = restore(image, &member.opening_key, name, data)?;
@@ -153,10 +155,10 @@ pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverE
     let path = data.path().display().to_string();
     let file = data.read_node()?.ok_or(RecoverError::NoMember { path })?;
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
-    let registry = data.registry();
+    let registry = data.registry_path();
     // A running gateway has the file open. Other errors do not matter, because the file is discarded.
     if registry.exists()
-        && let Err(error @ store::OpenError::InUse { .. }) = store::survey(&registry)
+        && let Err(error @ store::OpenError::InUse { .. }) = store::inspect_file(&registry)
     {
         return Err(RecoverError::Running(error));
     }
@@ -174,30 +176,31 @@ pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverE
 
 fn put_aside(registry: &Path, now: UnixMillis) -> Result<(), RecoverError> {
     let aside = registry.with_extension(format!("redb.lost-{}", now.0));
-    fs::rename(registry, &aside).map_err(|source| failed("move away", registry, source))
+    fs::rename(registry, &aside).map_err(|source| file_error("move away", registry, source))
 }
 
 /// Writes a backup of the registry, sealed to the gateway's own key.
 fn save(member: &Member, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
-    let Survey { registry, .. } = store::survey(&data.registry())?;
+    let Survey { registry, .. } = store::inspect_file(&data.registry_path())?;
     let (cluster, gateway, opening_key) = (&member.name.cluster, &member.name.gateway, &member.opening_key);
     let author = Author { cluster, gateway, node: member.node, opening_key, stale_since: None };
     let sealed = backup::create(&registry, &author, Recipient(opening_key.public()), now)?;
-    let saved = data.recovery();
+    let saved = data.recovery_path();
     data.write_private(&saved, &sealed)?;
     Ok(())
 }
 
-fn failed(action: &'static str, path: &Path, source: io::Error) -> RecoverError {
+fn file_error(action: &'static str, path: &Path, source: io::Error) -> RecoverError {
     RecoverError::File { action, path: path.display().to_string(), source }
 }
 
 #[cfg(test)]
 mod tests {
     use isthmus_identity::OpeningKey;
-    use isthmus_model::command::{Command, Entry};
     use isthmus_model::registry::Registry;
+    use isthmus_model::registry::command::{Command, Entry, Signature};
     use isthmus_model::registry::trust::Envelopes;
+    use isthmus_model::value::blob::Blob;
 
     use super::*;
     use crate::member::backup::tests::{founded, name};
@@ -208,27 +211,27 @@ mod tests {
         let (cluster, gateway) = (name.cluster, name.gateway);
         let peer = Peer(Some(PeerAddress { cluster, gateway, east_west: name.east_west }));
         let id = isthmus_identity::random_digest().expect("drawn");
-        store::seed(&member.data.registry(), id, member.node, peer, registry).expect("seeded");
+        store::seed(&member.data.registry_path(), id, member.node, peer, registry).expect("seeded");
     }
 
     #[test]
-    fn a_gateway_that_is_left_goes_on_with_its_keys_and_what_it_has() {
+    fn a_surviving_gateway_recovers_with_its_keys_and_registry() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
-        let nothing = remains(&name(), &member.data);
+        let nothing = read_remains(&name(), &member.data);
         assert!(matches!(nothing, Err(RecoverError::NoRegistry { .. })), "{nothing:?}");
         seeded(&member, &registry);
-        let left = remains(&name(), &member.data).expect("readable");
+        let left = read_remains(&name(), &member.data).expect("readable");
         assert_eq!((left.node, &left.survey.registry, left.survey.voters.len()), (member.node, &registry, 1));
         let recovered = recover(&name(), &member.data).expect("recovered");
         assert!(recovered.kept_identity && recovered.registry.lineage().is_some());
-        assert_eq!(store::survey(&member.data.registry()).expect("readable").registry, recovered.registry);
+        assert_eq!(store::inspect_file(&member.data.registry_path()).expect("readable").registry, recovered.registry);
         let files: Vec<String> = fs::read_dir(member.data.path())
             .expect("readable")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
         assert!(files.iter().any(|file| file.starts_with("registry.redb.lost-")), "{files:?}");
-        assert!(!member.data.recovery().exists(), "{files:?}");
+        assert!(!member.data.recovery_path().exists(), "{files:?}");
     }
 
     #[test]
@@ -238,11 +241,11 @@ mod tests {
         seeded(&member, &registry);
         save(&member, &member.data, UnixMillis(1)).expect("saved");
         // Killed after the registry was put aside.
-        fs::remove_file(member.data.registry()).expect("there");
+        fs::remove_file(member.data.registry_path()).expect("there");
         let recovered = recover(&name(), &member.data).expect("goes on");
         assert!(recovered.registry.lineage().is_some());
 
-        // A gateway that was not a voter cannot unseal the root key.
+        // A gateway that is not a keeper cannot unseal the root key.
         let mut without = registry;
         let at = UnixMillis(2);
         let other = OpeningKey::generate().expect("made").public();
@@ -256,11 +259,12 @@ mod tests {
         let envelope = root.expect("it kept it").seal(member.node, &other).expect("sealed");
         let envelopes = Envelopes([(member.node, envelope)].into());
         let command = Command::Reseal { root: key, envelopes };
-        without.apply(&Entry::new(name().cluster, at, command)).expect("taken");
-        fs::remove_file(member.data.registry()).expect("there");
+        let signature = Some(Signature { node: member.node, number: 1, key: Blob::default(), bytes: Blob::default() });
+        without.apply(&Entry { signature, ..Entry::new(name().cluster, at, command) }).expect("taken");
+        fs::remove_file(member.data.registry_path()).expect("there");
         seeded(&member, &without);
         let refused = recover(&name(), &member.data);
         assert!(matches!(refused, Err(RecoverError::Save(_))), "{refused:?}");
-        assert!(member.data.registry().exists(), "it is where it was");
+        assert!(member.data.registry_path().exists(), "it is where it was");
     }
 }

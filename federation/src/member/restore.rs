@@ -11,12 +11,12 @@
 use std::time::SystemTime;
 
 use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, OpeningKey, RootAuthority, random_digest};
-use isthmus_model::command::Refusal;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::restoration::{Restoration, Survivor};
-use isthmus_model::spiffe::SpiffeId;
 
 use super::backup::Image;
 use super::data_dir::{DataDir, DataDirError};
@@ -106,9 +106,9 @@ pub fn restore(
     data: &DataDir,
 ) -> Result<Restored, RestoreError> {
     let now = SystemTime::now();
-    let (node, record) = known(&image, name)?;
-    if data.registry().exists() {
-        return Err(RestoreError::RegistryExists { path: data.registry().display().to_string() });
+    let (node, record) = find_gateway(&image, name)?;
+    if data.registry_path().exists() {
+        return Err(RestoreError::RegistryExists { path: data.registry_path().display().to_string() });
     }
     let roots = image.open_roots(identity)?;
     let present = resume(name, data)?.filter(|member| is_on_record(member, node, record));
@@ -116,17 +116,19 @@ pub fn restore(
     let restoration = |survivor| Restoration { lineage: drawn, survivor, taken_at, at: now.into() };
     let registry = image.registry;
     let (kept_identity, (registry, node)) = match present {
-        Some(member) => (true, reopen(registry, &restoration(Survivor::Known(node)), &roots, &member.opening_key)?),
+        Some(member) => {
+            (true, restore_registry(registry, &restoration(Survivor::Known(node)), &roots, &member.opening_key)?)
+        }
         None => {
-            let newborn = NewGateway::prepare(name, data)?;
+            let newborn = NewGateway::load_or_generate(name, data)?;
             let issuer = registry.trust().map(|trust| trust.issuer().key);
             let issuer = roots.iter().find(|root| Some(root.digest()) == issuer).ok_or(RestoreError::NoRootKey)?;
             let id = SpiffeId::gateway(name.federation.trust_domain(&name.cluster), name.gateway.clone());
             let introduction = newborn.introduction.clone();
             let certificates = issuer.certify(&introduction.requests, &id, INTERMEDIATE_LIFETIME, now)?;
             let survivor = Survivor::Anew { introduction: Box::new(introduction), certificates: certificates.clone() };
-            let restored = reopen(registry, &restoration(survivor), &roots, &newborn.opening_key)?;
-            newborn.settle(name, data, restored.1, &certificates, restored.0.root_certificates())?;
+            let restored = restore_registry(registry, &restoration(survivor), &roots, &newborn.opening_key)?;
+            newborn.into_member(name, data, restored.1, &certificates, restored.0.root_certificates())?;
             (false, restored)
         }
     };
@@ -134,15 +136,15 @@ pub fn restore(
     // Record the id before the file exists, so that a gateway started in between reports it missing and does not create
     // an empty one.
     let id = random_digest()?;
-    data.update_node(|file| file.restored(id, lineage::mark(&registry)))?;
+    data.update_node(|file| file.with_restored(id, lineage::lineage_mark(&registry)))?;
     let (cluster, gateway) = (name.cluster.clone(), name.gateway.clone());
     let address = PeerAddress { cluster, gateway, east_west: name.east_west };
-    store::seed(&data.registry(), id, node, Peer(Some(address)), &registry)?;
+    store::seed(&data.registry_path(), id, node, Peer(Some(address)), &registry)?;
     Ok(Restored { node, kept_identity, registry })
 }
 
 /// The gateway's record in the backup.
-fn known<'a>(image: &'a Image, name: &GatewayName) -> Result<(NodeId, &'a Node), RestoreError> {
+fn find_gateway<'a>(image: &'a Image, name: &GatewayName) -> Result<(NodeId, &'a Node), RestoreError> {
     let configured = name.federation.clone();
     if let Some(found) = image.domain().filter(|found| **found != configured).cloned() {
         return Err(RestoreError::WrongFederation { found, configured });
@@ -162,13 +164,13 @@ fn is_on_record(member: &Member, id: NodeId, node: &Node) -> bool {
 }
 
 /// Returns the restored registry, with every root key that it stores sealed to the survivor.
-fn reopen(
+fn restore_registry(
     registry: Registry,
     restoration: &Restoration,
     roots: &[RootAuthority],
     survivor: &OpeningKey,
 ) -> Result<(Registry, NodeId), RestoreError> {
-    registry.restored(restoration, |node, root| {
+    registry.into_restored(restoration, |node, root| {
         let authority = roots.iter().find(|authority| authority.digest() == root.key).ok_or(RestoreError::NoRootKey)?;
         Ok(authority.seal(node, &survivor.public())?)
     })
@@ -184,7 +186,7 @@ mod tests {
     }
 
     fn stored(data: &DataDir) -> Registry {
-        let (_, machine) = store::open(&data.registry(), &store::Disk::Real).expect("opens");
+        let (_, machine) = store::open(&data.registry_path(), &store::Disk::Real).expect("opens");
         Registry::clone(&machine.watch().borrow())
     }
 
@@ -196,7 +198,7 @@ mod tests {
         let restored = restore(image(&member, &registry, &key), &key, &name(), &member.data).expect("restored");
         assert_eq!((restored.node, restored.kept_identity), (member.node, true));
         assert_eq!(stored(&member.data), restored.registry);
-        assert!(!member.data.founding().exists(), "nothing is founded any more");
+        assert!(!member.data.founding_path().exists(), "nothing is founded any more");
         let again = restore(image(&member, &registry, &key), &key, &name(), &member.data);
         assert!(matches!(again, Err(RestoreError::RegistryExists { .. })), "{again:?}");
     }
@@ -210,7 +212,7 @@ mod tests {
         let once = restore(image(&member, &registry, &key), &key, &name(), &data).expect("restored");
         assert!(!once.kept_identity && once.node > member.node);
         // As if it had been killed before the last step.
-        std::fs::remove_file(data.registry()).expect("removed");
+        std::fs::remove_file(data.registry_path()).expect("removed");
         let again = restore(image(&member, &registry, &key), &key, &name(), &data).expect("restored");
         let latest = |restored: &Restored| restored.registry.nodes()[&restored.node].latest().map(|it| it.gateway_key);
         assert_eq!((again.node, latest(&again)), (once.node, latest(&once)));

@@ -6,7 +6,7 @@
 //! voters' refuses writes, and yields to a voter whose clock agrees.
 //!
 //! Only voters count, and a cluster has at most one, so a cluster with many gateways has no extra weight. The system
-//! clock may jump at any moment: readings are extrapolated with the monotonic clock, so that a jump is detected at the
+//! clock may jump at any moment: samples are extrapolated with the monotonic clock, so that a jump is detected at the
 //! next entry.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_identity::CLOCK_SKEW;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -33,21 +33,21 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub struct Clocks {
     own: Arc<dyn Fn() -> SystemTime + Send + Sync>,
-    others: Arc<Mutex<BTreeMap<NodeId, Reading>>>,
+    others: Arc<Mutex<BTreeMap<NodeId, ClockSample>>>,
     /// The last verdict on the local clock.
-    fit: Arc<AtomicBool>,
+    in_sync: Arc<AtomicBool>,
 }
 
 /// Another replica's clock at an instant of the local monotonic clock.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct ClockSample {
     clock: UnixMillis,
     at: Instant,
     /// The round-trip time of the last request that the replica answered.
     round_trip: Option<Duration>,
 }
 
-impl Reading {
+impl ClockSample {
     /// Extrapolates the reading to `now`, unless it is too old.
     fn carried_to(&self, now: Instant) -> Option<UnixMillis> {
         let age = now.saturating_duration_since(self.at);
@@ -73,70 +73,79 @@ impl fmt::Display for Outvoted {
 /// The result of comparing the local clock with the voters'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    Fit,
+    InSync,
     Outvoted(Outvoted),
     /// Too few voters were heard, so the previous verdict holds.
     Open,
 }
 
-fn agree(one: UnixMillis, other: UnixMillis) -> bool {
+fn clocks_agree(one: UnixMillis, other: UnixMillis) -> bool {
     one.since(other).max(other.since(one)) <= CLOCK_SKEW
 }
 
 /// Judges a voter's clock by the median of all `voters`, of which `others` were heard.
-fn judge(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
+fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
     let mut clocks: Vec<UnixMillis> = others.iter().copied().chain([own]).collect();
     if voters <= 1 {
         // No other replica could lead.
-        return Verdict::Fit;
+        return Verdict::InSync;
     }
     if clocks.len() * 2 <= voters {
         return Verdict::Open;
     }
     clocks.sort_unstable();
     let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-    match (agree(own, lower), agree(own, upper)) {
-        (true, true) => Verdict::Fit,
+    match (clocks_agree(own, lower), clocks_agree(own, upper)) {
+        (true, true) => Verdict::InSync,
         (false, false) => Verdict::Outvoted(Outvoted { own, voters: lower }),
         // The voters are split. A slow clock is harmless, because the registry's time never goes back.
-        (true, false) => Verdict::Fit,
+        (true, false) => Verdict::InSync,
         (false, true) => Verdict::Outvoted(Outvoted { own, voters: lower }),
     }
 }
 
+/// The reason for which a leader's clock may not date an entry.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UntrustedClock {
+    #[error("{0}")]
+    Outvoted(Outvoted),
+    #[error("its clock differed from the voters' clocks when they last answered")]
+    Unconfirmed,
+}
+
 impl Clocks {
-    /// Starts without readings. `own` is this replica's clock.
+    /// Starts without samples. `own` is this replica's clock.
     #[must_use]
     pub fn new(own: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
-        Self { own: Arc::new(own), others: Arc::default(), fit: Arc::new(AtomicBool::new(true)) }
+        Self { own: Arc::new(own), others: Arc::default(), in_sync: Arc::new(AtomicBool::new(true)) }
     }
 
     /// This replica's time, as it is sent to others.
     #[must_use]
-    pub fn own(&self) -> UnixMillis {
+    pub fn local_time(&self) -> UnixMillis {
         (self.own)().into()
     }
 
     /// Records a member's clock from a response (with its `round_trip`) or from a request. Messages of other versions
     /// may carry no clock.
-    pub(crate) fn note(&self, replica: NodeId, clock: Option<u64>, round_trip: Option<Duration>) {
+    pub(crate) fn record_sample(&self, replica: NodeId, clock: Option<u64>, round_trip: Option<Duration>) {
         let (Some(clock), now) = (clock, Instant::now()) else { return };
         let clock = UnixMillis(clock).saturating_add(round_trip.unwrap_or_default() / 2);
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        // Members join and leave. Stale readings are pruned only when the map is full.
+        // Members join and leave. Stale samples are pruned only when the map is full.
         if others.len() >= NODES_MAX && !others.contains_key(&replica) {
-            others.retain(|_, reading| reading.carried_to(now).is_some());
+            others.retain(|_, sample| sample.carried_to(now).is_some());
             if others.len() >= NODES_MAX {
                 return;
             }
         }
         let round_trip = round_trip.or_else(|| others.get(&replica)?.round_trip);
-        others.insert(replica, Reading { clock, at: now, round_trip });
+        others.insert(replica, ClockSample { clock, at: now, round_trip });
     }
 
     /// How long ago a replica was heard, if ever.
-    pub(crate) fn heard(&self, replica: NodeId) -> Option<Duration> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|reading| reading.at.elapsed())
+    pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
+        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|sample| sample.at.elapsed())
     }
 
     /// The last round-trip time to a replica, if it ever answered.
@@ -145,45 +154,43 @@ impl Clocks {
     }
 
     /// Returns the current time according to each of `replicas` that was heard recently.
-    fn of(&self, replicas: impl IntoIterator<Item = NodeId>) -> Vec<UnixMillis> {
+    fn times_of(&self, replicas: impl IntoIterator<Item = NodeId>) -> Vec<UnixMillis> {
         let now = Instant::now();
         let others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
         replicas.into_iter().filter_map(|replica| others.get(&replica)?.carried_to(now)).collect()
     }
 
     /// Compares a leader's clock with the voters', and a follower's with that of the leader, which the voters accept. A
-    /// follower is also fit if it agrees with the voters that it hears: there may be no leader until it becomes a
+    /// follower is also in sync if it agrees with the voters that it hears: there may be no leader until it becomes a
     /// candidate.
-    fn verdict(&self, raft: &Raft) -> Verdict {
+    fn check_clock(&self, raft: &Raft) -> Verdict {
         let metrics = raft.metrics().borrow().clone();
-        let (own, leads) = (self.own(), metrics.state.is_leader());
+        let (own, leads) = (self.local_time(), metrics.state.is_leader());
         let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-        let others = self.of(voters.iter().copied().filter(|voter| *voter != metrics.id));
-        let by_voters = judge(own, &others, voters.len());
+        let others = self.times_of(voters.iter().copied().filter(|voter| *voter != metrics.id));
+        let by_voters = compare_with_median(own, &others, voters.len());
         if leads {
             return by_voters;
         }
-        let leader = self.of(metrics.current_leader.filter(|leader| *leader != metrics.id));
-        let fit = by_voters == Verdict::Fit || leader.iter().any(|leader| agree(own, *leader));
-        if fit { Verdict::Fit } else { Verdict::Open }
+        let leader = self.times_of(metrics.current_leader.filter(|leader| *leader != metrics.id));
+        let in_sync = by_voters == Verdict::InSync || leader.iter().any(|leader| clocks_agree(own, *leader));
+        if in_sync { Verdict::InSync } else { Verdict::Open }
     }
 
     /// Whether this replica's clock allowed it to lead at the last check.
-    pub(crate) fn is_fit(&self) -> bool {
-        self.fit.load(Ordering::Relaxed)
+    pub(crate) fn is_in_sync(&self) -> bool {
+        self.in_sync.load(Ordering::Relaxed)
     }
 
     /// The time for a leader to stamp an entry with.
     ///
     /// # Errors
     /// The reason that its clock is not trusted.
-    pub(crate) fn stamp(&self, raft: &Raft) -> Result<UnixMillis, String> {
-        match self.verdict(raft) {
-            Verdict::Outvoted(outvoted) => Err(outvoted.to_string()),
-            Verdict::Open if !self.is_fit() => {
-                Err("its clock was not that of the gateways that vote when they were last heard".to_owned())
-            }
-            Verdict::Fit | Verdict::Open => Ok(self.own()),
+    pub(crate) fn entry_timestamp(&self, raft: &Raft) -> Result<UnixMillis, UntrustedClock> {
+        match self.check_clock(raft) {
+            Verdict::Outvoted(outvoted) => Err(UntrustedClock::Outvoted(outvoted)),
+            Verdict::Open if !self.is_in_sync() => Err(UntrustedClock::Unconfirmed),
+            Verdict::InSync | Verdict::Open => Ok(self.local_time()),
         }
     }
 }
@@ -191,17 +198,17 @@ impl Clocks {
 /// Checks the local clock periodically, so that this replica leads only while it agrees with the voters'. Otherwise a
 /// leader stops its heartbeats so that the voters elect another, and is not a candidate again until its clock agrees
 /// with the leader's ([`crate::raft::election`]).
-pub(crate) async fn keep(raft: Raft, clocks: Clocks, shutdown: CancellationToken) {
+pub(crate) async fn monitor_clock(raft: Raft, clocks: Clocks, shutdown: CancellationToken) {
     loop {
-        let fit = match clocks.verdict(&raft) {
-            Verdict::Fit => true,
+        let in_sync = match clocks.check_clock(&raft) {
+            Verdict::InSync => true,
             Verdict::Outvoted(_) => false,
-            Verdict::Open => clocks.is_fit(),
+            Verdict::Open => clocks.is_in_sync(),
         };
-        if clocks.fit.swap(fit, Ordering::Relaxed) != fit {
-            match clocks.verdict(&raft) {
+        if clocks.in_sync.swap(in_sync, Ordering::Relaxed) != in_sync {
+            match clocks.check_clock(&raft) {
                 Verdict::Outvoted(outvoted) => tracing::error!("this gateway leads the registry no more: {outvoted}"),
-                _ => tracing::info!(fit, "this gateway's clock was judged anew"),
+                _ => tracing::info!(fit = in_sync, "this gateway's clock was judged anew"),
             }
         }
         tokio::select! {
@@ -222,28 +229,28 @@ mod tests {
     #[test]
     fn a_clock_is_judged_by_the_median_of_the_voters() {
         let (near, behind, ahead) = (NOW + 299_000, NOW - HOUR, NOW + HOUR);
-        let (fit, open) = (None, Some(None));
+        let (in_sync, open) = (None, Some(None));
         type Expected = Option<Option<u64>>;
         let cases: [(&[u64], usize, Expected); 14] = [
-            (&[], 1, fit),
+            (&[], 1, in_sync),
             (&[], 3, open),
             (&[behind], 2, Some(Some(behind))),
             (&[behind], 3, Some(Some(behind))),
-            (&[ahead], 3, fit),
-            (&[near], 3, fit),
+            (&[ahead], 3, in_sync),
+            (&[near], 3, in_sync),
             (&[behind, behind], 3, Some(Some(behind))),
-            (&[near, behind], 3, fit),
-            (&[ahead, behind], 3, fit),
-            (&[near, near], 5, fit),
+            (&[near, behind], 3, in_sync),
+            (&[ahead, behind], 3, in_sync),
+            (&[near, near], 5, in_sync),
             (&[ahead], 5, open),
-            (&[near, ahead, ahead], 5, fit),
+            (&[near, ahead, ahead], 5, in_sync),
             (&[near, ahead, ahead, ahead], 5, Some(Some(ahead))),
             (&[0, u64::MAX, u64::MAX, u64::MAX], 5, Some(Some(u64::MAX))),
         ];
         for (others, voters, expected) in cases {
             let others: Vec<_> = others.iter().copied().map(UnixMillis).collect();
-            let found = match judge(UnixMillis(NOW), &others, voters) {
-                Verdict::Fit => None,
+            let found = match compare_with_median(UnixMillis(NOW), &others, voters) {
+                Verdict::InSync => None,
                 Verdict::Open => Some(None),
                 Verdict::Outvoted(outvoted) => Some(Some(outvoted.voters.0)),
             };
@@ -254,19 +261,19 @@ mod tests {
     }
 
     #[test]
-    fn readings_go_on_by_the_stopwatch_until_they_are_too_old_and_are_bounded() {
+    fn samples_go_on_by_the_stopwatch_until_they_are_too_old_and_are_bounded() {
         let at = Instant::now();
-        let reading = Reading { clock: UnixMillis(NOW), at, round_trip: None };
-        assert_eq!(reading.carried_to(at + Duration::from_secs(7)), Some(UnixMillis(NOW + 7_000)));
-        assert_eq!(reading.carried_to(at + FRESH + Duration::from_secs(1)), None);
+        let sample = ClockSample { clock: UnixMillis(NOW), at, round_trip: None };
+        assert_eq!(sample.carried_to(at + Duration::from_secs(7)), Some(UnixMillis(NOW + 7_000)));
+        assert_eq!(sample.carried_to(at + FRESH + Duration::from_secs(1)), None);
         let clocks = Clocks::new(SystemTime::now);
         for replica in 0..2 * NODES_MAX as u64 {
-            clocks.note(replica, Some(NOW), None);
+            clocks.record_sample(replica, Some(NOW), None);
         }
-        clocks.note(1, None, None);
-        clocks.note(2, Some(NOW), Some(Duration::from_millis(7)));
-        clocks.note(2, Some(NOW), None);
+        clocks.record_sample(1, None, None);
+        clocks.record_sample(2, Some(NOW), Some(Duration::from_millis(7)));
+        clocks.record_sample(2, Some(NOW), None);
         assert_eq!((clocks.round_trip(1), clocks.round_trip(2)), (None, Some(Duration::from_millis(7))));
-        assert_eq!(clocks.of([1, NODES_MAX as u64 + 1]).len(), 1);
+        assert_eq!(clocks.times_of([1, NODES_MAX as u64 + 1]).len(), 1);
     }
 }

@@ -32,16 +32,16 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, NotUnderstood> {
     let record: T = serde_json::from_slice(bytes)?;
     // Fast path: a record written by the same version encodes to the same bytes.
-    if !same(&record, bytes) {
+    if !round_trips(&record, bytes) {
         let (ours, theirs) = (serde_json::to_value(&record)?, serde_json::from_slice(bytes)?);
-        if let Some(path) = lost(&ours, &theirs) {
+        if let Some(path) = first_lost_field(&ours, &theirs) {
             return Err(NotUnderstood::Unknown(path));
         }
     }
     Ok(record)
 }
 
-fn same<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
+fn round_trips<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
     let mut left = Suspension(bytes);
     serde_json::to_writer(&mut left, record).is_ok() && left.0.is_empty()
 }
@@ -62,25 +62,27 @@ impl Write for Suspension<'_> {
 
 /// Returns the path of the first part of `theirs` that `ours` lacks. Empty values carry no information and may be
 /// omitted.
-fn lost(ours: &Value, theirs: &Value) -> Option<String> {
+fn first_lost_field(ours: &Value, theirs: &Value) -> Option<String> {
     match (ours, theirs) {
         (Value::Object(ours), Value::Object(theirs)) => theirs.iter().find_map(|(name, theirs)| {
             let within = match ours.get(name) {
-                Some(ours) => lost(ours, theirs)?,
+                Some(ours) => first_lost_field(ours, theirs)?,
                 None if is_empty(theirs) => return None,
                 None => String::new(),
             };
-            Some(joined(name, &within))
+            Some(field_path(name, &within))
         }),
         (Value::Array(ours), Value::Array(theirs)) if ours.len() == theirs.len() => {
             let pairs = ours.iter().zip(theirs).enumerate();
-            pairs.into_iter().find_map(|(place, (ours, theirs))| Some(joined(&place.to_string(), &lost(ours, theirs)?)))
+            pairs.into_iter().find_map(|(place, (ours, theirs))| {
+                Some(field_path(&place.to_string(), &first_lost_field(ours, theirs)?))
+            })
         }
         _ => (ours != theirs).then(String::new),
     }
 }
 
-fn joined(name: &str, within: &str) -> String {
+fn field_path(name: &str, within: &str) -> String {
     if within.is_empty() { name.to_owned() } else { format!("{name}.{within}") }
 }
 
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_lost_is_named() {
+    fn an_unknown_field_is_named() {
         for (text, what) in [
             (r#"{"kind":"one","inner":[{"name":"a","weight":5}]}"#, "`inner.0.weight`"),
             (r#"{"kind":"two","later":false}"#, "`later`"),

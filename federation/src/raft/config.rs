@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
+use isthmus_model::decision::voters;
 use isthmus_model::name::FederationDomain;
-use isthmus_model::voters;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::watch;
 
@@ -21,7 +21,7 @@ const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voting {
     /// The maximum number of voters: 1, 3, 5 or 7.
-    pub seats: usize,
+    pub voters_max: usize,
     /// How long a voter may be unresponsive before it is replaced. With the new voter, the registry survives the next
     /// loss too.
     pub replace_after: Duration,
@@ -30,7 +30,7 @@ pub struct Voting {
 impl Default for Voting {
     /// Ten minutes suffice for a gateway to return from an upgrade or a move.
     fn default() -> Self {
-        Self { seats: voters::VOTERS_DEFAULT, replace_after: Duration::from_secs(600) }
+        Self { voters_max: voters::VOTERS_DEFAULT, replace_after: Duration::from_secs(600) }
     }
 }
 
@@ -103,7 +103,7 @@ impl Default for Options {
 /// The leader lease: how long a replica refuses other candidates after hearing from a leader. It exceeds the heartbeat
 /// interval, which the library sets to 1.5 times `heartbeat`. [`crate::raft::election`] makes voters stay with a leader
 /// for longer.
-pub(crate) fn lease(timing: Timing) -> Duration {
+pub(crate) fn leader_lease(timing: Timing) -> Duration {
     timing.heartbeat * 2
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn raft_config(
         max_in_snapshot_log_to_keep: entries_per_snapshot.get(),
         ..Config::default()
     };
-    let lease = millis(lease(timing));
+    let lease = millis(leader_lease(timing));
     Ok(Config {
         election_timeout_min: lease - 1,
         election_timeout_max: lease,

@@ -56,7 +56,7 @@ struct Leading {
 
 impl Election {
     /// Runs the election loop until shutdown.
-    pub(crate) async fn keep(self, shutdown: CancellationToken) {
+    pub(crate) async fn run(self, shutdown: CancellationToken) {
         let metrics = self.raft.metrics();
         let mut timer = ElectionTimer::new(self.timing);
         let mut leading: Option<Leading> = None;
@@ -69,7 +69,7 @@ impl Election {
                 };
                 if !self.lineage.may_participate() {
                     // Let the others elect a leader that has the committed entries.
-                    self.speak(false);
+                    self.set_heartbeats(false);
                 } else if leads {
                     let now = Instant::now();
                     let leading = leading.get_or_insert(Leading {
@@ -78,12 +78,12 @@ impl Election {
                         probed: now,
                         handed_over: None,
                     });
-                    self.lead(leading, own, &voters).await;
+                    self.tick_as_leader(leading, own, &voters).await;
                 } else {
                     leading = None;
-                    self.speak(true);
+                    self.set_heartbeats(true);
                     if voters.contains(&own) {
-                        self.follow(&mut timer, &mut probed, own, &voters).await;
+                        self.tick_as_follower(&mut timer, &mut probed, own, &voters).await;
                     }
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;
@@ -91,10 +91,10 @@ impl Election {
         };
         shutdown.run_until_cancelled(every_round).await;
         // Stop heartbeats, so that no follower waits for a leader that is shutting down.
-        self.speak(false);
+        self.set_heartbeats(false);
     }
 
-    async fn lead(&self, leading: &mut Leading, own: NodeId, voters: &BTreeSet<NodeId>) {
+    async fn tick_as_leader(&self, leading: &mut Leading, own: NodeId, voters: &BTreeSet<NodeId>) {
         if self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
@@ -117,14 +117,14 @@ impl Election {
             }
             Some(_) => {}
         }
-        let aloud = self.clocks.is_fit() && leading.silent_since.is_none();
-        if aloud {
-            self.heard();
+        let sends_heartbeats = self.clocks.is_in_sync() && leading.silent_since.is_none();
+        if sends_heartbeats {
+            self.record_contact();
         }
-        self.speak(aloud);
+        self.set_heartbeats(sends_heartbeats);
         if leading.probed.elapsed() >= PROBE_INTERVAL {
             leading.probed = Instant::now();
-            self.sound(own, voters).await;
+            self.measure_round_trips(own, voters).await;
             if leading.since.elapsed() >= PLACEMENT_AFTER && self.make_way(own, voters).await {
                 leading.since = Instant::now();
             }
@@ -133,7 +133,7 @@ impl Election {
 
     /// Suspends heartbeats when no quorum answers.
     fn check_answers(&self, leading: &mut Leading, voters: &BTreeSet<NodeId>) {
-        let unanswered = self.quorum.silence().min(leading.since.elapsed());
+        let unanswered = self.quorum.time_unacknowledged().min(leading.since.elapsed());
         if voters.len() > 1 && unanswered > self.timing.election_max {
             tracing::warn!(
                 "no quorum answers this gateway, which leads the registry: it falls silent, so that the others elect another"
@@ -142,27 +142,33 @@ impl Election {
         }
     }
 
-    async fn follow(&self, timer: &mut ElectionTimer, probed: &mut Instant, own: NodeId, voters: &BTreeSet<NodeId>) {
+    async fn tick_as_follower(
+        &self,
+        timer: &mut ElectionTimer,
+        probed: &mut Instant,
+        own: NodeId,
+        voters: &BTreeSet<NodeId>,
+    ) {
         if voters.len() == 1 {
             if timer.may_retry(Instant::now()) {
-                self.stand().await;
-                timer.campaigned(Instant::now());
+                self.start_election().await;
+                timer.back_off(Instant::now());
             }
             return;
         }
         let foremost = self.raft.metrics().borrow().vote.leader_id.node_id == own;
-        if self.clocks.is_fit() && timer.is_over(self.last_heard(), foremost, Instant::now()) {
+        if self.clocks.is_in_sync() && timer.is_over(self.last_heard(), foremost, Instant::now()) {
             if self.would_be_elected(own, voters).await {
                 tracing::info!("no leader of the registry is heard: this gateway stands for election");
-                self.heard();
-                self.stand().await;
-                timer.campaigned(Instant::now());
+                self.record_contact();
+                self.start_election().await;
+                timer.back_off(Instant::now());
             } else {
                 timer.pre_vote_failed(Instant::now());
             }
         } else if probed.elapsed() >= PROBE_INTERVAL {
             *probed = Instant::now();
-            self.sound(own, voters).await;
+            self.measure_round_trips(own, voters).await;
         }
     }
 }
@@ -178,13 +184,13 @@ struct ElectionTimer {
     not_before: Option<Instant>,
 }
 
-fn draw(from: Duration, to: Duration) -> Duration {
+fn random_timeout(from: Duration, to: Duration) -> Duration {
     from + to.saturating_sub(from).mul_f64(<Runtime as AsyncRuntime>::thread_rng().r#gen())
 }
 
 impl ElectionTimer {
     fn new(timing: Timing) -> Self {
-        Self { timing, silence: draw(timing.election_min, timing.election_max), not_before: None }
+        Self { timing, silence: random_timeout(timing.election_min, timing.election_max), not_before: None }
     }
 
     /// Whether the timer has expired at `now`. `heard` is when a leader was last heard, or this voter last campaigned
@@ -202,13 +208,13 @@ impl ElectionTimer {
 
     /// Backs off after a failed pre-vote. A pre-vote disturbs nothing, so the backoff is short.
     fn pre_vote_failed(&mut self, now: Instant) {
-        self.not_before = Some(now + draw(self.timing.election_min / 8, self.timing.election_min / 4));
+        self.not_before = Some(now + random_timeout(self.timing.election_min / 8, self.timing.election_min / 4));
     }
 
     /// Backs off after starting an election. If the vote was split, the same candidates should not collide again.
-    fn campaigned(&mut self, now: Instant) {
+    fn back_off(&mut self, now: Instant) {
         *self = Self::new(self.timing);
-        self.not_before = Some(now + draw(self.timing.election_min / 2, self.timing.election_min));
+        self.not_before = Some(now + random_timeout(self.timing.election_min / 2, self.timing.election_min));
     }
 }
 
@@ -230,7 +236,7 @@ mod tests {
             timer.pre_vote_failed(now);
             assert!(!timer.is_over(heard, false, now));
             assert!(timer.is_over(heard, false, now + timing.election_min / 4));
-            timer.campaigned(now);
+            timer.back_off(now);
             assert!(!timer.is_over(heard, true, now + timing.election_min / 2 - Duration::from_millis(1)));
             assert!(timer.is_over(now, true, now + timing.election_min), "who is foremost is so at once");
             assert!(timer.is_over(now, false, now + timing.election_max));

@@ -45,11 +45,11 @@ pub(crate) struct Leadership {
     dialer: Dialer,
     lineage: LineageCheck,
     registry: watch::Receiver<Arc<Registry>>,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<CheckedClaims>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct CheckedClaims {
     /// The last leader or candidate that the local membership listed as a voter, and when it was last checked.
     voter: Option<(LeaderId<NodeId>, Instant)>,
     /// The members' verdicts on other claimants, by name.
@@ -85,7 +85,7 @@ impl Leadership {
     ///
     /// # Errors
     /// `PERMISSION_DENIED` until members confirm the claim. The caller retries by itself.
-    pub(crate) fn check(
+    pub(crate) fn check_claim(
         &self,
         caller: &GatewayCaller,
         claimed: LeaderId<NodeId>,
@@ -98,7 +98,7 @@ impl Leadership {
         }
         let finishes = known.voter.is_some_and(|(voter, at)| voter == claimed && at.elapsed() < FINISH_WITHIN);
         drop(known);
-        if finishes || self.votes(caller, claimed.node_id, metrics) {
+        if finishes || self.is_voter(caller, claimed.node_id, metrics) {
             return Ok(());
         }
         let name = caller.name();
@@ -107,7 +107,7 @@ impl Leadership {
 
     /// Whether `caller`, as `node`, is known to be a voter. If that is unclear, members are asked in the background,
     /// and later calls use their answer.
-    pub(crate) fn votes(&self, caller: &GatewayCaller, node: NodeId, metrics: &RaftMetrics<NodeId, Peer>) -> bool {
+    pub(crate) fn is_voter(&self, caller: &GatewayCaller, node: NodeId, metrics: &RaftMetrics<NodeId, Peer>) -> bool {
         let members = metrics.membership_config.membership();
         if members.voter_ids().next().is_none() || members.voter_ids().any(|voter| voter == node) {
             return true;
@@ -120,22 +120,22 @@ impl Leadership {
         if known.claims.len() >= NODES_MAX {
             known.claims.clear();
         }
-        let witnesses = Witnesses::of(caller, metrics.id, node, members);
+        let witnesses = Witnesses::for_claim(caller, metrics.id, node, members);
         if witnesses.voters.is_empty() && witnesses.others.is_empty() {
             let registry = self.registry.borrow().clone();
             return !registry.nodes().iter().any(|(id, known)| peer_name(*id, Some(&known.into())) == name);
         }
         known.claims.insert(name.clone(), Judgement { node, at: Instant::now(), votes: false });
-        tokio::spawn(self.clone().judge(name, node, witnesses));
+        tokio::spawn(self.clone().verify_with_witnesses(name, node, witnesses));
         false
     }
 
     /// Asks the witnesses and caches the majority's answer.
-    async fn judge(self, name: String, node: NodeId, witnesses: Witnesses) {
-        let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.own() };
-        let votes = match self.poll(&witnesses.voters, &claim).await {
+    async fn verify_with_witnesses(self, name: String, node: NodeId, witnesses: Witnesses) {
+        let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.local_mark() };
+        let votes = match self.poll_witnesses(&witnesses.voters, &claim).await {
             Some(votes) => votes,
-            None => self.poll(&witnesses.others, &claim).await.unwrap_or(true),
+            None => self.poll_witnesses(&witnesses.others, &claim).await.unwrap_or(true),
         };
         if votes {
             tracing::info!(gateway = name, "this gateway votes in the registry by now, as far as others know");
@@ -146,10 +146,10 @@ impl Leadership {
         }
     }
 
-    /// Whether at least as many confirm the claim as deny it. `None` if nobody answers.
-    async fn poll(&self, witnesses: &[PeerAddress], claim: &Claim) -> Option<bool> {
+    /// Whether at least as many clusters confirm the claim as deny it. `None` if nobody answers.
+    async fn poll_witnesses(&self, witnesses: &[PeerAddress], claim: &Claim) -> Option<bool> {
         let mut answers: FuturesUnordered<_> =
-            witnesses.iter().map(|witness| self.ask(witness, claim.clone())).collect();
+            by_cluster(witnesses).map(|siblings| self.ask_cluster(siblings, claim)).collect();
         let (mut confirmed, mut denied) = (0, 0);
         while let Some(answer) = answers.next().await {
             match answer {
@@ -165,8 +165,15 @@ impl Leadership {
         (confirmed + denied > 0).then_some(confirmed >= denied)
     }
 
+    /// The first answer of one cluster's gateways.
+    async fn ask_cluster(&self, siblings: Vec<&PeerAddress>, claim: &Claim) -> Option<bool> {
+        let answers: FuturesUnordered<_> =
+            siblings.into_iter().map(|witness| self.ask_witness(witness, claim.clone())).collect();
+        answers.filter_map(std::future::ready).next().await
+    }
+
     /// Asks one witness. `None` if it does not answer, or speaks protocol 3, which lacks this RPC.
-    async fn ask(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
+    async fn ask_witness(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
         let answer = timeout(ANSWER_WITHIN, client.confirm(Request::new(claim))).await.ok()?;
         answer.ok().map(|answer| answer.into_inner().votes)
@@ -174,7 +181,7 @@ impl Leadership {
 }
 
 impl Witnesses {
-    fn of(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, Peer>) -> Self {
+    fn for_claim(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, Peer>) -> Self {
         let (mut voters, mut others) = (Vec::new(), Vec::new());
         for (id, Peer(address)) in members.nodes().filter(|(id, _)| **id != own && **id != claimed) {
             let Some(address) = address.clone() else { continue };
@@ -188,8 +195,14 @@ impl Witnesses {
     }
 }
 
+fn by_cluster(gateways: &[PeerAddress]) -> impl Iterator<Item = Vec<&PeerAddress>> {
+    let mut clusters = BTreeMap::<_, Vec<_>>::new();
+    gateways.iter().for_each(|gateway| clusters.entry(&gateway.cluster).or_default().push(gateway));
+    clusters.into_values()
+}
+
 /// Whether a claim is true as far as `members` say.
-pub(super) fn is_voter(claim: &Claim, members: &Membership<NodeId, Peer>) -> bool {
+pub(super) fn confirms_claim(claim: &Claim, members: &Membership<NodeId, Peer>) -> bool {
     members.voter_ids().any(|voter| voter == claim.node)
         && peer_name(claim.node, members.get_node(&claim.node)) == claim.gateway
 }

@@ -4,16 +4,32 @@
 //! at the same log positions. Raft cannot detect this, so every message carries the sender's lineage, and a replica
 //! refuses messages of another lineage. A replica with an empty registry accepts any lineage, and thereby adopts it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use isthmus_model::blob::Blob;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::restoration::Lineage;
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::problems::{Direction, ReplicationProblems};
 use crate::rpc::caller::GatewayCaller;
+
+/// The byte after the lineage in the mark of a registry that was taken over.
+pub(crate) const TAKEN_OVER: u8 = 1;
+/// How long a rival counts after its last message. A leader that is refused sends one every 5 s at least.
+const RIVAL_FOR: Duration = Duration::from_secs(15);
+
+/// A registry that was taken over, and that is neither this one nor one that this one replaced.
+struct Rival {
+    heard: Instant,
+    /// Why this replica does not follow it, with the remedy.
+    conflict: Option<String>,
+}
 
 /// Decides whether a message belongs to the registry that this replica has. Cheap to clone.
 #[derive(Clone)]
@@ -25,6 +41,7 @@ pub struct LineageCheck {
     discarded: Arc<[Blob]>,
     rolled_back: RolledBack,
     problems: ReplicationProblems,
+    rival: Arc<Mutex<Option<Rival>>>,
 }
 
 /// Cancelled when the log on disk lacks entries that this replica had acknowledged, for example because its virtual machine was
@@ -40,39 +57,95 @@ impl LineageCheck {
         rolled_back: RolledBack,
         problems: ReplicationProblems,
     ) -> Self {
-        Self { own_name: own_name.into(), registry, discarded: discarded.into(), rolled_back, problems }
+        Self {
+            own_name: own_name.into(),
+            registry,
+            discarded: discarded.into(),
+            rolled_back,
+            problems,
+            rival: Arc::default(),
+        }
     }
 
     /// The lineage that outgoing messages carry.
-    pub(crate) fn own(&self) -> Vec<u8> {
+    pub(crate) fn local_mark(&self) -> Vec<u8> {
         let registry = self.registry.borrow().clone();
-        mark(&registry).0
+        lineage_mark(&registry).0
     }
 
     /// Checks the lineage of a message from `caller`.
     ///
     /// # Errors
     /// `FAILED_PRECONDITION`, with the remedy, when the message is of another registry, or this replica was rolled back.
-    pub(crate) fn check(&self, theirs: &[u8], caller: &GatewayCaller) -> Result<(), Status> {
+    pub(crate) fn check_peer(&self, theirs: &[u8], caller: &GatewayCaller) -> Result<(), Status> {
+        self.check_takeover(theirs)?;
         if self.rolled_back.is_cancelled() {
             return Err(Status::failed_precondition(self.rollback_message()));
         }
         let (own_name, peer, registry) = (&*self.own_name, caller.name(), self.registry.borrow().clone());
-        let why = if self.discarded.iter().any(|discarded| discarded.0 == theirs) {
+        let why = if self.has_discarded(theirs) {
             format!(
                 "{own_name} discarded its copy of the registry, which was not restored since, and may have forgotten entries that it \
                  acknowledged. Move its data directory away and join again with a new token"
             )
-        } else if same(&registry, theirs) {
+        } else if is_same_lineage(&registry, theirs) {
             return Ok(());
         } else {
             two_registries(
-                Side { gateway: own_name, lineage: &mark(&registry).0 },
+                Side { gateway: own_name, lineage: &lineage_mark(&registry).0 },
                 Side { gateway: &peer, lineage: theirs },
             )
         };
         self.problems.record(Direction::Incoming, &peer, &why);
         Err(Status::failed_precondition(why))
+    }
+
+    /// Refuses a registry that a takeover has parted from this one. That needs no operator unless there is a conflict.
+    fn check_takeover(&self, theirs: &[u8]) -> Result<(), Status> {
+        let registry = self.registry.borrow().clone();
+        if is_same_lineage(&registry, theirs) {
+            return Ok(());
+        }
+        if has_replaced(&registry, theirs) || (!registry.forks().is_empty() && self.has_discarded(theirs)) {
+            return Err(Status::unavailable("this registry was taken over"));
+        }
+        if theirs.get(size_of::<Lineage>()..) != Some(&[TAKEN_OVER]) {
+            return Ok(());
+        }
+        let mut rival = self.lock_rival();
+        let conflict = rival.take().and_then(|rival| rival.conflict);
+        *rival = Some(Rival { heard: Instant::now(), conflict: conflict.clone() });
+        Err(conflict
+            .map_or_else(|| Status::unavailable("this gateway is checking the takeover"), Status::failed_precondition))
+    }
+
+    fn lock_rival(&self) -> MutexGuard<'_, Option<Rival>> {
+        let mut rival = self.rival.lock().unwrap_or_else(PoisonError::into_inner);
+        rival.take_if(|rival| rival.heard.elapsed() > RIVAL_FOR);
+        rival
+    }
+
+    /// Whether a registry that was taken over sends messages to this replica.
+    pub(crate) fn has_rival(&self) -> bool {
+        self.lock_rival().is_some()
+    }
+
+    /// Why this replica does not follow that registry.
+    pub(crate) fn conflict(&self) -> Option<String> {
+        self.lock_rival().as_ref()?.conflict.clone()
+    }
+
+    /// Records why this replica does not follow that registry, and logs a new reason.
+    pub(crate) fn record_conflict(&self, conflict: String) {
+        if self.conflict().as_ref() != Some(&conflict) {
+            tracing::error!("{conflict}");
+        }
+        *self.lock_rival() = Some(Rival { heard: Instant::now(), conflict: Some(conflict) });
+    }
+
+    /// Whether this gateway has given up the registry with this mark, and with it what it acknowledged there.
+    pub(crate) fn has_discarded(&self, mark: &[u8]) -> bool {
+        self.discarded.iter().any(|discarded| discarded.0 == mark)
     }
 
     /// Records that this replica was rolled back. Returns the answer to its leader.
@@ -89,7 +162,7 @@ impl LineageCheck {
     /// Current replication problems, each with its remedy.
     pub(crate) fn problems(&self) -> Vec<String> {
         let rolled_back = self.rolled_back.is_cancelled().then(|| self.rollback_message());
-        rolled_back.into_iter().chain(self.problems.current()).collect()
+        rolled_back.into_iter().chain(self.conflict()).chain(self.problems.current()).collect()
     }
 
     /// The message that explains a rollback and its remedy to an operator.
@@ -132,22 +205,30 @@ fn two_registries(one: Side<'_>, other: Side<'_>) -> String {
 }
 
 /// The mark of a registry's lineage in messages and files.
-pub(crate) fn mark(registry: &Registry) -> Blob {
-    Blob(registry.lineage().map(|lineage| lineage.0.to_vec()).unwrap_or_default())
+pub(crate) fn lineage_mark(registry: &Registry) -> Blob {
+    let lineage = registry.lineage().into_iter().flat_map(|lineage| lineage.0);
+    Blob(lineage.chain(registry.forks().last().map(|_| TAKEN_OVER)).collect())
 }
 
-fn same(own: &Registry, theirs: &[u8]) -> bool {
-    own.federation().is_none() || own.lineage().map(|lineage| lineage.0.as_slice()).unwrap_or_default() == theirs
+/// Whether `own` has taken the registry with this mark over.
+pub(crate) fn has_replaced(own: &Registry, theirs: &[u8]) -> bool {
+    let theirs = theirs.first_chunk().copied().map(Digest);
+    own.forks().iter().any(|fork| fork.signed.takeover.replaces == theirs)
+}
+
+fn is_same_lineage(own: &Registry, theirs: &[u8]) -> bool {
+    own.federation().is_none() || lineage_mark(own).0 == theirs
 }
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::command::{Entry, Refusal};
     use isthmus_model::fixture;
+    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::outcome::Refusal;
     use isthmus_model::registry::restoration::{Restoration, Survivor};
-    use isthmus_model::registry::token::Digest;
     use isthmus_model::registry::trust::Envelope;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::value::digest::Digest;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -173,9 +254,13 @@ mod tests {
         let (lineage, survivor) = (Digest([7; 32]), Survivor::Known(1));
         let restoration = Restoration { lineage, survivor, taken_at: UnixMillis(1), at: UnixMillis(2) };
         let seal = |_, _: &_| Ok::<_, Refusal>(Envelope { encapsulated: vec![].into(), ciphertext: vec![].into() });
-        let (restored, _) = lost.clone().restored(&restoration, seal).expect("restored");
-        assert!(same(&empty, &[7; 32]) && same(&empty, &[]));
-        assert!(same(&lost, &[]) && same(&restored, &[7; 32]));
-        assert!(!same(&lost, &[7; 32]) && !same(&restored, &[]) && !same(&restored, &[8; 32]));
+        let (restored, _) = lost.clone().into_restored(&restoration, seal).expect("restored");
+        assert!(is_same_lineage(&empty, &[7; 32]) && is_same_lineage(&empty, &[]));
+        assert!(is_same_lineage(&lost, &[]) && is_same_lineage(&restored, &[7; 32]));
+        assert!(
+            !is_same_lineage(&lost, &[7; 32])
+                && !is_same_lineage(&restored, &[])
+                && !is_same_lineage(&restored, &[8; 32])
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's management of learners and voters.
 //!
-//! The registry defines the members; the pure plan in [`isthmus_model::voters`] chooses the voters. This task moves the
+//! The registry defines the members; the pure plan in [`isthmus_model::decision::voters`] chooses the voters. This task moves the
 //! Raft membership toward that plan, one step at a time, and only while this node leads. Every step follows from the
 //! current state alone, so a new leader continues where the last one stopped.
 
@@ -8,26 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_model::decision::voters::{self, Candidate, VOTERS_MIN, VoterLimits, is_majority};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::registry::trust::Trust;
-use isthmus_model::voters::{self, Candidate};
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::clocks::Clocks;
 use super::config::Voting;
+use super::propose::Local;
+use super::protocol::{Protocols, ROLES};
+use super::resignations::Resignation;
 use super::types::Raft;
 use crate::rpc::peer::Peer;
 
 /// How far behind the log's end a learner may be to become a voter. A voter further behind would hold up
 /// commits until it caught up.
 const PROMOTION_LAG_MAX: u64 = 64;
-/// The smallest voter set that survives the loss of a voter.
-const VOTERS_MIN: usize = 3;
 /// A step that is not committed in this time is abandoned and planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The distance of a member that never answered: greater than that of any other.
@@ -64,6 +66,10 @@ struct View {
     distance: BTreeMap<NodeId, Duration>,
     /// Whether joint consensus is in effect, in which every commit needs a majority of both voter sets.
     joint: bool,
+    /// Nodes whose process ends.
+    stopping: BTreeSet<NodeId>,
+    /// Nodes that are about to be removed from the registry.
+    departing: BTreeSet<NodeId>,
 }
 
 /// How long a member may be unresponsive.
@@ -78,7 +84,12 @@ pub(crate) struct Patience {
 impl View {
     /// Builds the view of a replica that has led for `led_for`. Silence before that does not count, because it did not
     /// hear from the other nodes.
-    fn of(metrics: &RaftMetrics<NodeId, Peer>, clocks: &Clocks, patience: &Patience, led_for: Duration) -> Self {
+    fn from_metrics(
+        metrics: &RaftMetrics<NodeId, Peer>,
+        Local { clocks, resignations, .. }: &Local,
+        patience: &Patience,
+        led_for: Duration,
+    ) -> Self {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.iter().flatten();
@@ -86,15 +97,17 @@ impl View {
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let silent = |id: &NodeId| {
             let patience = if voters.contains(id) { patience.replace_after } else { patience.lately };
-            *id != metrics.id && clocks.heard(*id).unwrap_or(led_for).min(led_for) > patience
+            *id != metrics.id && clocks.last_heard(*id).unwrap_or(led_for).min(led_for) > patience
         };
         let ids = || membership.nodes().map(|(id, _)| *id);
         Self {
             own: metrics.id,
+            stopping: resignations.gateways(Resignation::Stopping),
+            departing: resignations.gateways(Resignation::Departing),
             joint: membership.get_joint_config().len() > 1,
             silent: ids().filter(silent).collect(),
             answering: ids()
-                .filter(|id| *id == metrics.id || clocks.heard(*id).is_some_and(|ago| ago <= patience.lately))
+                .filter(|id| *id == metrics.id || clocks.last_heard(*id).is_some_and(|ago| ago <= patience.lately))
                 .collect(),
             distance: ids().filter_map(|id| Some((id, clocks.round_trip(id)?))).collect(),
             nodes: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
@@ -102,16 +115,71 @@ impl View {
             in_step: in_step.map(|(id, _)| *id).collect(),
         }
     }
+
+    fn voting_clusters(&self) -> BTreeSet<&ClusterName> {
+        self.voters.iter().filter_map(|id| Some(&self.nodes.get(id)?.0.as_ref()?.cluster)).collect()
+    }
+
+    fn has_sibling_voters(&self) -> bool {
+        self.voting_clusters().len() < self.voters.len()
+    }
 }
 
-/// Returns the next step, if any, from `view` toward `members` with at most `seats` voters. `trusted`: the clusters
-/// that administrators named to keep the root key.
-fn next_step(
-    members: &BTreeMap<NodeId, Node>,
-    trusted: Option<&BTreeSet<ClusterName>>,
-    view: &View,
-    seats: usize,
-) -> Option<Step> {
+/// The gateways that may vote.
+struct Electorate<'a> {
+    clusters: BTreeSet<&'a ClusterName>,
+    administrators: BTreeSet<&'a ClusterName>,
+    /// The clusters that each need a candidate before the voters change.
+    awaited: BTreeSet<&'a ClusterName>,
+    /// The clusters that administrators named to keep the root key.
+    trusted: Option<&'a BTreeSet<ClusterName>>,
+    limits: VoterLimits,
+}
+
+impl<'a> Electorate<'a> {
+    fn of(registry: &'a Registry, view: &View, protocols: &Protocols, voters_max: usize) -> Self {
+        let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.lacks(*id, ROLES));
+        let (mut clusters, mut awaited) = (registry.clusters(), BTreeSet::new());
+        let allows_siblings = if registry.roles().is_some() {
+            clusters.retain(|cluster| registry.role_of(cluster) != ClusterRole::Guest);
+            true
+        } else if lacking().any(|lacks| lacks == Some(true)) {
+            // The next leader may be of version 0.2.0, and would undo what its rule does not allow.
+            false
+        } else {
+            // A vote brings the key until there are roles. No further cluster gets one, unless all voting ones go.
+            let voting = view.voting_clusters();
+            let is_known = |cluster: &ClusterName| {
+                voting.contains(cluster)
+                    || registry
+                        .trust()
+                        .and_then(Trust::keepers)
+                        .is_some_and(|named| named.len() >= VOTERS_MIN && named.contains(cluster))
+            };
+            if registry.members().any(|(id, node)| is_known(&node.cluster) && !view.departing.contains(id)) {
+                clusters.retain(|cluster| is_known(cluster));
+            }
+            // A cluster that lost its vote would not get it back, so it goes neither to a sibling nor with a replaced gateway.
+            awaited = voting
+                .iter()
+                .filter_map(|cluster| {
+                    registry.nodes().values().map(|node| &node.cluster).find(|known| known == cluster)
+                })
+                .collect();
+            voting.len() < VOTERS_MIN && (view.has_sibling_voters() || lacking().all(|lacks| lacks.is_some()))
+        };
+        Self {
+            administrators: clusters.iter().copied().filter(|cluster| registry.is_administrator(cluster)).collect(),
+            clusters,
+            awaited,
+            trusted: registry.trust().and_then(Trust::keepers),
+            limits: VoterLimits { voters_max, allows_siblings },
+        }
+    }
+}
+
+/// Returns the next step, if any, from `view` toward `members`.
+fn next_step(members: &BTreeMap<NodeId, Node>, electorate: &Electorate<'_>, view: &View) -> Option<Step> {
     if members.is_empty() {
         return None;
     }
@@ -124,19 +192,61 @@ fn next_step(
         }
     }
     let candidate = |(id, member): (&NodeId, &Node)| {
-        let sitting = view.voters.contains(id);
-        let follows = sitting || view.in_step.contains(id);
+        let is_voter = view.voters.contains(id);
+        let follows = is_voter || (view.in_step.contains(id) && !view.stopping.contains(id));
         let distance = if *id == view.own { Duration::ZERO } else { view.distance.get(id).copied().unwrap_or(FAR) };
-        (*id, Candidate { fit: follows && !view.silent.contains(id), distance, ..Candidate::of(member, sitting) })
+        (
+            *id,
+            Candidate {
+                eligible: follows && !view.silent.contains(id),
+                distance,
+                is_administrator: electorate.administrators.contains(&member.cluster),
+                ..Candidate::from_node(member, is_voter)
+            },
+        )
     };
-    let candidates: BTreeMap<NodeId, Candidate> = members.iter().map(candidate).collect();
-    let named = trusted.and_then(|trusted| trusted_voters(&candidates, trusted, view, seats));
-    let wanted = named.unwrap_or_else(|| voters::plan(&candidates, seats));
+    let may_vote =
+        |(id, member): &(&NodeId, &Node)| electorate.clusters.contains(&member.cluster) && !view.departing.contains(id);
+    let wanted = wanted_voters(members.iter().filter(may_vote).map(candidate).collect(), electorate, view);
     if !wanted.is_empty() && (wanted != view.voters || view.joint) {
         return Some(Step::SetVoters(wanted));
     }
-    let gone = view.nodes.keys().find(|id| !members.contains_key(id));
+    let gone = view.nodes.keys().find(|id| !members.contains_key(id) && !view.voters.contains(id));
     gone.map(|id| Step::Remove(*id))
+}
+
+/// The next voters. Empty if the present ones have to stay.
+fn wanted_voters(
+    mut candidates: BTreeMap<NodeId, Candidate>,
+    electorate: &Electorate<'_>,
+    view: &View,
+) -> BTreeSet<NodeId> {
+    let has_candidate = |cluster: &&ClusterName| {
+        candidates.values().any(|one| one.cluster == **cluster && (one.is_voter || one.eligible))
+    };
+    if view.departing.is_empty() && !electorate.awaited.iter().all(has_candidate) {
+        return BTreeSet::new();
+    }
+    let stays = |id: &NodeId| view.answering.contains(id) && !view.stopping.contains(id);
+    let mut stopping = view.voters.intersection(&view.stopping).peekable();
+    // Siblings stop together when their cluster is scaled down.
+    let takes_quorum = stopping.peek().is_some() && view.has_sibling_voters() && !is_majority(&view.voters, stays);
+    let handover = stopping.find_map(|voter| {
+        let cluster = &candidates.get(voter)?.cluster;
+        let is_heir =
+            |(id, one): &(&NodeId, &Candidate)| one.cluster == *cluster && one.eligible && !one.is_voter && stays(id);
+        Some((voter, candidates.iter().find(is_heir)?.0))
+    });
+    if let Some((voter, heir)) = handover.filter(|_| !view.joint) {
+        return view.voters.iter().filter(|id| *id != voter).chain([heir]).copied().collect();
+    }
+    if takes_quorum || !view.departing.is_empty() {
+        candidates.retain(|id, _| stays(id));
+    }
+    let named = electorate.trusted.and_then(|trusted| trusted_voters(&candidates, trusted, view, electorate.limits));
+    let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, electorate.limits));
+    // A change to voters that do not answer could neither be finished nor undone.
+    if is_majority(&wanted, |id| view.answering.contains(id)) { wanted } else { BTreeSet::new() }
 }
 
 /// Chooses voters only from the clusters that administrators named, because a voter can write anything into the
@@ -146,42 +256,41 @@ fn trusted_voters(
     candidates: &BTreeMap<NodeId, Candidate>,
     trusted: &BTreeSet<ClusterName>,
     view: &View,
-    seats: usize,
+    limits: VoterLimits,
 ) -> Option<BTreeSet<NodeId>> {
     let named = candidates.iter().filter(|(_, one)| trusted.contains(&one.cluster));
     let named: BTreeMap<NodeId, Candidate> = named.map(|(id, one)| (*id, one.clone())).collect();
-    let able = named.values().filter(|one| one.fit || one.sitting).map(|one| &one.cluster);
+    let votes_already = view.voters.iter().all(|voter| named.contains_key(voter));
+    let able = named.values().filter(|one| votes_already || one.eligible || one.is_voter).map(|one| &one.cluster);
     if able.collect::<BTreeSet<_>>().len() < VOTERS_MIN {
         return None;
     }
-    let wanted = voters::plan(&named, seats);
-    let sits_already = view.voters.iter().all(|voter| named.contains_key(voter));
-    (sits_already || wanted.is_subset(&view.answering)).then_some(wanted)
+    let wanted = voters::next_voters(&named, limits);
+    (votes_already || wanted.is_subset(&view.answering)).then_some(wanted)
 }
 
-async fn take(raft: &Raft, step: Step) -> Result<(), String> {
+async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, ClientWriteError<NodeId, Peer>>> {
     let change = match step {
         Step::AddLearner(id, peer) => {
-            return raft.add_learner(id, peer, false).await.map(|_| ()).map_err(|error| error.to_string());
+            return raft.add_learner(id, peer, false).await.map(drop);
         }
         Step::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
         Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
         Step::Remove(id) => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
     };
     // Former voters are still members, so they stay as learners.
-    raft.change_membership(change, true).await.map(|_| ()).map_err(|error| error.to_string())
+    raft.change_membership(change, true).await.map(drop)
 }
 
 /// Reconciles the Raft membership until shutdown.
-pub(crate) async fn keep(
-    raft: Raft,
-    clocks: Clocks,
+pub(crate) async fn reconcile_membership(
+    local: Local,
     voting: Voting,
     lately: Duration,
     mut registry: watch::Receiver<Arc<Registry>>,
     shutdown: CancellationToken,
 ) {
-    let metrics = raft.metrics();
+    let metrics = local.raft.metrics();
     let patience = Patience { replace_after: voting.replace_after, lately };
     let mut leading_since: Option<Instant> = None;
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
@@ -195,13 +304,13 @@ pub(crate) async fn keep(
             leading_since = leads.then(|| leading_since.unwrap_or_else(Instant::now));
             let led_for = leading_since.map(|since| since.elapsed());
             led_for.and_then(|led_for| {
-                let trusted = registry.trust().and_then(Trust::keepers);
-                next_step(&members(), trusted, &View::of(&metrics, &clocks, &patience, led_for), voting.seats)
+                let view = View::from_metrics(&metrics, &local, &patience, led_for);
+                next_step(&members(), &Electorate::of(&registry, &view, &local.protocols, voting.voters_max), &view)
             })
         };
         if let Some(step) = step {
             let about = format!("{step:?}");
-            let failure = match tokio::time::timeout(STEP_TIMEOUT, take(&raft, step)).await {
+            let failure = match tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await {
                 Ok(Ok(())) => {
                     tracing::info!(step = about, "changed the registry's replicas");
                     failed = None;
@@ -224,104 +333,4 @@ pub(crate) async fn keep(
 }
 
 #[cfg(test)]
-mod tests {
-    use isthmus_model::fixture;
-
-    use super::*;
-
-    fn member(id: NodeId) -> (NodeId, Node) {
-        let key = u8::try_from(id).expect("small");
-        let node = fixture::member(&format!("c{id}"), &format!("r{id}"), key);
-        (id, node)
-    }
-
-    fn view(nodes: &[NodeId], voters: &[NodeId], in_step: &[NodeId]) -> View {
-        View {
-            nodes: nodes.iter().map(|id| (*id, Peer::from(&member(*id).1))).collect(),
-            voters: voters.iter().copied().collect(),
-            in_step: in_step.iter().copied().collect(),
-            own: 1,
-            answering: nodes.iter().copied().collect(),
-            silent: BTreeSet::new(),
-            distance: BTreeMap::new(),
-            joint: false,
-        }
-    }
-
-    fn next_step_of(members: &BTreeMap<NodeId, Node>, view: &View) -> Option<Step> {
-        next_step(members, None, view, voters::VOTERS_DEFAULT)
-    }
-
-    #[test]
-    fn a_change_of_voters_that_was_left_half_done_is_finished() {
-        let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3)].into();
-        let settled = view(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
-        assert_eq!(next_step_of(&members, &settled), None);
-        let joint = View { joint: true, ..settled };
-        assert_eq!(next_step_of(&members, &joint), Some(Step::SetVoters([1, 2, 3].into())));
-    }
-
-    #[test]
-    fn a_voter_that_is_silent_gives_its_seat_to_one_that_follows_and_answers() {
-        let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3), member(4)].into();
-        let silent = |silent: &[NodeId]| View {
-            silent: silent.iter().copied().collect(),
-            ..view(&[1, 2, 3, 4], &[1, 2, 3], &[1, 3, 4])
-        };
-        assert_eq!(next_step_of(&members, &silent(&[])), None);
-        assert_eq!(next_step_of(&members, &silent(&[2])), Some(Step::SetVoters([1, 3, 4].into())));
-        assert_eq!(next_step_of(&members, &silent(&[2, 4])), None, "there is nobody else");
-        let one_seat = next_step(&members, None, &silent(&[]), 1);
-        assert_eq!(one_seat, Some(Step::SetVoters([1].into())), "as the operator wants it");
-    }
-
-    #[test]
-    fn a_member_becomes_learner_then_voter_once_it_is_in_step() {
-        let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3)].into();
-        let step = next_step_of(&members, &view(&[1], &[1], &[1]));
-        assert!(matches!(step, Some(Step::AddLearner(2, _))), "{step:?}");
-        let step = next_step_of(&members, &view(&[1, 2], &[1], &[1]));
-        assert!(matches!(step, Some(Step::AddLearner(3, _))), "{step:?}");
-        assert_eq!(next_step_of(&members, &view(&[1, 2, 3], &[1], &[1, 2])), None, "two voters are worse than one");
-        let step = next_step_of(&members, &view(&[1, 2, 3], &[1], &[1, 2, 3]));
-        assert_eq!(step, Some(Step::SetVoters([1, 2, 3].into())));
-        assert_eq!(next_step_of(&members, &view(&[1, 2, 3], &[1, 2, 3], &[1])), None, "a slow voter keeps its seat");
-    }
-
-    #[test]
-    fn one_that_left_loses_its_vote_before_its_place() {
-        let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3), member(4)].into();
-        let members = members.into_iter().filter(|(id, _)| *id != 2).collect();
-        let step = next_step_of(&members, &view(&[1, 2, 3, 4], &[1, 2, 3], &[1, 3, 4]));
-        assert_eq!(step, Some(Step::SetVoters([1, 3, 4].into())));
-        let step = next_step_of(&members, &view(&[1, 2, 3, 4], &[1, 3, 4], &[1, 3, 4]));
-        assert_eq!(step, Some(Step::Remove(2)));
-    }
-
-    #[test]
-    fn clusters_that_administrators_named_vote_alone_if_there_are_three() {
-        let members: BTreeMap<NodeId, Node> = (1..=5).map(member).collect();
-        let all = view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]);
-        let next = |named: &[&str], view: &View| {
-            let named = named.iter().map(|name| name.parse().expect("a name")).collect();
-            next_step(&members, Some(&named), view, voters::VOTERS_DEFAULT)
-        };
-        assert_eq!(next(&["c1", "c3"], &all), None, "two would not survive a loss");
-        assert_eq!(next(&["c1", "c3", "c5"], &all), Some(Step::SetVoters([1, 3, 5].into())));
-        let partly =
-            View { answering: [1, 2, 3, 4].into(), ..view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]) };
-        assert_eq!(next(&["c1", "c3", "c5"], &partly), None, "they take over when all of them are there");
-        let silent = View { silent: [3].into(), ..view(&[1, 2, 3, 4, 5], &[1, 3, 5], &[1, 2, 4, 5]) };
-        assert_eq!(next(&["c1", "c3", "c5"], &silent), None, "nobody else gets the seat");
-    }
-
-    #[test]
-    fn a_new_address_is_told_to_everyone() {
-        let mut members: BTreeMap<NodeId, Node> = [member(1)].into();
-        for node in members.values_mut() {
-            node.east_west.set_port(16000);
-        }
-        let step = next_step_of(&members, &view(&[1], &[1], &[1]));
-        assert!(matches!(step, Some(Step::Readdress(1, _))), "{step:?}");
-    }
-}
+mod tests;

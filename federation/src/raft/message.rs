@@ -4,7 +4,7 @@
 //! exhausting the terms.
 
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub(crate) fn check_term(term: u64, own: u64) -> Result<(), Status> {
     if term.saturating_sub(own) <= TERMS_AHEAD_MAX {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!("term {term} is not one that this registry can have come to: it is in {own}")))
+    Err(Status::invalid_argument(format!("the message's term {term} is too far ahead of this registry's term {own}")))
 }
 
 /// A log entry in messages: the term, the leader that wrote it, and the index. All 0 without one.
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_that_nobody_can_have_come_to_are_refused() {
+    fn terms_too_far_ahead_are_refused() {
         for (term, own, taken) in [
             (0, 7, true),
             (8, 7, true),

@@ -136,22 +136,22 @@ impl Replica {
         let channel = channel.ok_or(Failure::NoAddress)?;
         let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
         let leader = rpc.vote().map(|vote| vote.leader_id);
-        let acknowledged = leader.and_then(|leader| self.peer_state.acknowledged(&leader));
+        let acknowledged = leader.and_then(|leader| self.peer_state.acknowledged_index(&leader));
         let acknowledged = acknowledged.map(|last| Acknowledged { replica: self.id, last });
-        let message = self.message(serde_json::to_vec(rpc).map_err(unreadable)?, acknowledged);
+        let message = self.wrap_message(serde_json::to_vec(rpc).map_err(unreadable)?, acknowledged);
         let asked = Instant::now();
         let mut waiting = Waiting { to: self, patience, over: matches!(call, Call::Snapshot { .. }) };
-        let reply = exchange(channel, call, message, patience).await;
+        let reply = send_message(channel, call, message, patience).await;
         waiting.over |=
             !matches!(&reply, Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded));
         drop(waiting);
-        let reply = reply.map_err(|status| self.failed(status))?;
+        let reply = reply.map_err(|status| self.classify_failure(status))?;
         self.late.store(false, Ordering::Relaxed);
         if self.peer_state.set_refuses(false) {
             self.network.problems.resolve(Direction::Outgoing, &peer_name(self.id, Some(&self.peer)));
         }
-        self.network.clocks.note(self.id, reply.clock_ms, Some(asked.elapsed()));
-        self.network.protocols.note(self.id, Spoken::from_wire(reply.spoken));
+        self.network.clocks.record_sample(self.id, reply.clock_ms, Some(asked.elapsed()));
+        self.network.protocols.record_range(self.id, Spoken::from_wire(reply.spoken));
         let answer: Result<A, RaftError<NodeId>> = serde_json::from_slice(&reply.body).map_err(unreadable)?;
         let answer = answer.map_err(|error| Failure::Answer(error.to_string()))?;
         // The library adopts a higher term from a response as it does from a request.
@@ -161,26 +161,26 @@ impl Replica {
         Ok(answer)
     }
 
-    fn message(&self, body: Vec<u8>, acknowledged: Option<Acknowledged>) -> RaftMessage {
+    fn wrap_message(&self, body: Vec<u8>, acknowledged: Option<Acknowledged>) -> RaftMessage {
         let Network { quorum, lineage, clocks, protocols, log, .. } = &self.network;
         RaftMessage {
-            format: protocols.with(self.id),
+            format: protocols.protocol_for(self.id),
             body,
             quorum_age_ms: quorum.age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            lineage: lineage.own(),
-            clock_ms: Some(clocks.own().0),
-            spoken: Some(Spoken::own().to_wire()),
+            lineage: lineage.local_mark(),
+            clock_ms: Some(clocks.local_time().0),
+            spoken: Some(Spoken::supported().to_wire()),
             acknowledged,
             last_log: log.last_index(),
         }
     }
 
-    fn failed(&self, status: Status) -> Failure {
+    fn classify_failure(&self, status: Status) -> Failure {
         let (replica, peer) = (self.id, peer_name(self.id, Some(&self.peer)));
         match status.code() {
             // Another version or another registry: an operator has to act.
             Code::FailedPrecondition => {
-                self.network.protocols.forget(replica);
+                self.network.protocols.forget_range(replica);
                 self.peer_state.set_refuses(true);
                 self.network.problems.record(Direction::Outgoing, &peer, status.message());
             }
@@ -199,15 +199,15 @@ impl Replica {
     /// Sends a snapshot from the offset that the receiver asks for, until it is complete or the transfer stalls.
     async fn send(&self, vote: Vote<NodeId>, snapshot: Snapshot<RegistryRaft>) -> Result<Vote<NodeId>, TransferError> {
         let (peer, started) = (peer_name(self.id, Some(&self.peer)), Instant::now());
-        let _place = self.network.sending.place().await;
+        let _place = self.network.sending.acquire_permit().await;
         let Encoded { bytes, digest, .. } = *snapshot.snapshot;
         let head = Head { vote, meta: snapshot.meta, len: bytes.len() as u64, sha256: digest };
         let (mut transfer, mut sent) = (Transfer::new(head.len), 0);
         loop {
-            let piece = transfer.piece();
+            let piece = transfer.next_range();
             let data = usize::try_from(piece.start).ok().zip(usize::try_from(piece.end).ok());
             let data = data.and_then(|(start, end)| bytes.get(start..end)).unwrap_or_default();
-            self.network.sending.pass(data.len()).await;
+            self.network.sending.wait_for_rate(data.len()).await;
             sent += data.len();
             // An empty probe can also be the last request, if all bytes arrived and only the response was lost.
             let patience = if piece.end == head.len || data.is_empty() { INSTALL_TIMEOUT } else { PIECE_TIMEOUT };
@@ -221,7 +221,7 @@ impl Replica {
                 Ok(Answer::Next(next)) => transfer.go_on(next).map_err(|error| Failure::Answer(error.to_string()))?,
                 Err(failure) => {
                     tokio::time::sleep(BROKEN_PAUSE).await;
-                    if is_final(&failure) || transfer.broke().is_err() {
+                    if is_final(&failure) || transfer.record_failure().is_err() {
                         return Err(failure.into());
                     }
                 }
@@ -230,13 +230,13 @@ impl Replica {
     }
 }
 
-async fn exchange(
+async fn send_message(
     channel: Channel,
     call: Call<'_>,
     message: RaftMessage,
     patience: Duration,
 ) -> Result<RaftMessage, Status> {
-    fn within<T>(message: T, patience: Duration) -> Request<T> {
+    fn with_timeout<T>(message: T, patience: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(patience);
         request
@@ -244,11 +244,11 @@ async fn exchange(
     let mut client =
         RaftClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
     let reply = match call {
-        Call::Append => client.append(within(message, patience)).await,
-        Call::Vote => client.vote(within(message, patience)).await,
+        Call::Append => client.append(with_timeout(message, patience)).await,
+        Call::Vote => client.vote(with_timeout(message, patience)).await,
         Call::Snapshot { offset, data } => {
             let piece = SnapshotPiece { message: Some(message), offset, data: data.to_vec() };
-            client.snapshot(within(piece, patience)).await
+            client.snapshot(with_timeout(piece, patience)).await
         }
     };
     reply.map(tonic::Response::into_inner)
@@ -299,7 +299,7 @@ impl RaftNetwork<RegistryRaft> for Replica {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, CallError> {
         if self.network.rest.is_set() {
-            return Err(Unreachable::new(&std::io::Error::other("this replica leads, and is not to be heard")).into());
+            return Err(Unreachable::new(&std::io::Error::other("this leader has suspended its heartbeats")).into());
         }
         let answer = self.call(Call::Append, &rpc, option.hard_ttl()).await?;
         let last = match &answer {
@@ -334,7 +334,7 @@ impl RaftNetwork<RegistryRaft> for Replica {
         let peer_state = self.peer_state.clone();
         // The library takes one iterator at the first failure, and uses it until a message succeeds.
         let next = move |pause: &Duration| {
-            Some(if peer_state.refuses() { (*pause * 2).min(REFUSED_PAUSE_MAX) } else { UNREACHABLE_PAUSE })
+            Some(if peer_state.is_refusing() { (*pause * 2).min(REFUSED_PAUSE_MAX) } else { UNREACHABLE_PAUSE })
         };
         openraft::network::Backoff::new(std::iter::successors(Some(UNREACHABLE_PAUSE), next))
     }

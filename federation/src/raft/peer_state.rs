@@ -24,7 +24,7 @@ struct Inner {
 }
 
 impl PeerState {
-    pub(crate) fn refuses(&self) -> bool {
+    pub(crate) fn is_refusing(&self) -> bool {
         self.0.refuses.load(Ordering::Relaxed)
     }
 
@@ -34,7 +34,7 @@ impl PeerState {
     }
 
     /// The highest log index that it acknowledged to `leader`.
-    pub(crate) fn acknowledged(&self, leader: &LeaderId<NodeId>) -> Option<u64> {
+    pub(crate) fn acknowledged_index(&self, leader: &LeaderId<NodeId>) -> Option<u64> {
         let acknowledged = self.0.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
         acknowledged.filter(|(to, _)| to == leader).map(|(_, index)| index)
     }
@@ -72,9 +72,9 @@ mod tests {
         let (first, second) = (LeaderId::new(1, 1), LeaderId::new(2, 1));
         peers.get(2).record_acknowledged(first, 7);
         peers.get(2).record_acknowledged(first, 5);
-        assert_eq!((peers.get(2).acknowledged(&first), peers.get(3).acknowledged(&first)), (Some(7), None));
-        assert_eq!(peers.get(2).acknowledged(&second), None);
+        assert_eq!((peers.get(2).acknowledged_index(&first), peers.get(3).acknowledged_index(&first)), (Some(7), None));
+        assert_eq!(peers.get(2).acknowledged_index(&second), None);
         peers.get(2).record_acknowledged(second, 3);
-        assert_eq!(peers.get(2).acknowledged(&second), Some(3));
+        assert_eq!(peers.get(2).acknowledged_index(&second), Some(3));
     }
 }

@@ -8,14 +8,18 @@
 use std::time::Duration;
 
 use isthmus_identity::sha256;
-use isthmus_model::command::{Command, Entry, Outcome, Refusal, Signature};
-use isthmus_model::external::is_metadata_service;
+use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::{Command, Entry, Signature};
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::propose_reply::Result as ReplyResult;
 use isthmus_wire::peer::registry_client::RegistryClient;
 use isthmus_wire::peer::registry_server;
 use isthmus_wire::peer::{ProposeReply, ProposeRequest};
+use openraft::Membership;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -24,11 +28,13 @@ use super::codec;
 use super::lineage::LineageCheck;
 use super::protocol::Protocols;
 use super::quota::Quotas;
+use super::resignations::{Resignation, Resignations};
 use super::signature::{self, Signer};
 use super::types::Raft;
 use super::writer::{Writer, Written};
 use crate::rpc::caller;
 use crate::rpc::dial::Dialer;
+use crate::rpc::peer::Peer;
 
 /// How long a write may look for a leader and a quorum. Longer than two elections on a slow WAN.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,7 +91,7 @@ impl Proposer {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let mut last = "no leader is known".to_owned();
         loop {
-            let attempt = tokio::time::timeout_at(deadline, self.attempt(&command, token_secret)).await;
+            let attempt = tokio::time::timeout_at(deadline, self.try_propose(&command, token_secret)).await;
             match attempt {
                 // The local replica was behind, or many writes have overtaken this one. The next attempt has a new
                 // signature.
@@ -106,13 +112,13 @@ impl Proposer {
     /// may have appended an entry.
     #[cfg(feature = "simulation")]
     pub(crate) async fn try_once(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
-        match self.attempt(command, &[]).await {
+        match self.try_propose(command, &[]).await {
             Attempt::Settled(result, _) => Some(result),
             Attempt::Elsewhere(_) | Attempt::Failed(_) => None,
         }
     }
 
-    async fn attempt(&self, command: &Command, token_secret: &[u8]) -> Attempt {
+    async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> Attempt {
         let signature = self.signer.sign(command);
         match self.local.write(self.cluster.clone(), command.clone(), signature.clone()).await {
             Attempt::Elsewhere(Some(leader)) => {
@@ -171,20 +177,10 @@ pub(crate) struct Local {
     pub(crate) quotas: Quotas,
     pub(crate) writer: Writer,
     pub(crate) lineage: LineageCheck,
+    pub(crate) resignations: Resignations,
 }
 
 impl Local {
-    pub(crate) fn new(
-        raft: &Raft,
-        clocks: &Clocks,
-        lineage: &LineageCheck,
-        protocols: Protocols,
-        quotas: Quotas,
-        writer: Writer,
-    ) -> Self {
-        Self { raft: raft.clone(), clocks: clocks.clone(), protocols, quotas, writer, lineage: lineage.clone() }
-    }
-
     async fn write(&self, origin: ClusterName, command: Command, signature: Option<Signature>) -> Attempt {
         if !self.lineage.may_participate() {
             return Attempt::Failed(self.lineage.rollback_message());
@@ -200,13 +196,13 @@ impl Local {
         }
         let replicas = metrics.membership_config.membership();
         if let Err(why) = self.protocols.check_command(&command, metrics.id, replicas) {
-            return Attempt::Failed(why);
+            return Attempt::Failed(why.to_string());
         }
-        let _turn = self.quotas.turn(&origin).await;
-        if let Err(refusal) = self.quotas.check(&origin, &command) {
+        let _turn = self.quotas.acquire_permit(&origin).await;
+        if let Err(refusal) = self.quotas.check_command(&origin, &command) {
             return Attempt::Settled(Err(refusal), 0);
         }
-        let at = match self.clocks.stamp(&self.raft) {
+        let at = match self.clocks.entry_timestamp(&self.raft) {
             Ok(at) => at,
             Err(why) => return Attempt::Failed(format!("the registry's leader refused the write: {why}")),
         };
@@ -216,8 +212,16 @@ impl Local {
         let signature = signature.filter(|_| registry.requires_signatures());
         let entry = Entry { origin, at, command, signature };
         // Refused here too, so that it does not fill the log.
-        if let Err(refusal) = signature::check(&registry, &entry).and_then(|()| registry.expects_signature(&entry)) {
+        if let Err(refusal) =
+            signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry))
+        {
             return Attempt::Settled(Err(refusal), 0);
+        }
+        if let Some(gateways) = depart_with_quorum(&registry, &entry, replicas) {
+            gateways.into_iter().for_each(|id| self.resignations.record(Resignation::Departing, id));
+            return Attempt::Failed(
+                "the gateways that this removes have not handed their votes to others yet".to_owned(),
+            );
         }
         match self.writer.write(entry, is_urgent).await {
             Written::Settled(result, index) => Attempt::Settled(result, index),
@@ -227,8 +231,24 @@ impl Local {
     }
 }
 
+/// The gateways that `entry` removes, if the other voters are no majority, and so could not even replace them.
+fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<NodeId, Peer>) -> Option<Vec<NodeId>> {
+    if !matches!(
+        entry.command,
+        Command::Leave { .. } | Command::Fence { .. } | Command::Merge { .. } | Command::RedeemToken { .. }
+    ) {
+        return None;
+    }
+    let mut after = registry.clone();
+    after.apply(entry).ok()?;
+    let gone: Vec<NodeId> = registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
+    let keeps_quorum =
+        replicas.get_joint_config().iter().all(|voters| is_majority(voters, |voter| !gone.contains(voter)));
+    (!keeps_quorum).then_some(gone)
+}
+
 /// Refuses gateway addresses that belong to a cloud's metadata service, because every other gateway would connect
-/// there. The leader checks this and not [`Registry::apply`](isthmus_model::registry::Registry::apply), whose results
+/// there. The leader checks this and not [`Registry::apply`], whose results
 /// must be the same in all versions.
 fn check_addresses(command: &Command) -> Result<(), Refusal> {
     let (east_west, control) = match command {
@@ -276,7 +296,8 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
 #[tonic::async_trait]
 impl registry_server::Registry for RegistryService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        let (origin, proof) = (caller::gateway(&request)?.cluster().clone(), caller::proof(&request));
+        let (origin, proof) =
+            (caller::calling_gateway(&request)?.cluster().clone(), caller::connection_proof(&request));
         let ProposeRequest { command, token_secret, signature } = request.into_inner();
         let command: Command = codec::read(&command)
             .map_err(|error| Status::failed_precondition(format!("the command, to the registry's leader: {error}")))?;

@@ -8,8 +8,9 @@
 //! | --- | --- | --- |
 //! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in chunks; several writes in one entry of the log |
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
+//! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers |
 //!
-//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`since`]) is written
+//! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`introduced_in`]) is written
 //! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
 //! ([`crate::raft::codec`]).
 
@@ -17,10 +18,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use isthmus_model::command::Command;
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::audit::{Event, Record};
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::token::Grant;
 use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_wire::peer::{self, Capability};
 use openraft::Membership;
@@ -32,7 +34,9 @@ use crate::rpc::peer::{Peer, peer_name};
 /// The earliest protocol that this version speaks.
 pub const EARLIEST: u32 = 3;
 /// The latest protocol that this version speaks.
-pub const LATEST: u32 = 4;
+pub const LATEST: u32 = 5;
+/// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
+pub(crate) const ROLES: u32 = 5;
 /// The protocol that added settings to exports.
 pub const SETTINGS: u32 = 4;
 /// The protocol that lets administrators choose the keepers of the root key.
@@ -60,7 +64,7 @@ pub struct Spoken {
 impl Spoken {
     /// The range of this version.
     #[must_use]
-    pub fn own() -> Self {
+    pub fn supported() -> Self {
         Self { earliest: EARLIEST, latest: LATEST, software: env!("CARGO_PKG_VERSION").to_owned() }
     }
 
@@ -79,7 +83,7 @@ impl Spoken {
     }
 
     /// The latest protocol that both speak.
-    pub(crate) fn common(&self, other: &Self) -> Option<u32> {
+    pub(crate) fn latest_common(&self, other: &Self) -> Option<u32> {
         let common = self.latest.min(other.latest);
         (common >= self.earliest.max(other.earliest)).then_some(common)
     }
@@ -103,8 +107,8 @@ impl fmt::Display for Spoken {
 pub(crate) struct Incompatible(String);
 
 /// The protocol for messages between `own` and the gateway called `peer`.
-pub(crate) fn agree(own: &Spoken, own_name: &str, theirs: &Spoken, peer: &str) -> Result<u32, Incompatible> {
-    own.common(theirs).ok_or_else(|| {
+pub(crate) fn negotiate(own: &Spoken, own_name: &str, theirs: &Spoken, peer: &str) -> Result<u32, Incompatible> {
+    own.latest_common(theirs).ok_or_else(|| {
         let outdated = if own.latest < theirs.latest { own_name } else { peer };
         Incompatible(format!("{own_name} {own}, {peer} {theirs}: upgrade {outdated}"))
     })
@@ -127,9 +131,11 @@ impl From<Incompatible> for Status {
 
 /// The protocol that introduced a kind of command. A new kind, or a field that changes the effect of a known kind, gets
 /// the next protocol.
-fn since(command: &Command) -> u32 {
+fn introduced_in(command: &Command) -> u32 {
     match command {
         Command::SetExport { export, .. } if export.settings.is_some() => SETTINGS,
+        Command::MintToken { grant, .. } if needs_roles(grant) => ROLES,
+        Command::Found { with_roles: true, .. } | Command::SetRole { .. } | Command::Merge { .. } => ROLES,
         Command::SetKeepers { .. } => KEEPERS,
         Command::SetExporters { .. } => EXPORTERS,
         Command::ReleaseAddresses { .. } => RELEASES,
@@ -156,8 +162,15 @@ fn since(command: &Command) -> u32 {
     }
 }
 
+fn needs_roles(grant: &Grant) -> bool {
+    matches!(grant, Grant::Join(invitation) if invitation.role.is_some() || invitation.replaces)
+}
+
 /// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.
 pub(crate) fn in_use(registry: &Registry) -> u32 {
+    if registry.roles().is_some() || registry.tokens().values().any(|token| needs_roles(&token.grant)) {
+        return ROLES;
+    }
     if registry.requires_signatures() {
         return SIGNATURES;
     }
@@ -191,6 +204,17 @@ pub struct Protocols {
     registry: watch::Receiver<Arc<Registry>>,
 }
 
+/// A replica that may not understand a command.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unsupported {
+    #[error("this needs protocol {needed} on every gateway, and {gateway} {spoken}: upgrade it")]
+    Outdated { needed: u32, gateway: String, spoken: Spoken },
+    #[error(
+        "this needs protocol {needed} on every gateway, and {gateway} was not heard: start it, or fence its cluster"
+    )]
+    Unknown { needed: u32, gateway: String },
+}
+
 impl Protocols {
     /// Starts with no known ranges. `registry` shows which protocols are in use.
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
@@ -198,8 +222,8 @@ impl Protocols {
     }
 
     /// Records a member's protocol range.
-    pub(crate) fn note(&self, replica: NodeId, spoken: Spoken) {
-        let mut known = self.known();
+    pub(crate) fn record_range(&self, replica: NodeId, spoken: Spoken) {
+        let mut known = self.lock_ranges();
         if known.get(&replica) == Some(&spoken) {
             return;
         }
@@ -213,13 +237,16 @@ impl Protocols {
 
     /// Forgets the range of a replica that refused a message, because its version may have changed. The next message
     /// uses the earliest protocol, and the response advertises the range again.
-    pub(crate) fn forget(&self, replica: NodeId) {
-        self.known().remove(&replica);
+    pub(crate) fn forget_range(&self, replica: NodeId) {
+        self.lock_ranges().remove(&replica);
     }
 
     /// The protocol to use with a replica.
-    pub(crate) fn with(&self, replica: NodeId) -> u32 {
-        self.known().get(&replica).and_then(|spoken| Spoken::own().common(spoken)).unwrap_or(EARLIEST)
+    pub(crate) fn protocol_for(&self, replica: NodeId) -> u32 {
+        self.lock_ranges()
+            .get(&replica)
+            .and_then(|spoken| Spoken::supported().latest_common(spoken))
+            .unwrap_or(EARLIEST)
     }
 
     /// The committed state.
@@ -230,42 +257,46 @@ impl Protocols {
     /// Checks that every replica supports `command`.
     ///
     /// # Errors
-    /// A message naming a replica that does not, or whose range is unknown.
+    /// The first replica that does not, or whose range is unknown.
     pub(crate) fn check_command(
         &self,
         command: &Command,
         own: NodeId,
         replicas: &Membership<NodeId, Peer>,
-    ) -> Result<(), String> {
-        let needed = since(command);
+    ) -> Result<(), Unsupported> {
+        let needed = introduced_in(command);
         let registry = self.registry();
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
         }
-        self.check(needed, own, replicas)
+        self.check_replicas(needed, own, replicas)
     }
 
-    fn check(&self, needed: u32, own: NodeId, replicas: &Membership<NodeId, Peer>) -> Result<(), String> {
+    /// Whether a replica lacks a protocol; `None` until it was heard.
+    pub(crate) fn lacks(&self, replica: NodeId, protocol: u32) -> Option<bool> {
+        self.lock_ranges().get(&replica).map(|spoken| spoken.latest < protocol)
+    }
+
+    fn check_replicas(&self, needed: u32, own: NodeId, replicas: &Membership<NodeId, Peer>) -> Result<(), Unsupported> {
         if needed <= EARLIEST {
             return Ok(());
         }
-        let known = self.known();
+        let known = self.lock_ranges();
         let others = replicas.nodes().filter(|(id, _)| **id != own);
         for (id, peer) in others {
-            let why = match known.get(id) {
-                Some(spoken) if spoken.latest >= needed => continue,
-                Some(spoken) => format!("{spoken}: upgrade it"),
-                None => "was not heard: start it, or fence its cluster".to_owned(),
-            };
-            return Err(format!(
-                "this needs protocol {needed} on every gateway, and {} {why}",
-                peer_name(*id, Some(peer))
-            ));
+            let gateway = || peer_name(*id, Some(peer));
+            match known.get(id) {
+                Some(spoken) if spoken.latest >= needed => {}
+                Some(spoken) => {
+                    return Err(Unsupported::Outdated { needed, gateway: gateway(), spoken: spoken.clone() });
+                }
+                None => return Err(Unsupported::Unknown { needed, gateway: gateway() }),
+            }
         }
         Ok(())
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Spoken>> {
+    fn lock_ranges(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Spoken>> {
         self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -283,26 +314,26 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_common_protocol_is_spoken_and_who_has_none_hears_what_to_upgrade() {
+    fn the_latest_common_protocol_is_used_or_the_outdated_gateway_is_named() {
         let own = spoken(3, 4);
         for (theirs, common) in
             [((2, 3), Some(3)), ((3, 3), Some(3)), ((3, 4), Some(4)), ((4, 5), Some(4)), ((1, 9), Some(4))]
         {
-            assert_eq!(own.common(&spoken(theirs.0, theirs.1)), common, "{theirs:?}");
+            assert_eq!(own.latest_common(&spoken(theirs.0, theirs.1)), common, "{theirs:?}");
         }
-        let old = agree(&own, "us-east/gw-1", &spoken(2, 2), "us-west/gw-1").expect_err("too old");
+        let old = negotiate(&own, "us-east/gw-1", &spoken(2, 2), "us-west/gw-1").expect_err("too old");
         let expected = "us-east/gw-1 (isthmus 9.9.9) speaks protocols 3 to 4, us-west/gw-1 (isthmus 9.9.9) speaks protocol 2: \
                         upgrade us-west/gw-1";
         assert_eq!(old.to_string(), expected);
-        let new = agree(&own, "us-east/gw-1", &spoken(5, 6), "us-west/gw-1").expect_err("too new");
+        let new = negotiate(&own, "us-east/gw-1", &spoken(5, 6), "us-west/gw-1").expect_err("too new");
         assert!(new.to_string().ends_with("speaks protocols 5 to 6: upgrade us-east/gw-1"), "{new}");
-        assert_eq!(own.common(&spoken(4, 3)), None, "a range that is none");
+        assert_eq!(own.latest_common(&spoken(4, 3)), None, "a range that is none");
     }
 
     #[test]
-    fn whoever_says_nothing_of_itself_has_nothing_in_common_and_names_are_cut() {
-        assert_eq!(Spoken::own().common(&Spoken::from_wire(None)), None);
-        let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::own().to_wire() };
+    fn a_peer_without_a_range_is_incompatible_and_long_names_are_cut() {
+        assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(None)), None);
+        let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::supported().to_wire() };
         assert_eq!(Spoken::from_wire(Some(long)).software.len(), SOFTWARE_LEN_MAX);
     }
 
@@ -312,16 +343,16 @@ mod tests {
             (1..=3).map(|id| (id, Peer::from(&fixture::member(&format!("c{id}"), "r1", 1)))).collect();
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes);
         let protocols = Protocols::new(watch::Sender::default().subscribe());
-        let refused = |needed| protocols.check(needed, 1, &membership).err();
+        let refused = |needed| protocols.check_replicas(needed, 1, &membership).err().map(|error| error.to_string());
         let next = LATEST + 1;
         assert_eq!(refused(EARLIEST), None, "everyone who can be a replica knows it");
         assert!(refused(next).is_some_and(|why| why.contains("c2/gw-1 was not heard")));
-        protocols.note(2, spoken(EARLIEST, next));
+        protocols.record_range(2, spoken(EARLIEST, next));
         assert!(refused(next).is_some_and(|why| why.contains("c3/gw-1")), "learners count: they have the registry too");
-        protocols.note(3, Spoken::own());
-        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 4: upgrade it")));
-        protocols.note(3, spoken(EARLIEST, next));
+        protocols.record_range(3, Spoken::supported());
+        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 5: upgrade it")));
+        protocols.record_range(3, spoken(EARLIEST, next));
         assert_eq!(refused(next), None);
-        assert_eq!((protocols.with(3), protocols.with(7)), (LATEST, EARLIEST));
+        assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));
     }
 }

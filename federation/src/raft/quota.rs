@@ -5,9 +5,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use isthmus_model::command::{Command, Refusal};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Refusal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Gateways of one cluster: a tenth of what a federation can have.
@@ -34,7 +35,7 @@ impl Quotas {
     }
 
     /// Waits for a write permit for `origin`. Never returns `None`, because the semaphore is never closed.
-    pub(crate) async fn turn(&self, origin: &ClusterName) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn acquire_permit(&self, origin: &ClusterName) -> Option<OwnedSemaphorePermit> {
         let turns = {
             let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
             if writes.len() >= COUNTED_MAX {
@@ -57,6 +58,7 @@ impl Quotas {
                 | Command::Unfence { .. }
                 | Command::SetAdministrator { .. }
                 | Command::SetKeepers { .. }
+                | Command::SetRole { .. }
                 | Command::SetExporters { .. }
                 | Command::RevokeToken { .. }
         );
@@ -67,13 +69,13 @@ impl Quotas {
     ///
     /// # Errors
     /// [`Refusal::LimitReached`], or [`Refusal::NotExporter`].
-    pub(crate) fn check(&self, origin: &ClusterName, command: &Command) -> Result<(), Refusal> {
+    pub(crate) fn check_command(&self, origin: &ClusterName, command: &Command) -> Result<(), Refusal> {
         let registry = self.registry.borrow().clone();
-        check(&registry, origin, command)
+        check_quotas(&registry, origin, command)
     }
 }
 
-fn check(registry: &Registry, origin: &ClusterName, command: &Command) -> Result<(), Refusal> {
+fn check_quotas(registry: &Registry, origin: &ClusterName, command: &Command) -> Result<(), Refusal> {
     let limit = |what: &str, limit| Err(Refusal::LimitReached { what: what.to_owned(), limit });
     match command {
         Command::RedeemToken { newcomer, .. } => {
@@ -89,7 +91,7 @@ fn check(registry: &Registry, origin: &ClusterName, command: &Command) -> Result
                 return Err(Refusal::NotExporter { origin: origin.clone(), service: service.clone() });
             }
             let exports = registry.exports();
-            let known = exports.of(origin).and_then(|offered| offered.get(service));
+            let known = exports.of_cluster(origin).and_then(|offered| offered.get(service));
             let (before, size) = (known.map_or(0, |known| known.export.size()), export.size());
             // An export that does not grow is always accepted.
             if size > before && exports.size_of(origin) - before + size > EXPORT_BYTES_PER_CLUSTER_MAX {
@@ -106,11 +108,12 @@ fn check(registry: &Registry, origin: &ClusterName, command: &Command) -> Result
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::catalog::{Export, ServiceSettings};
-    use isthmus_model::command::Entry;
     use isthmus_model::fixture;
-    use isthmus_model::registry::token::{Digest, Grant, Invitation, TokenId};
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::token::{Grant, Invitation, TokenId};
+    use isthmus_model::service::{Export, ServiceSettings};
+    use isthmus_model::value::digest::Digest;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -140,7 +143,7 @@ mod tests {
         };
         let (own, other) = ("us-east".parse().expect("valid"), "us-west".parse().expect("valid"));
         let taken = (0..50_000).find(|number| {
-            let refused = check(&registry, &own, &set(*number)).is_err();
+            let refused = check_quotas(&registry, &own, &set(*number)).is_err();
             if !refused {
                 apply(&mut registry, set(*number));
             }
@@ -148,14 +151,14 @@ mod tests {
         });
         let taken = taken.expect("there is a limit");
         assert!((1_900..2_100).contains(&taken), "{taken} of 16 kB");
-        assert_eq!(check(&registry, &own, &set(0)), Ok(()), "the same again");
-        assert_eq!(check(&registry, &other, &set(taken)), Ok(()), "others have room");
+        assert_eq!(check_quotas(&registry, &own, &set(0)), Ok(()), "the same again");
+        assert_eq!(check_quotas(&registry, &other, &set(taken)), Ok(()), "others have room");
         apply(&mut registry, Command::WithdrawExport { service: "shop/s0".parse().expect("valid") });
-        assert_eq!(check(&registry, &own, &set(taken)), Ok(()), "there is room again");
+        assert_eq!(check_quotas(&registry, &own, &set(taken)), Ok(()), "there is room again");
     }
 
     #[test]
-    fn one_cluster_cannot_take_every_gateways_place() {
+    fn one_cluster_cannot_use_up_the_limit_of_gateways() {
         let mut registry = founded();
         let redeem = |number: u8| Command::RedeemToken {
             id: TokenId::from_random([1; 8]),
@@ -167,6 +170,8 @@ mod tests {
             id: TokenId::from_random([1; 8]),
             secret_hash: Digest([0; 32]),
             grant: Grant::Join(Invitation {
+                role: None,
+                replaces: false,
                 cluster: Some("us-east".parse().expect("valid")),
                 region: None,
                 from: None,
@@ -179,11 +184,11 @@ mod tests {
         apply(&mut registry, mint);
         let own = "us-east".parse().expect("valid");
         for number in 2..=100 {
-            assert_eq!(check(&registry, &own, &redeem(number)), Ok(()));
+            assert_eq!(check_quotas(&registry, &own, &redeem(number)), Ok(()));
             apply(&mut registry, redeem(number));
         }
-        assert!(check(&registry, &own, &redeem(101)).is_err());
-        assert_eq!(check(&registry, &own, &redeem(100)), Ok(()), "a known gateway comes again");
+        assert!(check_quotas(&registry, &own, &redeem(101)).is_err());
+        assert_eq!(check_quotas(&registry, &own, &redeem(100)), Ok(()), "a known gateway comes again");
     }
 
     #[tokio::test]
@@ -192,14 +197,14 @@ mod tests {
         let (greedy, other) = ("us-east".parse().expect("valid"), "us-west".parse().expect("valid"));
         let mut turns = Vec::new();
         for _ in 0..WRITES_PER_CLUSTER_MAX {
-            turns.push(quotas.turn(&greedy).await);
+            turns.push(quotas.acquire_permit(&greedy).await);
         }
         tokio::select! {
             biased;
-            _ = quotas.turn(&greedy) => panic!("it has its turns"),
-            turn = quotas.turn(&other) => assert!(turn.is_some()),
+            _ = quotas.acquire_permit(&greedy) => panic!("it has its turns"),
+            turn = quotas.acquire_permit(&other) => assert!(turn.is_some()),
         }
         turns.pop();
-        assert!(quotas.turn(&greedy).await.is_some());
+        assert!(quotas.acquire_permit(&greedy).await.is_some());
     }
 }

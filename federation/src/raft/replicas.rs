@@ -17,6 +17,8 @@ use crate::rpc::peer::Peer;
 
 /// A replica's last contact is reported only if it is this recent.
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
+/// The free space below which a disk counts as full: room for a few batches of entries.
+pub const DISK_FREE_MIN: u64 = 1 << 20;
 /// Samples of the log's length that are kept: over a minute at one per 100 ms.
 const STEPS_MAX: usize = 1_024;
 
@@ -26,7 +28,7 @@ pub(crate) struct Growth(Arc<Mutex<VecDeque<(u64, Instant)>>>);
 
 impl Growth {
     /// Records that the log ends with entry `last`.
-    pub(crate) fn note(&self, last: u64) {
+    pub(crate) fn record_last_index(&self, last: u64) {
         let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if steps.back().is_some_and(|(known, _)| *known == last) {
             return;
@@ -38,7 +40,7 @@ impl Growth {
     }
 
     /// For how long the log has been longer than `matched`; zero while it is not.
-    fn behind(&self, matched: u64) -> Duration {
+    fn lag_of(&self, matched: u64) -> Duration {
         let steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let first_after = steps.iter().find(|(last, _)| *last > matched);
         first_after.map_or(Duration::ZERO, |(_, at)| at.elapsed())
@@ -80,7 +82,7 @@ pub struct Replicas {
 
 /// Reports the replicas' progress.
 #[derive(Clone)]
-pub struct Replicating {
+pub(crate) struct Replicating {
     pub(crate) raft: Raft,
     pub(crate) clocks: Clocks,
     pub(crate) growth: Growth,
@@ -91,14 +93,13 @@ pub struct Replicating {
 
 impl Replicating {
     /// Returns the current state of the replicas.
-    #[must_use]
-    pub fn view(&self) -> Replicas {
-        let (file_bytes, disk_free_bytes) = disk(&self.file);
+    pub(crate) fn current_state(&self) -> Replicas {
+        let (file_bytes, disk_free_bytes) = disk_usage(&self.file);
         let metrics = self.raft.metrics().borrow().clone();
-        let replicas: Vec<ReplicaView> = self.replicas(&metrics);
+        let replicas: Vec<ReplicaView> = self.replica_views(&metrics);
         let leads = metrics.state.is_leader();
         Replicas {
-            quorum_margin: leads.then(|| margin(metrics.id, &replicas, self.lately)),
+            quorum_margin: leads.then(|| quorum_margin(metrics.id, &replicas, self.lately)),
             snapshot: metrics.snapshot.map_or(0, |log| log.index),
             purged: metrics.purged.map_or(0, |log| log.index),
             replicas,
@@ -107,7 +108,7 @@ impl Replicating {
         }
     }
 
-    fn replicas(&self, metrics: &RaftMetrics<NodeId, Peer>) -> Vec<ReplicaView> {
+    fn replica_views(&self, metrics: &RaftMetrics<NodeId, Peer>) -> Vec<ReplicaView> {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
         let matched = |node: NodeId| {
@@ -120,8 +121,8 @@ impl Replicating {
                 node: *node,
                 votes: membership.voter_ids().any(|voter| voter == *node),
                 lag_entries: matched.map(|matched| end.saturating_sub(matched)),
-                lag_ms: matched.map(|matched| millis(self.growth.behind(matched))),
-                heard_ms_ago: self.clocks.heard(*node).filter(|ago| *ago <= HEARD_WITHIN).map(millis),
+                lag_ms: matched.map(|matched| millis(self.growth.lag_of(matched))),
+                heard_ms_ago: self.clocks.last_heard(*node).filter(|ago| *ago <= HEARD_WITHIN).map(millis),
             }
         };
         membership.nodes().map(view).collect()
@@ -133,7 +134,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// The number of responsive voters beyond a quorum.
-fn margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
+fn quorum_margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
     let voters = || replicas.iter().filter(|replica| replica.votes);
     let is_there =
         |replica: &&ReplicaView| replica.node == own || replica.heard_ms_ago.is_some_and(|ago| ago <= millis(lately));
@@ -143,7 +144,7 @@ fn margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
 }
 
 /// The size of the file, and the free space on its file system, in bytes.
-fn disk(file: &Path) -> (u64, u64) {
+pub(crate) fn disk_usage(file: &Path) -> (u64, u64) {
     let size = std::fs::metadata(file).map_or(0, |metadata| metadata.len());
     let free = rustix::fs::statvfs(file).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
     (size, free)
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn the_margin_counts_voters_that_were_heard_lately() {
         let sole = [replica(1, true, None), replica(2, false, Some(5))];
-        let margin = |replicas: &[ReplicaView]| margin(1, replicas, Duration::from_secs(3));
+        let margin = |replicas: &[ReplicaView]| quorum_margin(1, replicas, Duration::from_secs(3));
         assert_eq!(margin(&sole), 0);
         let three = |second, third| [replica(1, true, None), replica(2, true, second), replica(3, true, third)];
         assert_eq!(margin(&three(Some(5), Some(90))), 1);
@@ -169,15 +170,15 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_whole_log_is_not_behind() {
+    fn a_replica_with_the_whole_log_has_no_lag() {
         let growth = Growth::default();
         for last in [1, 1, 2] {
-            growth.note(last);
+            growth.record_last_index(last);
         }
-        assert_eq!(growth.behind(2), Duration::ZERO);
+        assert_eq!(growth.lag_of(2), Duration::ZERO);
         std::thread::sleep(Duration::from_millis(2));
-        assert!(growth.behind(1) >= Duration::from_millis(2) && growth.behind(0) >= growth.behind(1));
-        (0..2 * STEPS_MAX as u64).for_each(|last| growth.note(last));
+        assert!(growth.lag_of(1) >= Duration::from_millis(2) && growth.lag_of(0) >= growth.lag_of(1));
+        (0..2 * STEPS_MAX as u64).for_each(|last| growth.record_last_index(last));
         assert_eq!(growth.0.lock().expect("no panic").len(), STEPS_MAX);
     }
 }

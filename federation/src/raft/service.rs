@@ -54,25 +54,25 @@ struct Received<T> {
 impl RaftService {
     fn encode<T: Serialize>(&self, answer: &T, protocol: u32) -> Result<Response<RaftMessage>, Status> {
         let body = serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))?;
-        let (clock_ms, spoken) = (Some(self.clocks.own().0), Some(Spoken::own().to_wire()));
+        let (clock_ms, spoken) = (Some(self.clocks.local_time().0), Some(Spoken::supported().to_wire()));
         Ok(Response::new(RaftMessage { format: protocol, body, clock_ms, spoken, ..RaftMessage::default() }))
     }
 
-    fn note(&self, quorum_age_ms: Option<u64>) {
+    fn record_quorum_age(&self, quorum_age_ms: Option<u64>) {
         if let Some(age) = quorum_age_ms {
-            self.quorum.note(Duration::from_millis(age));
+            self.quorum.record_age(Duration::from_millis(age));
         }
     }
 
     /// Decodes a message, and checks that `caller` may send it as the node that it names.
-    fn receive<T>(&self, caller: &GatewayCaller, message: RaftMessage) -> Result<Received<T>, Status>
+    fn decode_checked<T>(&self, caller: &GatewayCaller, message: RaftMessage) -> Result<Received<T>, Status>
     where
         T: Serialize + DeserializeOwned + Voted,
     {
         let RaftMessage { format, body, quorum_age_ms, lineage, clock_ms, spoken, acknowledged, last_log } = message;
         let spoken = Spoken::from_wire(spoken);
-        let protocol = self.agree(&spoken, format, caller)?;
-        self.lineage.check(&lineage, caller)?;
+        let protocol = self.negotiate_protocol(&spoken, format, caller)?;
+        self.lineage.check_peer(&lineage, caller)?;
         let message: T = codec::read(&body).map_err(|error| {
             let peer = caller.name();
             let what =
@@ -81,7 +81,7 @@ impl RaftService {
             Status::failed_precondition(error.to_string())
         })?;
         let metrics = self.raft.metrics().borrow().clone();
-        let vote = message.vote().ok_or_else(|| Status::invalid_argument("a message of no term"))?;
+        let vote = message.vote().ok_or_else(|| Status::invalid_argument("the Raft message has no term"))?;
         check_term(vote.leader_id().term, metrics.current_term)?;
         if let Some(claimed) = vote.leader_id().voted_for() {
             let member = metrics.membership_config.membership().get_node(&claimed);
@@ -89,11 +89,11 @@ impl RaftService {
             // A sender with a stale term needs no check: it only learns the current term.
             let is_over = *vote < metrics.vote;
             if !is_over {
-                self.leadership.check(caller, *vote.leader_id(), &metrics)?;
+                self.leadership.check_claim(caller, *vote.leader_id(), &metrics)?;
             }
             if member.is_some() {
-                self.clocks.note(claimed, clock_ms, None);
-                self.protocols.note(claimed, spoken);
+                self.clocks.record_sample(claimed, clock_ms, None);
+                self.protocols.record_range(claimed, spoken);
             }
         }
         Ok(Received { message, protocol, quorum_age_ms, acknowledged, last_log })
@@ -134,17 +134,18 @@ impl RaftService {
     }
 
     /// The protocol to answer in.
-    fn agree(&self, spoken: &Spoken, format: u32, caller: &GatewayCaller) -> Result<u32, Status> {
+    fn negotiate_protocol(&self, spoken: &Spoken, format: u32, caller: &GatewayCaller) -> Result<u32, Status> {
         let metrics = self.raft.metrics().borrow().clone();
         let own_name = peer_name(metrics.id, metrics.membership_config.membership().get_node(&metrics.id));
-        let common = protocol::agree(&Spoken::own(), &own_name, spoken, &caller.name()).inspect_err(|apart| {
-            self.problems.record(Direction::Incoming, &caller.name(), &apart.to_string());
-        })?;
+        let common =
+            protocol::negotiate(&Spoken::supported(), &own_name, spoken, &caller.name()).inspect_err(|apart| {
+                self.problems.record(Direction::Incoming, &caller.name(), &apart.to_string());
+            })?;
         if (protocol::OPENING..=LATEST).contains(&format) {
             return Ok(common);
         }
         // The sender last saw a later version here. It retries with the earliest protocol that it speaks.
-        let own = Spoken::own();
+        let own = Spoken::supported();
         Err(Status::failed_precondition(format!("the message is in protocol {format}, and {own_name} {own}")))
     }
 }
@@ -152,53 +153,54 @@ impl RaftService {
 #[tonic::async_trait]
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let caller = caller::gateway(&request)?;
-        let received: Received<Append> = self.receive(&caller, request.into_inner())?;
+        let caller = caller::calling_gateway(&request)?;
+        let received: Received<Append> = self.decode_checked(&caller, request.into_inner())?;
         self.check_rollback(&caller, &received).await?;
         let answer = self.raft.append_entries(received.message).await;
         if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))) {
-            self.election.heard();
-            self.note(received.quorum_age_ms);
+            self.election.record_contact();
+            self.record_quorum_age(received.quorum_age_ms);
         }
         self.encode(&answer, received.protocol)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let caller = caller::gateway(&request)?;
-        let received = self.receive(&caller, request.into_inner())?;
+        let caller = caller::calling_gateway(&request)?;
+        let received = self.decode_checked(&caller, request.into_inner())?;
         let answer = self.raft.vote(received.message).await;
         if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
-            self.election.heard();
+            self.election.record_contact();
         }
         self.encode(&answer, received.protocol)
     }
 
     async fn snapshot(&self, request: Request<SnapshotPiece>) -> Result<Response<RaftMessage>, Status> {
-        let caller = caller::gateway(&request)?;
+        let caller = caller::calling_gateway(&request)?;
         let SnapshotPiece { message, offset, data } = request.into_inner();
-        let message = message.ok_or_else(|| Status::invalid_argument("a piece of no snapshot"))?;
-        let received: Received<Head> = self.receive(&caller, message)?;
+        let message =
+            message.ok_or_else(|| Status::invalid_argument("the chunk does not say which snapshot it belongs to"))?;
+        let received: Received<Head> = self.decode_checked(&caller, message)?;
         let leader = received.message.vote;
-        let answer = self.receiver.take(&caller, received.message, offset, &data).await?;
+        let answer = self.receiver.receive_chunk(&caller, received.message, offset, &data).await?;
         // Only the current leader resets the election timer: any gateway can send the beginning of a snapshot.
         let follows = self.raft.metrics().borrow().vote == leader && leader.is_committed();
         if follows {
-            self.election.heard();
-            self.note(received.quorum_age_ms);
+            self.election.record_contact();
+            self.record_quorum_age(received.quorum_age_ms);
         }
         self.encode(&Ok::<_, RaftError<u64>>(answer), received.protocol)
     }
 
     async fn digest(&self, request: Request<LogPosition>) -> Result<Response<SnapshotDigest>, Status> {
-        let caller = caller::gateway(&request)?;
+        let caller = caller::calling_gateway(&request)?;
         let LogPosition { term, leader, index, lineage } = request.into_inner();
-        self.lineage.check(&lineage, &caller)?;
+        self.lineage.check_peer(&lineage, &caller)?;
         let metrics = self.raft.metrics().borrow().clone();
         // A gateway that has left would deny every later snapshot forever.
         if !self.protocols.registry().nodes().contains_key(&metrics.id) {
             return Err(Status::failed_precondition("this gateway has left the federation"));
         }
-        let known = self.receiver.digest((term, leader, index));
+        let known = self.receiver.digest_at((term, leader, index));
         Ok(Response::new(SnapshotDigest {
             sha256: known.map(|digest| digest.0.to_vec()).unwrap_or_default(),
             last_applied: metrics.last_applied.index().unwrap_or_default(),

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use isthmus_identity::{LiveIdentity, has_signed, sha256};
-use isthmus_model::blob::Blob;
-use isthmus_model::command::{Command, Entry, Outcome, Refusal, Signature};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::{Command, Entry, Signature};
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::value::blob::Blob;
 use isthmus_wire::peer::CommandSignature;
 use tokio::sync::watch;
 
@@ -39,7 +40,7 @@ impl Signer {
         self.last.fetch_max(registry.last_signature(self.node), Ordering::Relaxed);
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let key = self.identity.key()?;
-        match key.sign(&text(&registry, self.node, number, command)) {
+        match key.sign(&signed_bytes(&registry, self.node, number, command)) {
             Ok(bytes) => Some(Signature { node: self.node, number, key: Blob(key.public()), bytes: Blob(bytes) }),
             Err(error) => {
                 tracing::error!(%error, "cannot sign a change to the registry");
@@ -51,7 +52,7 @@ impl Signer {
 
 /// The bytes that are signed. Every version serializes a command in the same way, which the files of `tests/fixtures`
 /// guard.
-fn text(registry: &Registry, node: NodeId, number: u64, command: &Command) -> Vec<u8> {
+fn signed_bytes(registry: &Registry, node: NodeId, number: u64, command: &Command) -> Vec<u8> {
     let mut text = CONTEXT.to_vec();
     // Sequence numbers start again in a restored registry.
     text.extend(registry.lineage().map_or([0; 32], |lineage| lineage.0));
@@ -64,19 +65,19 @@ fn text(registry: &Registry, node: NodeId, number: u64, command: &Command) -> Ve
 
 /// Applies an entry, if its signature is genuine.
 pub(crate) fn apply(registry: &mut Registry, entry: &Entry) -> Result<Outcome, Refusal> {
-    check(registry, entry)?;
+    verify_signature(registry, entry)?;
     registry.apply(entry)
 }
 
 /// Checks that the gateway named in the signature signed the entry. The registry checks that gateway's cluster, and
 /// that a signature is present.
-pub(crate) fn check(registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
+pub(crate) fn verify_signature(registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
     let Some(Signature { node: id, number, key, bytes }) = &entry.signature else { return Ok(()) };
     let Some(node) = registry.nodes().get(id).filter(|_| registry.requires_signatures()) else { return Ok(()) };
     let digest = sha256(&key.0);
     // The gateway requested this key's certificate itself, in a signed command or when it joined.
     let is_own = node.issued.iter().any(|issued| issued.gateway_key == digest);
-    if is_own && has_signed(&key.0, &text(registry, *id, *number, &entry.command), &bytes.0) {
+    if is_own && has_signed(&key.0, &signed_bytes(registry, *id, *number, &entry.command), &bytes.0) {
         return Ok(());
     }
     Err(Refusal::NotSigned { origin: entry.origin.clone() })

@@ -11,7 +11,7 @@ use std::time::Duration;
 use isthmus_model::health::Agreement;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use openraft::{RaftMetrics, ServerState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -126,12 +126,16 @@ pub(crate) struct StatusSources {
 }
 
 /// Publishes the status until shutdown.
-pub(crate) async fn keep(looking: StatusSources, publish: watch::Sender<RegistryStatus>, shutdown: CancellationToken) {
+pub(crate) async fn publish_status(
+    looking: StatusSources,
+    publish: watch::Sender<RegistryStatus>,
+    shutdown: CancellationToken,
+) {
     let StatusSources { raft, quorum, growth, clocks, lineage, patience } = looking;
     let metrics = raft.metrics();
     let mut stopped = false;
     loop {
-        let now = clocks.own();
+        let now = clocks.local_time();
         let current = {
             let metrics = metrics.borrow().clone();
             if let Err(error) = &metrics.running_state
@@ -139,13 +143,13 @@ pub(crate) async fn keep(looking: StatusSources, publish: watch::Sender<Registry
             {
                 stopped = true;
                 tracing::error!(%error, "the registry's replica stopped; traffic goes on with what is agreed. \
-                    Check the disk under the data directory, then restart this gateway");
+                    It resumes when the disk under the data directory works and has space");
             }
-            growth.note(metrics.last_log_index.unwrap_or(0));
+            growth.record_last_index(metrics.last_log_index.unwrap_or(0));
             if let Some(millis) = metrics.millis_since_quorum_ack.filter(|_| metrics.state.is_leader()) {
-                quorum.note(Duration::from_millis(millis));
+                quorum.record_age(Duration::from_millis(millis));
             }
-            status(&metrics, stale_since(quorum.silence(), patience, now), lineage.problems())
+            status(&metrics, stale_since(quorum.time_unacknowledged(), patience, now), lineage.problems())
         };
         publish.send_if_modified(|known| {
             let changed = *known != current;
@@ -181,7 +185,7 @@ impl Default for QuorumAck {
 
 impl QuorumAck {
     /// Records an acknowledgement that is `age` old, unless a newer one is known.
-    pub(crate) fn note(&self, age: Duration) {
+    pub(crate) fn record_age(&self, age: Duration) {
         let at = self.0.started.elapsed().saturating_sub(age);
         self.0.last.fetch_max(u64::try_from(at.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -198,7 +202,7 @@ impl QuorumAck {
     /// The time without an acknowledgement. Before the first one it counts from the process's start, because the age of
     /// the state on disk is unknown.
     #[must_use]
-    pub fn silence(&self) -> Duration {
+    pub fn time_unacknowledged(&self) -> Duration {
         self.age().unwrap_or_else(|| self.0.started.elapsed())
     }
 }
@@ -216,14 +220,14 @@ mod tests {
     #[test]
     fn the_freshest_word_counts_and_one_from_before_the_start_is_none() {
         let word = QuorumAck::default();
-        word.note(Duration::from_secs(3600));
+        word.record_age(Duration::from_secs(3600));
         assert_eq!(word.age(), None);
         while word.0.started.elapsed() < Duration::from_millis(5) {
             std::thread::yield_now();
         }
-        word.note(Duration::ZERO);
-        word.note(Duration::from_millis(4));
+        word.record_age(Duration::ZERO);
+        word.record_age(Duration::from_millis(4));
         assert!(word.age().expect("a word") < word.0.started.elapsed());
-        assert!(word.silence() <= word.0.started.elapsed());
+        assert!(word.time_unacknowledged() <= word.0.started.elapsed());
     }
 }

@@ -18,15 +18,15 @@ use std::sync::Arc;
 use isthmus_identity::random_digest;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
-use openraft::{CommittedLeaderId, Membership, SnapshotMeta};
+use isthmus_model::value::digest::Digest;
+use openraft::{CommittedLeaderId, Membership, SnapshotMeta, Vote};
 use redb::{Database, DatabaseError, ReadableTable};
 
 use crate::raft::codec::NotUnderstood;
 use crate::raft::types::{Encoded, Image, LogId, StoredMembership};
 use crate::rpc::peer::Peer;
 use file::{Failure, File, ID, LOG, META};
-use log::{committed, read_range};
+use log::{last_committed, read_range};
 use snapshot::{PIECES, Writing};
 
 pub use file::Disk;
@@ -103,7 +103,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    fn of(path: String, source: DatabaseError) -> Self {
+    fn from_database(path: String, source: DatabaseError) -> Self {
         use redb::StorageError::{Corrupted, Io};
         match source {
             DatabaseError::DatabaseAlreadyOpen => Self::InUse { path },
@@ -118,7 +118,7 @@ impl OpenError {
         }
     }
 
-    fn reading(path: &Path, failure: Failure) -> Self {
+    fn from_read(path: &Path, failure: Failure) -> Self {
         let path = path.display().to_string();
         match failure {
             Failure::NotUnderstood(reason) => Self::NotUnderstood { path, reason },
@@ -137,39 +137,39 @@ impl OpenError {
 /// [`OpenError`] when it is unreadable, in use, or of another format.
 pub fn open(path: &Path, disk: &Disk) -> Result<(LogStore, StateMachine), OpenError> {
     let file = open_file(path, disk)?;
-    let machine = StateMachine::load(file.clone()).map_err(|failure| OpenError::reading(path, failure))?;
+    let machine = StateMachine::load(file.clone()).map_err(|failure| OpenError::from_read(path, failure))?;
     // Fail at start on an entry that this version does not understand, and not when the entry is applied.
-    log::read_range(&file, ..).map_err(|failure| OpenError::reading(path, failure))?;
+    log::read_range(&file, ..).map_err(|failure| OpenError::from_read(path, failure))?;
     Ok((LogStore::new(file), machine))
 }
 
 fn open_file(path: &Path, disk: &Disk) -> Result<File, OpenError> {
     let shown = path.display().to_string();
-    let database = database(path, disk).map_err(|source| OpenError::of(shown.clone(), source))?;
+    let database = open_database(path, disk).map_err(|source| OpenError::from_database(shown.clone(), source))?;
     let file = File { database: Arc::new(database), disk: disk.clone() };
     let unreadable = |source: redb::Error| OpenError::Unreadable { path: shown.clone(), source };
     let drawn = random_digest().map_err(|error| unreadable(redb::Error::Corrupted(error.to_string())))?;
-    match file.prepare(drawn).map_err(unreadable)? {
+    match file.create_tables(drawn).map_err(unreadable)? {
         None => {}
         Some(found) => return Err(OpenError::OtherFormat { path: shown, found }),
     }
-    let reverted = snapshot::last(&file).and_then(|last| log::revert_unfinished_purge(&file, last));
-    reverted.map_err(|failure| OpenError::reading(path, failure))?;
+    let reverted = snapshot::last_covered(&file).and_then(|last| log::revert_unfinished_purge(&file, last));
+    reverted.map_err(|failure| OpenError::from_read(path, failure))?;
     Ok(file)
 }
 
 /// Opens or creates the file. A new file is created under a temporary name and renamed when complete: a crash could
 /// otherwise leave a partial file that cannot be opened, and the gateway would never start again.
-fn database(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
+fn open_database(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
     if path.exists() {
-        return private(path, disk);
+        return open_private(path, disk);
     }
     let draft = path.with_extension("redb.new");
-    let database = match private(&draft, disk) {
+    let database = match open_private(&draft, disk) {
         Err(DatabaseError::DatabaseAlreadyOpen) => return Err(DatabaseError::DatabaseAlreadyOpen),
         Err(_) if draft.exists() => {
             fs::remove_file(&draft).map_err(redb::StorageError::from)?;
-            private(&draft, disk)?
+            open_private(&draft, disk)?
         }
         created => created?,
     };
@@ -187,7 +187,7 @@ fn sync_parent(path: &Path) -> std::io::Result<()> {
 
 /// Opens or creates a file that only the gateway's user can access, because it contains token hashes. Also restricts a
 /// file that an earlier version created with a wider mode.
-fn private(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
+fn open_private(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
     let mut options = fs::OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE).open(path);
     let made = file.and_then(|file| file.set_permissions(fs::Permissions::from_mode(FILE_MODE)));
@@ -201,7 +201,7 @@ fn private(path: &Path, disk: &Disk) -> Result<Database, DatabaseError> {
 impl File {
     /// Creates the tables of a new file and stores its `id`. If the file has another format, leaves it unchanged and
     /// returns that format.
-    fn prepare(&self, id: Digest) -> Result<Option<String>, redb::Error> {
+    fn create_tables(&self, id: Digest) -> Result<Option<String>, redb::Error> {
         let transaction = self.database.begin_write()?;
         {
             let mut meta = transaction.open_table(META)?;
@@ -243,21 +243,6 @@ pub enum SeedError {
 /// # Errors
 /// [`SeedError`].
 pub fn seed(path: &Path, id: Digest, node: NodeId, peer: Peer, registry: &Registry) -> Result<(), SeedError> {
-    let draft = path.with_extension("redb.seed");
-    let write = |reason: String| SeedError::Write { path: draft.display().to_string(), reason };
-    match fs::remove_file(&draft) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(write(error.to_string())),
-        _ => {}
-    }
-    let database = private(&draft, &Disk::Real).map_err(|source| OpenError::of(draft.display().to_string(), source))?;
-    let file = File { database: database.into(), disk: Disk::Real };
-    fill(&file, id, node, peer, registry).map_err(|error| write(error.to_string()))?;
-    drop(file);
-    fs::rename(&draft, path).and_then(|()| sync_parent(path)).map_err(|error| write(error.to_string()))
-}
-
-fn fill(file: &File, id: Digest, node: NodeId, peer: Peer, registry: &Registry) -> Result<(), Failure> {
-    file.prepare(id)?;
     let first = LogId::new(CommittedLeaderId::new(0, 0), 0);
     let membership = Membership::new(vec![[node].into()], BTreeMap::from([(node, peer)]));
     let meta = SnapshotMeta {
@@ -265,10 +250,34 @@ fn fill(file: &File, id: Digest, node: NodeId, peer: Peer, registry: &Registry) 
         last_membership: StoredMembership::new(Some(first), membership),
         snapshot_id: "restored".to_owned(),
     };
-    let image = Image { meta, registry: Arc::new(registry.clone()) };
-    let encoded = Encoded::of(&image)?;
-    let Some(mut writing) = Writing::begin(file.clone(), image.meta, encoded)? else { return Ok(()) };
-    while !writing.step()? {}
+    seed_image(path, id, &Image { meta, registry: Arc::new(registry.clone()) })
+}
+
+/// Like [`seed`], for a replica that starts from any snapshot.
+pub(crate) fn seed_image(path: &Path, id: Digest, image: &Image) -> Result<(), SeedError> {
+    let draft = path.with_extension("redb.seed");
+    let write = |reason: String| SeedError::Write { path: draft.display().to_string(), reason };
+    match fs::remove_file(&draft) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(write(error.to_string())),
+        _ => {}
+    }
+    let database = open_private(&draft, &Disk::Real)
+        .map_err(|source| OpenError::from_database(draft.display().to_string(), source))?;
+    let file = File { database: database.into(), disk: Disk::Real };
+    write_seed(&file, id, image).map_err(|error| write(error.to_string()))?;
+    drop(file);
+    fs::rename(&draft, path).and_then(|()| sync_parent(path)).map_err(|error| write(error.to_string()))
+}
+
+fn write_seed(file: &File, id: Digest, image: &Image) -> Result<(), Failure> {
+    file.create_tables(id)?;
+    // A replica's term is never behind that of its last entry.
+    if let Some(last) = image.meta.last_log_id {
+        file.put(log::VOTE, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
+    }
+    let encoded = Encoded::from_image(image)?;
+    let Some(mut writing) = Writing::begin(file.clone(), image.meta.clone(), encoded)? else { return Ok(()) };
+    while !writing.write_next_chunk()? {}
     Ok(())
 }
 
@@ -291,13 +300,13 @@ pub struct Survey {
 ///
 /// # Errors
 /// [`OpenError`].
-pub fn survey(path: &Path) -> Result<Survey, OpenError> {
-    let unreadable = |failure: Failure| OpenError::reading(path, failure);
+pub fn inspect_file(path: &Path) -> Result<Survey, OpenError> {
+    let unreadable = |failure: Failure| OpenError::from_read(path, failure);
     let file = open_file(path, &Disk::Real)?;
     let mut machine = StateMachine::load(file.clone()).map_err(unreadable)?;
     let after = machine.last().map_or(0, |log| log.index + 1);
-    let committed = committed(&file).map_err(unreadable)?.map_or(0, |log| log.index);
-    machine.take(read_range(&file, after..).map_err(unreadable)?);
+    let committed = last_committed(&file).map_err(unreadable)?.map_or(0, |log| log.index);
+    machine.apply_batch(read_range(&file, after..).map_err(unreadable)?);
     let registry = machine.watch().borrow().as_ref().clone();
     let last = machine.last().map_or((0, 0), |log| (log.leader_id.term, log.index));
     Ok(Survey { registry, last, committed, voters: machine.voters() })

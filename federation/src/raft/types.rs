@@ -4,10 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use isthmus_identity::sha256;
-use isthmus_model::command::{Entry, Outcome, Refusal};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Entry;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::value::digest::Digest;
 use openraft::SnapshotMeta;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};
@@ -78,7 +79,7 @@ impl Encoded {
     }
 
     /// The snapshot of a registry.
-    pub(crate) fn of(image: &Image) -> Result<Self, serde_json::Error> {
+    pub(crate) fn from_image(image: &Image) -> Result<Self, serde_json::Error> {
         serde_json::to_vec(image).map(Self::new)
     }
 
@@ -145,8 +146,8 @@ impl<'de> Visitor<'de> for OneOrSeveral {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::command::Command;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::registry::command::Command;
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 

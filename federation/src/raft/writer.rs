@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use isthmus_model::command::{Entry, Outcome, Refusal};
+use isthmus_model::registry::command::Entry;
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
 use openraft::LeaderId;
 use openraft::error::ClientWriteError;
 use openraft::metrics::RaftServerMetrics;
@@ -48,8 +49,8 @@ struct Waiting {
 pub(crate) struct Suspension(Arc<AtomicBool>);
 
 impl Suspension {
-    pub(crate) fn set(&self, rests: bool) {
-        self.0.store(rests, Ordering::Relaxed);
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        self.0.store(is_suspended, Ordering::Relaxed);
     }
 
     pub(crate) fn is_set(&self) -> bool {
@@ -75,14 +76,14 @@ impl Writer {
         let closed = Suspension::default();
         let shut = closed.clone();
         let work = async move {
-            shutdown.run_until_cancelled(work(raft, shut, Queues { urgent: first, others: queue })).await;
+            shutdown.run_until_cancelled(write_batches(raft, shut, Queues { urgent: first, others: queue })).await;
         };
         (Self { queue: waiting, urgent, closed }, work)
     }
 
     /// Closes or reopens the writer. While closed, it answers as if this replica did not lead.
     pub(crate) fn close(&self, closed: bool) {
-        self.closed.set(closed);
+        self.closed.set_suspended(closed);
     }
 
     /// Queues a write and waits for its result. Urgent writes overtake the others.
@@ -120,13 +121,13 @@ impl Queues {
     }
 }
 
-async fn work(raft: Raft, closed: Suspension, mut queue: Queues) {
+async fn write_batches(raft: Raft, closed: Suspension, mut queue: Queues) {
     let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
     loop {
         let Some(first) = queue.next().await else { return };
         // The semaphore is never closed.
         let Ok(place) = under_way.clone().acquire_owned().await else { return };
-        let batch = gather(first, &mut queue);
+        let batch = collect_batch(first, &mut queue);
         let (entries, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.entry, one.answer)).unzip();
         if closed.is_set() {
             reply_all(answers, || Written::Elsewhere(None));
@@ -147,7 +148,7 @@ async fn work(raft: Raft, closed: Suspension, mut queue: Queues) {
                     };
                     drop(place);
                     match written {
-                        Ok(written) => reply(written, answers),
+                        Ok(written) => send_replies(written, answers),
                         Err(why) => reply_all(answers, || Written::Unclear(why.to_owned())),
                     }
                 });
@@ -165,7 +166,7 @@ async fn leadership_lost(term: LeaderId<NodeId>, mut leadership: watch::Receiver
 }
 
 /// Takes queued writes up to the limits of a batch. Skips those whose caller has retried or given up.
-fn gather(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
+fn collect_batch(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
     let mut batch = Vec::new();
     let (mut next, mut len) = (Some(first), 0);
     while let Some(waiting) = next.take() {
@@ -201,7 +202,7 @@ fn written_len(entry: &Entry) -> usize {
 
 type Answer = Result<ClientWriteResponse<RegistryRaft>, ClientWriteError<NodeId, Peer>>;
 
-fn reply(written: Answer, answers: Vec<oneshot::Sender<Written>>) {
+fn send_replies(written: Answer, answers: Vec<oneshot::Sender<Written>>) {
     match written {
         Ok(ClientWriteResponse { data: Applied::Each(results), log_id, .. }) if results.len() == answers.len() => {
             for (result, answer) in results.into_iter().zip(answers) {

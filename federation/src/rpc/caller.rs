@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use isthmus_identity::{FormerIdentity, Peer, Verified};
 use isthmus_model::name::ClusterName;
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
@@ -40,7 +40,7 @@ pub struct Proof {
 
 impl Proof {
     /// Records an authorized call, so that the connection may stay open.
-    pub fn give(&self) {
+    pub fn record_authorized(&self) {
         self.given.cancel();
     }
 
@@ -68,7 +68,7 @@ impl Proof {
     }
 
     /// Completes if the peer makes no authorized call within [`PROOF_WITHIN`], and never otherwise.
-    pub(super) async fn missing(self) {
+    pub(super) async fn wait_until_overdue(self) {
         if tokio::time::timeout(PROOF_WITHIN, self.given.cancelled()).await.is_ok() {
             std::future::pending::<()>().await;
         }
@@ -76,7 +76,7 @@ impl Proof {
     }
 }
 
-/// A member gateway that made a request. Only [`gateway`] makes one.
+/// A member gateway that made a request. Only [`calling_gateway`] makes one.
 pub struct GatewayCaller(Verified);
 
 impl GatewayCaller {
@@ -106,10 +106,10 @@ impl GatewayCaller {
 ///
 /// # Errors
 /// `UNAUTHENTICATED` without a certificate, `PERMISSION_DENIED` for a workload's certificate.
-pub fn gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status> {
-    let verified = verified(request)?;
+pub fn calling_gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status> {
+    let verified = verified_peer(request)?;
     if verified.id().is_gateway() {
-        proof(request).give();
+        connection_proof(request).record_authorized();
         Ok(GatewayCaller(verified))
     } else {
         Err(Status::permission_denied(format!("{} is not a gateway", verified.id())))
@@ -120,7 +120,7 @@ pub fn gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status> {
 ///
 /// # Errors
 /// `UNAUTHENTICATED` when the connection showed no certificate, or one that is not trusted any more.
-pub fn verified<T>(request: &Request<T>) -> Result<Verified, Status> {
+pub fn verified_peer<T>(request: &Request<T>) -> Result<Verified, Status> {
     let peer = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
     let peer = peer.ok_or_else(|| Status::unauthenticated("show a certificate of this federation"))?;
     peer.verified().ok_or_else(|| Status::unauthenticated(format!("{} is no longer trusted", peer.id())))
@@ -128,14 +128,14 @@ pub fn verified<T>(request: &Request<T>) -> Result<Verified, Status> {
 
 /// The identity in the peer's certificate, if that is not valid. It does not authenticate the peer.
 #[must_use]
-pub fn former<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
+pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
     request.extensions().get::<Caller>().and_then(|caller| caller.former.clone())
 }
 
 /// The [`Proof`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
 /// because the end of such a connection is always noticed.
 #[must_use]
-pub fn proof<T>(request: &Request<T>) -> Proof {
+pub fn connection_proof<T>(request: &Request<T>) -> Proof {
     request.extensions().get::<Caller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
         let proof = Proof::default();
         proof.note_close();
@@ -145,7 +145,7 @@ pub fn proof<T>(request: &Request<T>) -> Proof {
 
 /// The source address of a request.
 #[must_use]
-pub fn source<T>(request: &Request<T>) -> Option<IpAddr> {
+pub fn source_address<T>(request: &Request<T>) -> Option<IpAddr> {
     request.extensions().get::<Caller>().and_then(|caller| caller.from)
 }
 
@@ -156,14 +156,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_has_so_long_to_show_who_it_is_and_stays_once_it_has() {
+    async fn a_connection_closes_unless_it_makes_an_authorized_call_in_time() {
         let began = Instant::now();
-        Proof::default().missing().await;
+        Proof::default().wait_until_overdue().await;
         assert_eq!(began.elapsed(), PROOF_WITHIN);
         let proof = Proof::default();
-        let missing = tokio::spawn(proof.clone().missing());
+        let missing = tokio::spawn(proof.clone().wait_until_overdue());
         tokio::time::sleep(PROOF_WITHIN / 2).await;
-        proof.give();
+        proof.record_authorized();
         assert!(timeout(PROOF_WITHIN * 10, missing).await.is_err(), "it stays");
         let began = Instant::now();
         proof.last_word().await;

@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use isthmus_identity::{Expected, LiveIdentity, VerifyError};
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
-use isthmus_model::spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
@@ -42,6 +43,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
+/// How long an announced address is used. The gateway repeats it until the registry has it.
+const ANNOUNCED_FOR: Duration = Duration::from_secs(30);
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
 
@@ -61,7 +64,7 @@ impl Connect {
     /// Connects by TCP, with `TCP_NODELAY`.
     #[must_use]
     pub fn tcp() -> Self {
-        Self::by(|address| {
+        Self::from_fn(|address| {
             Box::pin(async move {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
@@ -71,7 +74,7 @@ impl Connect {
     }
 
     /// Connects by calling `open`.
-    pub fn by(open: impl Fn(SocketAddr) -> Connecting + Send + Sync + 'static) -> Self {
+    pub fn from_fn(open: impl Fn(SocketAddr) -> Connecting + Send + Sync + 'static) -> Self {
         Self(Arc::new(open))
     }
 }
@@ -79,6 +82,23 @@ impl Connect {
 /// Cluster-internal addresses of the local cluster's other gateways, by name. Some load balancers cannot be reached
 /// from inside.
 pub type Siblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
+
+/// The addresses that members have announced, by cluster and gateway. Clones share them.
+#[derive(Clone, Default)]
+struct Announced(Arc<Mutex<HashMap<(ClusterName, Label), Announcement>>>);
+
+struct Announcement {
+    address: SocketAddr,
+    at: Instant,
+}
+
+impl Announced {
+    fn address_of(&self, peer: &PeerAddress) -> Option<SocketAddr> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()))?;
+        (known.at.elapsed() < ANNOUNCED_FOR && known.address != peer.east_west).then_some(known.address)
+    }
+}
 
 /// Opens and keeps channels to gateways.
 #[derive(Clone)]
@@ -89,13 +109,21 @@ pub struct Dialer {
     identity: LiveIdentity,
     connect: Connect,
     channels: Arc<Mutex<HashMap<PeerAddress, Channel>>>,
+    announced: Announced,
 }
 
 impl Dialer {
     /// A dialer that presents `identity` to peers in `federation`.
     #[must_use]
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
-        Self { federation, siblings: None, identity, connect, channels: Arc::default() }
+        Self {
+            federation,
+            siblings: None,
+            identity,
+            connect,
+            channels: Arc::default(),
+            announced: Announced::default(),
+        }
     }
 
     /// Dials gateways of the local `cluster` at the addresses in `siblings`, if there are any.
@@ -108,6 +136,19 @@ impl Dialer {
     #[must_use]
     pub fn federation(&self) -> &FederationDomain {
         &self.federation
+    }
+
+    /// Dials a member at the address in `peer` for a while, whatever the registry says.
+    pub(crate) fn record_move(&self, peer: PeerAddress) {
+        let mut all = self.announced.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
+        all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
+    }
+
+    /// The address that a gateway has announced instead of the one in `peer`.
+    #[must_use]
+    pub fn moved_to(&self, peer: &PeerAddress) -> Option<SocketAddr> {
+        self.announced.address_of(peer)
     }
 
     /// The channel to a gateway.
@@ -131,11 +172,11 @@ impl Dialer {
         let expected: Expected = Arc::new(move |id: &SpiffeId| *id == meant);
         let tls = self.identity.client_config(expected, &[ALPN_H2]);
         let (connect, peer, siblings) = (self.connect.clone(), peer.clone(), self.siblings.clone());
-        let shares_address = Arc::new(AtomicBool::new(false));
+        let (shares_address, announced) = (Arc::new(AtomicBool::new(false)), self.announced.clone());
         lazy_channel(move || {
             let own = siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
             let direct = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
-            let address = direct.unwrap_or(peer.east_west);
+            let address = direct.or_else(|| announced.address_of(&peer)).unwrap_or(peer.east_west);
             let (connect, tls, shares_address) = (connect.clone(), tls.clone(), shares_address.clone());
             let (shared, named) = (domain.gateway_sni(), domain.gateway_sni_of(&peer.gateway));
             async move {
@@ -156,7 +197,7 @@ impl Dialer {
 
 /// A channel to `address` over TLS with the given SNI. Connects on first use.
 #[must_use]
-pub fn channel(connect: &Connect, address: SocketAddr, sni: String, tls: Arc<ClientConfig>) -> Channel {
+pub fn tls_channel(connect: &Connect, address: SocketAddr, sni: String, tls: Arc<ClientConfig>) -> Channel {
     let connect = connect.clone();
     lazy_channel(move || open_tls((connect.0)(address), sni.clone(), tls.clone()))
 }

@@ -5,9 +5,9 @@
 
 use std::net::SocketAddr;
 
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::spiffe::{Principal, SpiffeId};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_known_yet_is_heard() {
+    fn a_sender_that_is_not_in_the_membership_yet_is_accepted() {
         assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", None), Ok(()));
         assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", Some(&Peer(None))), Ok(()));
     }

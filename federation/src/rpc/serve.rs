@@ -86,23 +86,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerStream<S> {
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let former = if peer.is_none() { LiveIdentity::former(tls.get_ref().1).map(Arc::new) } else { None };
         let proof = Proof::default();
-        let tls = Guarded::new(tls, over(peer.clone(), proof.clone()));
+        let tls = Guarded::new(tls, wait_for_close(peer.clone(), proof.clone()));
         Self { tls, caller: Caller { peer, former, from, proof }, _held: None }
     }
 
     /// Keeps `held`, such as the listener's connection permit, until the connection ends.
     #[must_use]
-    pub fn holding(self, held: impl Send + 'static) -> Self {
+    pub fn with_guard(self, held: impl Send + 'static) -> Self {
         Self { _held: Some(Box::new(held)), ..self }
     }
 }
 
 /// Completes when the connection must be closed.
-async fn over(peer: Option<Arc<Peer>>, proof: Proof) {
+async fn wait_for_close(peer: Option<Arc<Peer>>, proof: Proof) {
     let distrusted = async {
         match peer {
             Some(peer) => {
-                distrusted(peer).await;
+                wait_for_distrust(peer).await;
                 proof.last_word().await;
             }
             None => std::future::pending().await,
@@ -110,13 +110,13 @@ async fn over(peer: Option<Arc<Peer>>, proof: Proof) {
     };
     tokio::select! {
         () = distrusted => {}
-        () = proof.clone().missing() => {}
+        () = proof.clone().wait_until_overdue() => {}
     }
 }
 
 /// Completes when the peer loses its trust: its key or root was revoked, or its certificate expired. A legitimate peer
 /// reconnects with its current certificate.
-pub(crate) async fn distrusted(peer: Arc<Peer>) {
+pub(crate) async fn wait_for_distrust(peer: Arc<Peer>) {
     let end = peer.not_after() + CLOCK_SKEW;
     tokio::select! {
         () = peer.distrusted() => tracing::info!(peer = %peer.id(), "a connection is cut: its peer is no longer trusted"),
@@ -167,7 +167,7 @@ mod tests {
 
     use isthmus_identity::{ClientAuth, PrivateKey, RootAuthority, TrustBundle};
     use isthmus_model::name::FederationDomain;
-    use isthmus_model::spiffe::SpiffeId;
+    use isthmus_model::name::spiffe::SpiffeId;
     use tokio::io::AsyncReadExt;
     use tokio::time::Instant;
     use tokio_rustls::rustls::pki_types::ServerName;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_certificate_alone_holds_no_place() {
+    async fn a_certificate_alone_keeps_no_connection_open() {
         let [east, west] = gateways();
         let (here, there) = tokio::io::duplex(1 << 16);
         let acceptor = TlsAcceptor::from(west.server_config(ClientAuth::Required, &[b"h2"]));

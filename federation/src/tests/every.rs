@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::blob::Blob;
-use isthmus_model::catalog::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, Transport};
-use isthmus_model::command::{Command, Entry, Signature};
 use isthmus_model::fixture;
+use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::token::{Digest, Grant, Invitation, TokenId};
+use isthmus_model::registry::command::{Carried, Command, Entry, Signature};
+use isthmus_model::registry::takeover::SignedTakeover;
+use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, TokenId};
 use isthmus_model::registry::trust::Phase;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::vip::VipTable;
+use isthmus_model::service::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, Transport};
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{CommittedLeaderId, EntryPayload, Membership, SnapshotMeta, Vote};
 
@@ -45,6 +49,8 @@ fn kind(command: &Command) -> usize {
         Command::SetKeepers { .. }
         | Command::SetExporters { .. }
         | Command::ReleaseAddresses { .. }
+        | Command::SetRole { .. }
+        | Command::Merge { .. }
         | Command::RequireSignatures => KINDS,
     }
 }
@@ -64,8 +70,13 @@ fn export() -> Export {
 }
 
 fn tokens() -> Vec<Command> {
-    let invitation =
-        Invitation { cluster: None, region: Some(valid("us-west-1")), from: Some(valid("10.0.0.0/8")), uses: 3 };
+    let invitation = Invitation {
+        cluster: None,
+        region: Some(valid("us-west-1")),
+        from: Some(valid("10.0.0.0/8")),
+        uses: 3,
+        ..Invitation::default()
+    };
     let workload = Grant::Workload { cluster: valid("us-east"), workload: valid("shop/reviews") };
     let grants = [fixture::join("us-west"), Grant::Join(invitation), workload];
     let mint = |(number, grant): (u8, Grant)| Command::MintToken {
@@ -196,6 +207,37 @@ pub(super) fn signed() -> LogEntry {
     let signed = Command::WithdrawExport { service: valid("shop/reviews") };
     let batch = vec![entry(Command::RequireSignatures), Entry { signature: Some(signature), ..entry(signed) }];
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch)) }
+}
+
+/// An entry with the commands of protocol 5, and each kind of change that a return carries.
+pub(super) fn roles_and_returns() -> LogEntry {
+    let (west, node) = (|| valid::<ClusterName>("us-west"), fixture::member("us-west", "us-west-1", 2));
+    let (token, mut vips) = (TokenId::from_random([1; 8]), VipTable::default());
+    vips.assign(&valid("shop/reviews"));
+    let changes = vec![
+        Carried::Fence(west(), "stolen".to_owned()),
+        Carried::Leave(west()),
+        Carried::Dismissal(west()),
+        Carried::Demotion(west(), ClusterRole::Guest),
+        Carried::Exporters(valid("shop"), [west()].into()),
+        Carried::Revocation(west(), token),
+        Carried::Denial(west(), Digest([2; 32]), UnixMillis(3)),
+        Carried::Renewal(2, node.issued[0].clone()),
+        Carried::Gateway(2, node.into(), ClusterRole::Voter),
+        Carried::Address(valid("shop/reviews"), vips.get(&valid("shop/reviews")).expect("assigned")),
+        Carried::Return { node: 2, merged: Some((Digest([4; 32]), 5)), is_later: true },
+    ];
+    let commands = [Command::SetRole { cluster: west(), role: ClusterRole::Witness }, Command::Merge { changes }];
+    let batch = commands.map(|command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch.into())) }
+}
+
+/// [`registry`] after a takeover by its founder.
+pub(super) fn taken_over() -> Registry {
+    let before = registry();
+    let takeover = before.takeover_by(1, Digest([4; 32])).expect("a keeper");
+    let signed = SignedTakeover { takeover, key: Blob(vec![0xcd; 91]), signature: Blob(vec![0xab; 70]) };
+    before.into_taken_over(signed, UnixMillis(1_900_000_000_000)).expect("taken over")
 }
 
 /// An entry that restricts the exporters of a service.

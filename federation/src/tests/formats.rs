@@ -5,6 +5,7 @@
 //! ([`crate::raft::protocol`], [`crate::raft::store`]) with its own files. `WRITE_FIXTURES=1` writes the files.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use prost::Message;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::every;
@@ -29,8 +31,11 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const COMPACTED: usize = 20;
 
 fn path(name: &str) -> PathBuf {
-    let is_later = ["settings.json", "keepers.json", "exporters.json", "releases.json", "signed.json"].contains(&name);
-    let protocol = if is_later { "protocol-4" } else { "protocol-3" };
+    let protocol = match name {
+        "settings.json" | "keepers.json" | "exporters.json" | "releases.json" | "signed.json" => "protocol-4",
+        "returns.json" | "taken-over.json" | "report.json" => "protocol-5",
+        _ => "protocol-3",
+    };
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(protocol).join(name)
 }
 
@@ -112,14 +117,14 @@ fn message() -> RaftMessage {
 }
 
 #[test]
-fn an_entry_of_several_writes_is_what_it_was() {
+fn the_format_of_a_batched_entry_is_unchanged() {
     assert_fixture("several.json", &serde_json::to_vec(&every::several()).expect("serializable"));
     let read: LogEntry = codec::read(&fixture("several.json")).expect("understood");
     assert_eq!(read, every::several());
 }
 
 #[test]
-fn entries_of_protocol_4_are_what_they_were() {
+fn the_format_of_entries_of_protocol_4_is_unchanged() {
     for (name, entry) in [
         ("settings.json", every::settings()),
         ("keepers.json", every::keepers()),
@@ -133,10 +138,22 @@ fn entries_of_protocol_4_are_what_they_were() {
 }
 
 #[test]
-fn messages_of_this_version_are_what_they_were() {
+fn the_formats_of_protocol_5_are_unchanged() {
+    fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
+        assert_fixture(name, &serde_json::to_vec(record).expect("serializable"));
+        assert_eq!(codec::read::<T>(&fixture(name)).expect("understood"), *record);
+    }
+    check("returns.json", &every::roles_and_returns());
+    check("taken-over.json", &every::taken_over());
+    check("report.json", &every::taken_over().report(7));
+}
+
+#[test]
+fn the_format_of_messages_is_unchanged() {
     assert_fixture("append.json", &serde_json::to_vec(&every::append()).expect("serializable"));
     assert_fixture("vote.json", &serde_json::to_vec(&every::vote_request()).expect("serializable"));
-    let image = Encoded::of(&Image { meta: every::meta(), registry: every::registry().into() }).expect("serializable");
+    let image =
+        Encoded::from_image(&Image { meta: every::meta(), registry: every::registry().into() }).expect("serializable");
     assert_fixture("snapshot.json", &image.bytes);
     assert_eq!(*image.read().expect("understood").registry, every::registry());
     let head = head(&image);
@@ -146,7 +163,7 @@ fn messages_of_this_version_are_what_they_were() {
     let answers = [Answer::Next(262_144), Answer::Settled(every::vote())];
     assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
-    assert_eq!(Spoken::own().common(&Spoken::from_wire(message.spoken.clone())), Some(3));
+    assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(message.spoken.clone())), Some(3));
     assert_fixture("message.bin", &message.encode_to_vec());
     let piece = SnapshotPiece { message: Some(message), offset: 262_144, data: b"bytes".to_vec() };
     assert_fixture("piece.bin", &piece.encode_to_vec());
@@ -178,7 +195,7 @@ fn an_entry_of_a_newer_version_is_refused_and_never_skipped() {
 }
 
 #[tokio::test]
-async fn a_file_of_this_version_is_what_it_was() {
+async fn the_format_of_the_file_is_unchanged() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("registry.redb");
     {
@@ -200,12 +217,12 @@ async fn a_file_of_this_version_is_what_it_was() {
     assert_eq!(log.try_get_log_entries(..).await.expect("readable"), every::entries()[COMPACTED..]);
     assert_eq!(*machine.watch().borrow().as_ref(), every::registry_after(&every::entries()[..COMPACTED]));
     drop((log, machine));
-    let survey = store::survey(&path).expect("readable");
+    let survey = store::inspect_file(&path).expect("readable");
     assert_eq!((survey.registry, survey.last.1), (every::registry(), every::entries().len() as u64));
 }
 
 #[tokio::test]
-async fn a_file_with_what_only_another_version_knows_is_refused_with_what_to_do() {
+async fn a_file_of_a_newer_version_is_refused_with_a_remedy() {
     let dump = || {
         let mut dump: Dump = serde_json::from_slice(&fixture("store.json")).expect("a dump");
         // The snapshot's chunks are not in the dump.

@@ -12,9 +12,10 @@ use isthmus_federation::member::{self, GatewayName, Member, Patience};
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Voting, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
-use isthmus_model::command::{Command, Outcome};
-use isthmus_model::fixture;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
+use isthmus_model::registry::token::{ClusterRole, Grant, Invitation};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -27,7 +28,7 @@ pub(crate) const TIMING: Timing = Timing {
     election_max: Duration::from_millis(600),
 };
 /// A lost voter is replaced soon, if there is a replacement.
-pub(crate) const VOTING: Voting = Voting { seats: 5, replace_after: Duration::from_secs(3) };
+pub(crate) const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(3) };
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(2) };
 /// A generous timeout: conditions take milliseconds unless the machine is very busy.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
@@ -141,11 +142,15 @@ impl Gateway {
         let root = self.handle.registry().borrow().trust().expect("founded").issuer().key;
         let token =
             BearerToken::mint(place.name.federation.clone(), place.name.cluster.clone(), vec![self.address], root);
-        let now = isthmus_model::time::UnixMillis::from(std::time::SystemTime::now());
+        let now = isthmus_model::value::time::UnixMillis::from(std::time::SystemTime::now());
         let mint = Command::MintToken {
             id: token.id.clone(),
             secret_hash: token.secret.hash(),
-            grant: fixture::join(place.name.cluster.as_str()),
+            grant: Grant::Join(Invitation {
+                cluster: Some(place.name.cluster.clone()),
+                role: Some(ClusterRole::Keeper),
+                ..Invitation::default()
+            }),
             expires_at: now.saturating_add(ttl),
             gateway: place.name.gateway.clone(),
             root,

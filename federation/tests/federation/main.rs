@@ -16,9 +16,11 @@ use isthmus_federation::member::{self, EnrollError, Patience};
 use isthmus_federation::status::Role;
 use isthmus_federation::{ProposeError, RegistryStatus};
 use isthmus_identity::{BearerToken, GatewayKeys, OpeningKey, TokenSecret, sha256};
-use isthmus_model::catalog::{AppProtocol, Export, ServicePort};
-use isthmus_model::command::{Command, Introduction, Outcome, Refusal};
 use isthmus_model::name::ServiceName;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::Introduction;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::service::{AppProtocol, Export, ServicePort};
 use tokio::net::TcpListener;
 
 fn export(port: u16) -> Export {
@@ -173,7 +175,7 @@ async fn a_leader_whose_clock_jumps_ahead_stamps_nothing_and_leads_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_moved_tells_its_address() {
+async fn a_gateway_that_moved_announces_its_address() {
     let (_east_place, east) = founder().await;
     let (mut place, listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;

@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Applied, LogEntry};
 use isthmus_federation::store::{self, Disk, LogStore, OpenError, StateMachine};
-use isthmus_model::command::{Command, Entry, Refusal, Signature};
+use isthmus_model::registry::command::{Command, Entry, Signature};
+use isthmus_model::registry::outcome::Refusal;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftStateMachine};
 use tokio::net::TcpListener;
@@ -33,8 +34,7 @@ async fn open_when_released(path: &Path) -> (LogStore, StateMachine) {
 async fn a_leader_cannot_write_for_another_cluster() {
     let (east_place, east) = founder().await;
     let (west_place, west) = joined("us-west", &east).await;
-    east.handle.propose(Command::RequireSignatures).await.expect("both gateways can sign");
-    west.sees("it", |registry| registry.requires_signatures()).await;
+    west.sees("that a new federation signs", |registry| registry.requires_signatures()).await;
 
     // Many writes of one gateway overtake each other.
     let set = |number: usize| {
@@ -59,7 +59,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     east.stop().await;
 
     // Apply entries as a leader with modified software would send them.
-    let (mut log, mut machine) = open_when_released(&east_place.data().registry()).await;
+    let (mut log, mut machine) = open_when_released(&east_place.data().registry_path()).await;
     let entries = log.try_get_log_entries(..).await.expect("read");
     let is_wests = |entry: &&Entry| entry.origin == west_place.name.cluster;
     let writes = entries

@@ -12,10 +12,12 @@ use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_federation::status::Role;
 use isthmus_federation::{Handle, store};
 use isthmus_identity::{TrustBundle, random_digest, sha256};
-use isthmus_model::command::{Command, Entry};
+use isthmus_model::fixture;
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{RaftMessage, SnapshotPiece, Spoken};
 use serde_json::{Value, json};
@@ -25,7 +27,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Gateway, PATIENCE, Place, SOON, export, founder, joined, set_export};
+use super::{Gateway, PATIENCE, Place, SOON, export, joined, set_export};
 
 /// The size of a large registry. One cluster's quota allows this many exports.
 const EXPORTS: usize = 50_000;
@@ -37,13 +39,18 @@ fn service(number: usize) -> ServiceName {
     format!("shop/service-{number}").parse().expect("valid")
 }
 
+fn begin_roles() -> Command {
+    Command::SetRole { cluster: "us-east".parse().expect("valid"), role: ClusterRole::Keeper }
+}
+
 /// A founder whose registry has the exports already. They are put into its JSON, because proposing them takes longer than
 /// the test may.
 async fn large_founder() -> (Place, Gateway) {
     let (place, listener) = Place::new("us-east").await;
-    let member = member::found(&place.name, &place.data()).expect("founds");
+    let mut member = member::found(&place.name, &place.data()).expect("founds");
+    fixture::without_roles(&mut member.founding);
     let mut registry = Registry::default();
-    for command in [member.founding.clone().expect("the founding"), set_export(9080)] {
+    for command in [member.founding.clone().expect("the founding"), begin_roles(), set_export(9080)] {
         let entry = Entry::new(place.name.cluster.clone(), SystemTime::now().into(), command);
         registry.apply(&entry).expect("taken");
     }
@@ -60,7 +67,7 @@ async fn large_founder() -> (Place, Gateway) {
     let (cluster, gateway) = (place.name.cluster.clone(), place.name.gateway.clone());
     let peer = Peer(Some(PeerAddress { cluster, gateway, east_west: place.name.east_west }));
     let id = random_digest().expect("drawn");
-    store::seed(&place.data().registry(), id, member.node, peer, &registry).expect("seeded");
+    store::seed(&place.data().registry_path(), id, member.node, peer, &registry).expect("seeded");
     let gateway = Gateway::run(member, listener).await;
     gateway.stands("it leads", |status| status.role == Role::Leader).await;
     (place, gateway)
@@ -162,7 +169,7 @@ async fn carry(outer: TcpStream, to: SocketAddr, counted: Arc<AtomicU64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_whose_link_is_cut_again_and_again_goes_on_where_it_was() {
+async fn a_transfer_resumes_each_time_its_link_is_cut() {
     let (_east_place, east) = large_founder().await;
     let (mut place, listener) = Place::new("us-west").await;
     let outside = TcpListener::bind("127.0.0.1:0").await.expect("binds");
@@ -220,8 +227,14 @@ fn head(term: u64, node: u64, len: u64, sha256: Digest) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_taken_only_from_who_leads_and_only_whole() {
-    let (_east_place, east) = founder().await;
+async fn a_snapshot_is_installed_only_from_the_leader_and_only_whole() {
+    // An upgraded federation, whose changes are not signed yet.
+    let (place, listener) = Place::new("us-east").await;
+    let mut member = member::found(&place.name, &place.data()).expect("founds");
+    fixture::without_roles(&mut member.founding);
+    let east = Gateway::run(member, listener).await;
+    east.sees("the founding", |registry| registry.federation().is_some()).await;
+    east.handle.propose(begin_roles()).await.expect("taken");
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
     for gateway in [&east, &west, &eu] {

@@ -36,7 +36,7 @@ async fn vote(from: &Gateway, to: &Gateway, format: u32, spoken: Option<Spoken>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_version_before_is_answered_and_one_that_is_too_far_away_hears_what_to_upgrade() {
+async fn the_previous_version_is_served_and_an_incompatible_one_gets_a_remedy() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     west.stands("replication", |status| status.applied > 0).await;

@@ -1,9 +1,10 @@
-//! Validation errors of messages that are well-formed protobuf.
+//! Validation errors of messages.
 
-use isthmus_model::authorization::PatternError;
 use isthmus_model::name::{ClusterName, NameError, ServiceName};
-use isthmus_model::rules::http::{TooLarge, valid::Invalid};
-use isthmus_model::traffic::OutOfBounds;
+use isthmus_model::rules::http::TooLarge;
+use isthmus_model::rules::http::valid::Invalid;
+use isthmus_model::rules::pattern::PatternError;
+use isthmus_model::rules::traffic::OutOfBounds;
 
 /// The reason why a message was refused. A refused message changes nothing.
 ///
@@ -87,6 +88,12 @@ pub enum WireError {
     /// More routes than a service can have.
     #[error("services.routes: {0}: check the peer's version")]
     Routes(#[from] TooLarge),
+    /// Bytes that are no protobuf.
+    #[error("{field} is no protobuf message: check the peer's version")]
+    Malformed {
+        /// The message.
+        field: &'static str,
+    },
     /// A required field is missing.
     #[error("{field} is missing: check the peer's version")]
     Missing {

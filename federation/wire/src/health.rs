@@ -4,19 +4,21 @@
 //! each message to [`apply`]. A [`heartbeat`] shows that the sender is alive when nothing changed. There are no
 //! sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
 
+mod stream;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::catalog::ENDPOINTS_PER_SERVICE_MAX;
-use isthmus_model::headless::{INSTANCES_PER_CLUSTER_MAX, Instances};
-use isthmus_model::health::Capacity;
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
-use isthmus_model::selection::{
+use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, Instances};
+use isthmus_model::service::selection::{
     LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, Sidecars, VARIANTS_PER_CLUSTER_MAX, VARIANTS_PER_SERVICE_MAX,
     Variant, Variants,
 };
-use isthmus_model::shared::DiffItem;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::service::{Capacity, ENDPOINTS_PER_SERVICE_MAX};
+use isthmus_model::value::map::{DiffItem, OrdMap};
+
+pub use stream::{Updates, watch};
 
 use crate::error::WireError;
 use crate::peer::{HealthUpdate, ServiceCapacity, ServiceInstances, ServiceSidecars, ServiceVariants};
@@ -25,7 +27,7 @@ use crate::{field, instances, peer, sidecars};
 /// The largest encoded [`HealthUpdate`]: [`EXPORTS_PER_CLUSTER_MAX`] services of at most 140 bytes each,
 /// [`INSTANCES_PER_CLUSTER_MAX`] instances of at most 750, [`VARIANTS_PER_CLUSTER_MAX`] variants of at most 700, and
 /// [`SIDECARS_PER_CLUSTER_MAX`] sidecars of at most 160. For gRPC's decoding limit, whose default of 4 MiB is too small.
-pub const HEALTH_UPDATE_BYTES_MAX: usize = 32 * 1024 * 1024;
+const HEALTH_UPDATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// A cluster's capacity, by service.
 pub type Capacities = OrdMap<ServiceName, Capacity>;
@@ -221,11 +223,11 @@ fn at_most(field: &'static str, value: u32, limit: u32) -> Result<(), WireError>
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::catalog::PORTS_PER_SERVICE_MAX;
-    use isthmus_model::headless::NamedInstance;
+    use isthmus_model::service::PORTS_PER_SERVICE_MAX;
+    use isthmus_model::service::headless::NamedInstance;
     use std::sync::Arc;
 
-    use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, SidecarId, VariantId};
+    use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, SidecarId, VariantId};
     use proptest::prelude::*;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Instances of headless services.
 
-use isthmus_model::catalog::PORTS_PER_SERVICE_MAX;
-use isthmus_model::headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
+use isthmus_model::service::PORTS_PER_SERVICE_MAX;
+use isthmus_model::service::headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
 
 use crate::error::WireError;
 use crate::field;

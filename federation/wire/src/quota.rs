@@ -1,6 +1,6 @@
 //! The messages that gateways and sidecars exchange about federation-wide rate limits.
 
-use isthmus_model::quota::{Part, Quota, Usage};
+use isthmus_model::decision::quota::{Quota, QuotaShare, Usage};
 
 use crate::control::LimitPart;
 use crate::error::WireError;
@@ -57,22 +57,22 @@ pub fn decode(records: &[LimitUsage], limit: usize) -> Result<Vec<(u64, Usage)>,
 
 /// Encodes shares, each paired with its limit's id.
 #[must_use]
-pub fn encode_parts(parts: &[(u64, Part)]) -> Vec<LimitPart> {
-    let part = |(limit, part): &(u64, Part)| {
-        let Part { share, index, elsewhere } = *part;
+pub fn encode_shares(shares: &[(u64, QuotaShare)]) -> Vec<LimitPart> {
+    let granted = |(limit, granted): &(u64, QuotaShare)| {
+        let QuotaShare { share, index, elsewhere } = *granted;
         LimitPart { limit: *limit, share, index, elsewhere }
     };
-    parts.iter().map(part).collect()
+    shares.iter().map(granted).collect()
 }
 
 /// Decodes shares, each paired with its limit's id.
 #[must_use]
-pub fn decode_parts(records: &[LimitPart]) -> Vec<(u64, Part)> {
-    let part = |record: &LimitPart| {
+pub fn decode_shares(records: &[LimitPart]) -> Vec<(u64, QuotaShare)> {
+    let granted = |record: &LimitPart| {
         let LimitPart { limit, share, index, elsewhere } = *record;
-        (limit, Part { share, index, elsewhere })
+        (limit, QuotaShare { share, index, elsewhere })
     };
-    records.iter().map(part).collect()
+    records.iter().map(granted).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The sidecars of a service in one cluster.
 
-use isthmus_model::selection::{
+use isthmus_model::service::selection::{
     SIDECARS_PER_SERVICE_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, VariantId,
 };
 
@@ -23,7 +23,9 @@ pub(crate) fn decode(records: &[peer::SidecarGroup]) -> Result<Sidecars, WireErr
         let mut ids: Vec<SidecarId> = record.ids.iter().copied().map(SidecarId).collect();
         ids.sort_unstable();
         ids.dedup();
+        ids.shrink_to_fit();
         SidecarGroup { variant: record.variant.map(VariantId), ids }
     };
-    Ok(records.iter().map(group).collect())
+    // Only sidecars count against the limits, so neither repeated ones nor a group without any may take memory.
+    Ok(records.iter().filter(|record| !record.ids.is_empty()).map(group).collect())
 }

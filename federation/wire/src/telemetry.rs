@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use isthmus_model::name::ClusterName;
-use isthmus_model::telemetry::{
+use isthmus_model::rules::telemetry::{
     Collector, DURATION_BUCKETS, Edge, ExpressionError, LogFilter, LogFormat, METRICS, MetricRule, PerSide,
     REMOVED_LABELS_MAX, Settings, TAGS_MAX, Tag, Tally, Tracing,
 };

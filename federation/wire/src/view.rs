@@ -25,6 +25,7 @@ mod external;
 mod plugins;
 mod processors;
 mod routes;
+mod scopes;
 mod server_tls;
 mod traffic;
 
@@ -32,7 +33,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 
 use crate::control;
 use crate::error::WireError;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use isthmus_model::blob::Blob;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::{NodeId, SealingKey};
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Envelopes, Phase};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use crate::Member;

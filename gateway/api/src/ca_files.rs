@@ -10,7 +10,7 @@ use isthmus_identity::csr_key_digest;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::{Certificates, Requests};
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -2,8 +2,8 @@
 
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::{NodeId, Requests};
-use isthmus_model::registry::token::Digest;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// The pending requests for the current signing root.

@@ -1,7 +1,7 @@
 //! Explanations of why a workload can or cannot reach a service.
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 use serde::{Deserialize, Serialize};
 
 /// The call to explain.

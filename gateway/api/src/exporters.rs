@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::exporters::ExportScope;
+use isthmus_model::registry::command::ExportScope;
 use serde::{Deserialize, Serialize};
 
 /// A rule: `{"scope":"shop/reviews","clusters":["us-east"]}`. An empty list of clusters deletes the rule.

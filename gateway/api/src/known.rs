@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 use serde::{Deserialize, Serialize};
 
 /// Asks for the views of a workload's sidecars.

@@ -31,6 +31,9 @@
 //! | `POST /v1/tokens` with [`TokenRequest`] | [`TokenCreated`] |
 //! | `DELETE /v1/tokens/{id}` | [`TokenRevoked`] |
 //! | `GET /v1/registry` | [`RegistryView`] |
+//! | `POST /v1/registry/takeover/plan` with [`TakeoverRequest`] | [`TakeoverPlan`] |
+//! | `POST /v1/registry/takeover` with [`TakeoverRequest`] | [`RegistryChoice`] |
+//! | `POST /v1/registry/follow` with [`RegistryChoice`] | [`RegistryChoice`] |
 //! | `GET /v1/names` | [`NameLookup`] |
 //! | `GET /v1/exporters` | [`ExportRules`] |
 //! | `POST /v1/exporters` with [`ExportRule`] | [`ExportRuleSet`] |
@@ -49,13 +52,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use isthmus_model::catalog::ServicePort;
 use isthmus_model::health::Reach;
-use isthmus_model::locality::{Locality, Proximity};
+use isthmus_model::name::locality::{Locality, Proximity};
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, ServiceName};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::service::ServicePort;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -71,6 +75,7 @@ mod overview;
 pub mod page;
 mod proxies;
 mod registry;
+mod takeover;
 pub mod time;
 mod tokens;
 mod traffic;
@@ -87,6 +92,7 @@ pub use overview::{
 };
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
 pub use registry::{RegistryView, Replica, Role};
+pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
 
@@ -134,8 +140,11 @@ pub struct Status {
     pub exports: usize,
     /// Services that any cluster exports.
     pub services: usize,
-    /// Problems with the own cluster's manifests, and with the registry.
+    /// The errors and warnings among the [`Problems`].
     pub problems: usize,
+    /// The losses that the registry would survive at present, as a line of text.
+    #[serde(default)]
+    pub survives: String,
     /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_stale_for_ms: Option<u64>,
@@ -204,7 +213,7 @@ pub struct RegistryState {
     pub stale_since: Option<UnixMillis>,
     /// The time since `stale_since`, in milliseconds.
     pub stale_for_ms: Option<u64>,
-    /// Whether gateways sign their changes, which begins a day after all of them support signatures.
+    /// Whether gateways sign their changes. After a restore or an upgrade from 0.1.0, that begins a day later.
     #[serde(default)]
     pub signed: bool,
     /// Problems in replicating it with other gateways, each with its remedy.
@@ -273,6 +282,8 @@ pub struct Cluster {
     pub reach: Reach,
     /// Whether its operators may act on other clusters.
     pub administrator: bool,
+    /// Its role; null from a gateway of version 0.2.0.
+    pub role: Option<ClusterRole>,
     /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
     /// Services that it exports.
@@ -284,7 +295,7 @@ pub struct Cluster {
 /// A replica's role in the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Seat {
+pub enum RaftRole {
     /// Leads and votes.
     Leader,
     /// Votes.
@@ -307,7 +318,8 @@ pub struct Gateway {
     /// Whether it is reachable. The gateway that gives this response always is.
     pub reach: Reach,
     /// Its role in the registry.
-    pub seat: Seat,
+    #[serde(rename = "seat")]
+    pub role: RaftRole,
     /// The time of its last message; null for this gateway, and before the first message.
     pub heard_at: Option<UnixMillis>,
     /// The time since `heard_at`, in milliseconds.
@@ -447,6 +459,13 @@ impl Problem {
     pub fn about(about: String, severity: &str, reason: &str) -> Self {
         let (severity, reason) = (severity.to_owned(), reason.to_owned());
         Self { about: Some(about), file: None, line: None, object: None, severity, reason, since: None }
+    }
+
+    /// Whether it keeps the registry or a whole cluster from working.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        self.severity == "error"
+            && self.about.as_deref().is_some_and(|about| about == "registry" || about.starts_with("cluster "))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::audit::Record;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// A cluster that is no member any more.
@@ -33,6 +34,11 @@ pub enum MembershipChange {
     Fence {
         /// The reason.
         why: String,
+    },
+    /// Sets the cluster's role.
+    Role {
+        /// The role.
+        role: ClusterRole,
     },
     /// Reverts a fence.
     Unfence {},

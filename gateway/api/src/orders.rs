@@ -1,7 +1,7 @@
 //! Requests for taps, and for access logs with more lines.
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::telemetry::LogFilter;
+use isthmus_model::rules::telemetry::LogFilter;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

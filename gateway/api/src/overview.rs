@@ -2,7 +2,7 @@
 
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, FederationDomain, ServiceName};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::Endpoints;

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use isthmus_model::name::Label;
-use isthmus_model::registry::token::Digest;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// The sidecars that are attached to gateways of the cluster.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// The clock difference between machines above which a warning is reported: a wrong clock can get tokens and
 /// certificates refused. Certificates tolerate `isthmus_identity::CLOCK_SKEW`, five minutes.
@@ -33,8 +35,8 @@ pub fn apart(ahead: i64) -> String {
 /// A moment in RFC 3339, UTC, to the second.
 #[must_use]
 pub fn moment(at: UnixMillis) -> String {
-    let seconds = i64::try_from(at.0 / 1_000).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
-    seconds.map_or_else(|| at.to_string(), |timestamp| timestamp.to_string())
+    let date = i64::try_from(at.0 / 1_000).ok().and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
+    date.and_then(|date| date.format(&Rfc3339).ok()).unwrap_or_else(|| at.to_string())
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::TokenId;
-use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::token::{ClusterRole, TokenId};
+use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// The tokens on record.
@@ -33,6 +33,20 @@ pub struct Invitation {
     /// The number of gateways that may join; 1 by default.
     #[serde(default = "once")]
     pub uses: u32,
+    /// The role of a cluster that is not a member yet. By default, the first three are keepers and later ones voters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<ClusterRole>,
+    /// Whether a gateway may replace a running one of the same name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces: bool,
+}
+
+impl Invitation {
+    /// One gateway of `cluster`.
+    #[must_use]
+    pub fn of_cluster(cluster: ClusterName) -> Self {
+        Self { cluster: Some(cluster), region: None, from: None, uses: 1, role: None, replaces: false }
+    }
 }
 
 fn once() -> u32 {
@@ -118,6 +132,8 @@ pub struct TokenCreated {
     pub id: TokenId,
     /// The whole token, secret included.
     pub token: String,
+    /// The role that the joining cluster has or gets; null for a workload token, and while clusters have no roles.
+    pub role: Option<ClusterRole>,
     /// Its expiry.
     pub expires_at: UnixMillis,
 }

@@ -1,6 +1,6 @@
 //! Traffic between callers and services.
 
-use isthmus_model::telemetry::Tally;
+use isthmus_model::rules::telemetry::Tally;
 use serde::{Deserialize, Serialize};
 
 /// The recent calls from or to the gateway's cluster, and those that other clusters' gateways report.

@@ -5,16 +5,16 @@ use std::time::Duration;
 use isthmus_api::time::span;
 use isthmus_api::{LogRequest, Logging};
 use isthmus_config::duration;
-use isthmus_model::telemetry::LogFilter;
+use isthmus_model::rules::telemetry::LogFilter;
 
 use super::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
+The sidecars write the lines to their standard output. It ends by itself.
+
 Examples:
   isthmus access-log enable shop/reviews --all
-  isthmus access-log enable shop/reviews --filter 'response.code >= 400' --for 1h
-
-The sidecars write the lines to their standard output. It ends by itself.";
+  isthmus access-log enable shop/reviews --filter 'response.code >= 400' --for 1h";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {

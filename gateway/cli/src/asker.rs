@@ -1,11 +1,13 @@
 //! Queries a gateway's admin API and prints the response.
 
+use std::io::{self, IsTerminal, Read};
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::client::{self, AdminClient};
 use crate::namespace::Namespace;
-use crate::{CliError, Output, print};
+use crate::{CliError, Output, notify, print};
 
 /// The admin API client of a command, and the global options for output and namespace.
 pub(crate) struct Asker {
@@ -58,4 +60,18 @@ impl Asker {
             }
         }
     }
+}
+
+/// Asks the user a question, and returns whether the answer is `yes`.
+pub(crate) fn confirmed(question: &str) -> Result<bool, CliError> {
+    /// `yes` and the line ending. A longer input cannot be a yes.
+    const ANSWER_BYTES_MAX: u64 = 8;
+    notify(format_args!("{question} Type yes:"));
+    let (mut answer, input) = (String::new(), io::stdin());
+    if input.is_terminal() {
+        input.read_line(&mut answer)?;
+    } else {
+        input.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
+    }
+    Ok(answer.trim() == "yes")
 }

@@ -58,6 +58,11 @@ fn describe(event: &Event) -> String {
         Event::Restored { taken_at, .. } => {
             format!("restored the registry from a backup of {}", time::moment(*taken_at))
         }
+        Event::TakenOver { node, revision } => {
+            format!("took the registry over at node {node}, from revision {revision}")
+        }
+        Event::Returned { cluster, gateway } => format!("took {cluster}/{gateway} back after a takeover"),
+        Event::RoleSet { cluster, role } => format!("made {cluster} a {role}"),
         Event::Unfenced { cluster } => format!("took the fence of {cluster} back"),
         Event::AdministratorSet { cluster, administrator: true } => format!("made {cluster} an administrator"),
         Event::AdministratorSet { cluster, administrator: false } => format!("made {cluster} no administrator"),

@@ -134,8 +134,12 @@ async fn create(asker: &Asker, file: &Path, recipient: Recipient) -> Result<(), 
     if file.exists() {
         return Err(CliError::Failed(format!("{} exists: name another file", file.display())));
     }
-    let sealed =
-        asker.client.at_voter().await?.fetch("/v1/backup", &BackupRequest { recipient: recipient.to_string() }).await?;
+    let sealed = asker
+        .client
+        .at_keeper()
+        .await?
+        .fetch("/v1/backup", &BackupRequest { recipient: recipient.to_string() })
+        .await?;
     write_file(file, &sealed).map_err(|error| CliError::Failed(format!("cannot write {}: {error}", file.display())))?;
     let text = format!("{}: {} bytes, sealed to {recipient}\n", file.display(), sealed.len());
     answer(asker.output, &json!({ "file": file, "bytes": sealed.len(), "recipient": recipient.to_string() }), &text)

@@ -20,8 +20,8 @@ Examples:
   isthmus ca create --federation acme.mesh --out root";
 
 const KEEPERS_EXAMPLES: &str = "\
-By default, every cluster can get a vote in the registry, and every gateway that votes can open the root's key, and
-with it act as any cluster. Needs the Unix socket of a gateway in a cluster that administers the federation.
+A keeper can open the root's key, and with it act as any cluster. By default, the clusters' roles say which ones do.
+Needs the Unix socket of a gateway in a cluster that administers the federation.
 
 Examples:
   isthmus ca set-keepers us-east eu-central
@@ -41,7 +41,7 @@ pub(super) enum Command {
         /// The clusters, at least two if you can; all others lose it. Three or more also vote alone in the registry
         #[arg(required_unless_present = "undo")]
         clusters: Vec<ClusterName>,
-        /// Let every voting gateway keep the key, which is the default
+        /// Let the clusters' roles decide, which is the default
         #[arg(long, conflicts_with = "clusters")]
         undo: bool,
     },

@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use isthmus_api as api;
+use isthmus_model::name::Label;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -41,11 +42,14 @@ pub enum AdminAddress {
 
 impl AdminAddress {
     /// Returns advice for when the gateway is unreachable.
-    pub(super) fn remedy(&self) -> &'static str {
+    pub(super) fn remedy(&self, error: &io::Error) -> &'static str {
         match self {
             Self::Socket(_) | Self::Port(_) => {
                 "Check that it runs on this machine, that --admin or ISTHMUS_ADMIN names admin.sock in its data_dir\n\
                  (unix:PATH) or its admin port (http://HOST:PORT), and that you may open the socket."
+            }
+            Self::Context(..) if error.kind() == io::ErrorKind::HostUnreachable => {
+                "Check the nodes: `kubectl get nodes`."
             }
             Self::Context(..) => {
                 "Check the context's name (`kubectl config get-contexts`), that Isthmus is installed there\n\
@@ -96,17 +100,27 @@ impl AdminClient {
         Self { address }
     }
 
-    /// Returns a client of a voting gateway, if the address is a context without a pod. On a machine, the operator
-    /// chooses the gateway.
-    pub(super) async fn at_voter(&self) -> Result<Self, CliError> {
-        let AdminAddress::Context(context, None) = &self.address else { return Ok(self.clone()) };
+    /// Returns a client of a gateway with the root's key, if the address is a context without a pod. On a machine, the
+    /// operator chooses the gateway.
+    pub(super) async fn at_keeper(&self) -> Result<Self, CliError> {
+        let AdminAddress::Context(_, None) = &self.address else { return Ok(self.clone()) };
         let status = self.get("/v1/status").await?;
-        let api::Status { cluster, registry, .. } =
+        let api::Status { cluster, gateway, registry, .. } =
             serde_json::from_value(status).map_err(|error| unreadable(&error))?;
+        // With roles, every gateway of a cluster has the key, and the voter may be the one that is down.
+        let keeps = |keeper: &Value| keeper["node"] == registry.node;
+        if self.get("/v1/ca").await?["roots"][0]["keepers"].as_array().is_some_and(|keepers| keepers.iter().any(keeps))
+        {
+            return Ok(self.at_gateway(&gateway));
+        }
         let voter = registry.voters.into_iter().find(|voter| voter.cluster.as_ref() == Some(&cluster));
-        // A gateway has the name of its pod.
-        let pod = voter.and_then(|voter| voter.gateway).map(|gateway| gateway.to_string());
-        Ok(Self::new(AdminAddress::Context(context.clone(), pod)))
+        Ok(self.at_gateway(&voter.and_then(|voter| voter.gateway).unwrap_or(gateway)))
+    }
+
+    /// Returns a client of this gateway, if the address is a context. A gateway has the name of its pod.
+    pub(super) fn at_gateway(&self, gateway: &Label) -> Self {
+        let AdminAddress::Context(context, _) = &self.address else { return self.clone() };
+        Self::new(AdminAddress::Context(context.clone(), Some(gateway.to_string())))
     }
 
     /// Sends a GET request.

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use isthmus_api::{Clusters, MembershipChange, MembershipChanged};
-use isthmus_model::drain;
+use isthmus_model::decision::drain;
 use isthmus_model::name::ClusterName;
+use isthmus_model::registry::token::ClusterRole;
 
 use super::{Asker, CliError, notify};
 
@@ -52,6 +53,13 @@ Examples:
   isthmus cluster promote us-west
   isthmus cluster promote us-west --undo";
 
+const ROLE_EXAMPLES: &str = "\
+A cluster that was a keeper may have copied the root's key. If you do not trust it: isthmus ca rotate
+
+Examples:
+  isthmus cluster set-role us-west keeper
+  isthmus cluster set-role shop-17 guest";
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the member clusters and their gateways
@@ -86,6 +94,14 @@ pub(super) enum Command {
         /// Take the fence back, unless the cluster has joined anew since
         #[arg(long, conflicts_with = "reason")]
         undo: bool,
+    },
+    /// Set whether a cluster keeps the root's key, and whether it may vote
+    #[command(after_help = ROLE_EXAMPLES)]
+    SetRole {
+        /// The cluster
+        cluster: ClusterName,
+        /// keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
+        role: ClusterRole,
     },
     /// Let a cluster's operators act on other clusters: make it an administrator
     #[command(after_help = PROMOTE_EXAMPLES)]
@@ -124,6 +140,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             change(asker, &cluster, &MembershipChange::Fence { why }).await
         }
         Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
+        Command::SetRole { cluster, role } => change(asker, &cluster, &MembershipChange::Role { role }).await,
         Command::Promote { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Administer { administrator: !undo }).await
         }
@@ -142,6 +159,7 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         MembershipChange::Leave {} => "no member any more",
         MembershipChange::Fence { .. } => "fenced",
         MembershipChange::Unfence {} => "a member again",
+        MembershipChange::Role { role } => &format!("a {role}"),
         MembershipChange::Administer { administrator: true } => "an administrator",
         MembershipChange::Administer { administrator: false } => "no administrator",
     };

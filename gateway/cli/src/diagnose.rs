@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use super::{Asker, CliError, print};
 
 pub(super) const EXAMPLES: &str = "\
+The file has no keys, tokens, requests or manifests. It names clusters, services, workloads and addresses: read it before you \
+send it to others.
+
 Examples:
   isthmus diagnose --out diagnosis.json
-  isthmus --context us-east diagnose --out diagnosis.json
-
-The file has no keys, tokens, requests or manifests. It names clusters, services, workloads and addresses: read it before you
-send it to others.";
+  isthmus --context us-east diagnose --out diagnosis.json";
 
 /// The file's mode: only the owner has access.
 const MODE: u32 = 0o600;

@@ -8,12 +8,12 @@ use super::table::printable;
 use super::{Asker, CliError};
 
 pub(super) const EXAMPLES: &str = "\
+It exits with 1 if the call does not work.
+
 Examples:
   isthmus explain shop/productpage shop/ratings
   isthmus explain shop/productpage shop/ratings:9080 --request 'POST /ratings'
-  isthmus explain shop/productpage shop/ratings --request 'GET /health' --send
-
-It exits with 1 if the call does not work.";
+  isthmus explain shop/productpage shop/ratings --request 'GET /health' --send";
 
 /// The column at which remedies begin, aligned with the steps' texts.
 const COLUMN: usize = 12;

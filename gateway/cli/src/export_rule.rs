@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use isthmus_api::{ExportRule, ExportRuleSet, ExportRules};
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::exporters::ExportScope;
+use isthmus_model::registry::command::ExportScope;
 
 use super::table::Table;
 use super::{Asker, CliError};

@@ -7,7 +7,7 @@ use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
 use isthmus_identity::{RootAuthority, RootCertificate, certificate_key_digest};
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use serde_json::json;
 
 use super::root_source::{RootArgs, RootSource};
@@ -17,12 +17,13 @@ use crate::csr::{failed, read, write};
 pub(super) const EXAMPLES: &str = "\
 Prepares the data directory of the first gateway of a federation; `isthmus gateway` then founds it. Three ways:
 
-  sealed    a new root; its key is sealed to the gateways that vote, and is written down nowhere.
-            `found: true` in the configuration does the same without this command
-  your own  a root or intermediate CA of yours: P-256, no path length or at least 1, no name
-            constraints, valid for 180 days yet; its key is sealed the same way, the files
-            are not copied
-  offline   the key stays with you: joins and renewals wait until you sign them (`isthmus ca`)
+  sealed    A new root. Its key is sealed to the gateways that vote, and is
+            in no file. `found: true` in the configuration does the same.
+  your own  A root or intermediate CA of yours: P-256, no path length or at
+            least 1, no name constraints, valid for another 180 days. Its key
+            is sealed the same way, and the files are not copied.
+  offline   The key stays with you. Joins and renewals wait until you sign
+            them (`isthmus csr`).
 
 Examples:
   # Sealed

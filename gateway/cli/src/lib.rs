@@ -48,6 +48,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use client::{AdminAddress, AdminClient};
 use command::Command;
 use isthmus_model::name::Label;
+use isthmus_proxy::help::with_unwrapped_examples;
 pub use logging::{LogArgs, Logged};
 use namespace::Namespace;
 
@@ -143,7 +144,7 @@ pub enum CliError {
     #[error("{0}")]
     Usage(String),
     /// The admin API did not answer.
-    #[error("cannot reach the gateway at {address}: {source}\n{}", .address.remedy())]
+    #[error("cannot reach the gateway at {address}: {source}\n{}", .address.remedy(.source))]
     Unreachable {
         /// The address that was tried.
         address: AdminAddress,
@@ -216,10 +217,7 @@ pub fn main<E: Extension>() -> ExitCode {
 
 fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let arguments = spelling::modernize(std::env::args_os().collect());
-    let mut command = Cli::<E>::command();
-    if arguments.iter().any(|argument| argument == "--help") {
-        command = spelling::list_in_help(command);
-    }
+    let mut command = with_unwrapped_examples(Cli::<E>::command());
     let mut matches = command.try_get_matches_from_mut(arguments)?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }

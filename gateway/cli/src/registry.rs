@@ -3,6 +3,7 @@
 mod discard;
 mod recover;
 mod show;
+mod takeover;
 
 use clap::Subcommand;
 
@@ -11,6 +12,7 @@ use super::{Asker, CliError};
 pub(super) const EXAMPLES: &str = "\
 Examples:
   isthmus registry show
+  isthmus registry takeover
   isthmus registry recover --config gateway.yaml
   isthmus registry discard --config gateway.yaml";
 
@@ -19,7 +21,16 @@ pub(super) enum Command {
     /// Show each replica's progress, and how many voters may fail
     #[command(after_help = show::EXAMPLES)]
     Show,
-    /// Start the federation again on this gateway alone, when most voters are lost for good
+    /// Go on with this cluster's registry when most voters are lost, without stopping a gateway
+    #[command(after_help = takeover::EXAMPLES)]
+    Takeover(takeover::Args),
+    /// Sign a takeover with an offline root's key in a directory; asks no gateway
+    #[command(after_help = takeover::SIGN_EXAMPLES)]
+    Sign(takeover::SignArgs),
+    /// Give up this cluster's registry for that of a cluster which took over
+    #[command(after_help = takeover::FOLLOW_EXAMPLES)]
+    Follow(takeover::FollowArgs),
+    /// Start the federation again from the files of a stopped gateway
     #[command(after_help = recover::EXAMPLES)]
     Recover(recover::Args),
     /// Put a gateway's registry aside, when the federation was restored or recovered elsewhere
@@ -30,6 +41,9 @@ pub(super) enum Command {
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
         Command::Show => asker.show("/v1/registry", show::table).await,
+        Command::Takeover(args) => takeover::run(asker, &args).await,
+        Command::Sign(args) => takeover::sign(&args),
+        Command::Follow(args) => takeover::follow(asker, args).await,
         Command::Discard(args) => discard::run(&args, asker.output),
         Command::Recover(args) => recover::run(&args, asker.output),
     }

@@ -13,7 +13,7 @@ use crate::csr::failed;
 /// The place where the root's key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Custody {
-    /// In the registry, sealed to the gateways that vote
+    /// In the registry, sealed to the gateways of the keepers
     Sealed,
     /// With you, on another machine
     Offline,

@@ -23,14 +23,15 @@ use plan::Plan;
 use super::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
+Needs root and systemd. --dry-run shows what a command would do, and changes nothing.
+
 Examples:
   isthmus setup gateway --federation acme.mesh --cluster us-east
   isthmus setup sidecar shop/reviews --port 9080
   isthmus setup --undo
-  # Also the gateway's keys and registry: only after `isthmus cluster leave`, or when the federation is given up
-  isthmus setup --undo --data
-
-Needs root and systemd. --dry-run shows what a command would do, and changes nothing.";
+  # Also the gateway's keys and registry: only after `isthmus cluster leave`,
+  # or when the federation is given up
+  isthmus setup --undo --data";
 
 /// The first line of files that `undo` removes.
 const MARK: &str = "# Written by `isthmus setup`; `isthmus setup --undo` removes it.\n";

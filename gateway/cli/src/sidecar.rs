@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use isthmus_api::{Proxies, Proxy, RunningPlugin, SidecarView, ViewRequest, Views, time};
-use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::value::time::UnixMillis;
 
 use super::table::Table;
 use super::top::without;

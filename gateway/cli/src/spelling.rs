@@ -1,12 +1,10 @@
 //! Spellings of earlier releases, which scripts and runbooks still use.
 //!
-//! They are rewritten before the parser sees them. The commands therefore have one spelling each, and `-h`, the shell
-//! completions and the manual show only that one. `--help` also lists the former ones, with their replacements.
+//! They are rewritten before the parser sees them. The commands therefore have one spelling each, and the help and the
+//! shell completions show only that one. docs/upgrades.md lists the former ones, with their replacements.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-
-use clap::{Arg, ArgAction, Command};
 
 /// Former spellings and their replacements: the words of a command, and at most one flag. The rows apply in order.
 const FORMER: [(&str, &str); 34] = [
@@ -115,30 +113,6 @@ fn replace(arguments: &mut Vec<OsString>, former: &Spelling, present: &Spelling)
         arguments.remove(*position);
     }
     arguments.splice(positions[0]..positions[0], added.into_iter().map(OsString::from));
-}
-
-/// Adds the former spellings to the help of `command`.
-pub(crate) fn list_in_help(command: Command) -> Command {
-    FORMER.into_iter().fold(command, |command, (former, present)| {
-        let (Spelling { words, flag }, help) = (Spelling::of(former), format!("Former spelling of `{present}`"));
-        match (flag, words.split_last()) {
-            (Some(flag), _) => {
-                let name = flag.trim_start_matches('-');
-                let entry = Arg::new(name).long(name).action(ArgAction::SetTrue).global(true).help(help);
-                within(command, &words, &|command| command.arg(entry.clone().help_heading("Former spellings")))
-            }
-            (None, Some((name, parents))) => {
-                within(command, parents, &|command| command.subcommand(Command::new(*name).about(&help)))
-            }
-            (None, None) => command,
-        }
-    })
-}
-
-/// Changes the subcommand at `path`. An alias is the same command as its target, which has a row of its own.
-fn within(command: Command, path: &[&str], change: &dyn Fn(Command) -> Command) -> Command {
-    let Some((first, rest)) = path.split_first() else { return change(command) };
-    command.mut_subcommands(|one| if one.get_name() == *first { within(one, rest, change) } else { one })
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub(super) fn table(status: &Status) -> String {
         ("gateway", format!("{}, node {}, isthmus {}", status.gateway, registry.node, status.version)),
         ("registry", registry_line(registry)),
         ("agreement", agreement_line(registry)),
+        ("survives", printable(&status.survives)),
         ("issuance", issuance_line(&status.issuance)),
         ("clusters", format!("{} up, {} down{unknown}", clusters.up, clusters.down)),
         ("exports", format!("{} of this cluster, {} in the federation{stale}", status.exports, status.services)),

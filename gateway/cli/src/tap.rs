@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use isthmus_api::{TapRequest, Tapped};
 use isthmus_config::duration;
-use isthmus_model::telemetry::LogFilter;
+use isthmus_model::rules::telemetry::LogFilter;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -14,13 +14,13 @@ use super::table::printable;
 use super::{Asker, CliError, Output, client, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
+It shows at most 100 requests a second of each sidecar, and ends after ten minutes or with Ctrl-C.
+
 Examples:
   isthmus tap shop/reviews
   isthmus tap shop/reviews --from shop/productpage --code 5xx
   isthmus tap shop/reviews --path /api --slower 500ms --for 1m
-  isthmus tap shop/reviews --header x-request-id -o json | jq .duration
-
-It shows at most 100 requests a second of each sidecar, and ends after ten minutes or with Ctrl-C.";
+  isthmus tap shop/reviews --header x-request-id -o json | jq .duration";
 
 /// The polling interval.
 const INTERVAL: Duration = Duration::from_secs(1);

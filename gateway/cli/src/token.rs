@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use isthmus_api::{Grant, Invitation, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens, time};
 use isthmus_config::duration;
 use isthmus_model::name::{ClusterName, Label};
-use isthmus_model::registry::token::TokenId;
+use isthmus_model::registry::token::{ClusterRole, TokenId};
 
 use super::table::Table;
 use super::{Asker, CliError, Output, notify};
@@ -26,6 +26,9 @@ Creating a token needs the Unix socket: --admin unix:PATH.
 Examples:
   # Lets one gateway of cluster us-west join within ten minutes
   isthmus token create --cluster us-west --ttl 10m
+  # Lets a shop join that gets neither the root's key nor a vote
+  isthmus token create --cluster shop-17 --role guest
+
   # Lets three gateways of any new cluster in a region join within an hour, from one network
   isthmus token create --region eu-central-1 --uses 3 --from 10.3.0.0/16 --ttl 1h
   # Lets sidecars of a workload of this cluster get its identity for a day
@@ -82,6 +85,12 @@ struct GrantArgs {
     /// The network that joining gateways must come from, as the contacted gateway sees it
     #[arg(long, value_name = "CIDR", conflicts_with = "workload")]
     from: Option<IpNet>,
+    /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
+    #[arg(long, conflicts_with = "workload")]
+    role: Option<ClusterRole>,
+    /// Let the gateway replace a running one of the same name
+    #[arg(long, requires = "cluster")]
+    replace: bool,
     /// A workload token: lets sidecars of this workload attach, until it expires
     #[arg(long, value_name = "NAMESPACE/SERVICE-ACCOUNT", conflicts_with_all = ["cluster", "region"])]
     workload: Option<String>,
@@ -89,13 +98,13 @@ struct GrantArgs {
 
 impl GrantArgs {
     fn read(self, namespace: &Namespace) -> Result<Grant, CliError> {
-        let Self { cluster, region, uses, from, workload } = self;
+        let Self { cluster, region, uses, from, role, replace, workload } = self;
         match namespace.qualify_any(workload.as_deref())? {
             Some(workload) => Ok(Grant::Workload { workload }),
             None if cluster.is_none() && region.is_none() => {
                 Err(CliError::Usage("token create: give --cluster, --region or --workload".to_owned()))
             }
-            None => Ok(Grant::Join(Invitation { cluster, region, from, uses })),
+            None => Ok(Grant::Join(Invitation { cluster, region, from, uses, role, replaces: replace })),
         }
     }
 }
@@ -129,11 +138,31 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
     let request = TokenRequest { grant, ttl_seconds: args.ttl.as_secs() };
     let answer = asker.client.post("/v1/tokens", &request).await?;
     if asker.output == Output::Table
-        && let Ok(TokenCreated { id, expires_at, .. }) = serde_json::from_value(answer.clone())
+        && let Ok(TokenCreated { id, expires_at, role, .. }) = serde_json::from_value(answer.clone())
     {
         notify(format_args!("token {id}, until {}; use it {hint}", time::moment(expires_at)));
+        if matches!(request.grant, Grant::Join(_)) {
+            notify(describe_role(role));
+        }
     }
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))
+}
+
+/// Says what a join token entrusts to its cluster.
+pub(crate) fn describe_role(role: Option<ClusterRole>) -> &'static str {
+    match role {
+        Some(ClusterRole::Keeper) => {
+            "as a keeper, the cluster gets the root's key unless that is offline, may vote, and can take over (see --role)"
+        }
+        Some(ClusterRole::Voter) => "as a voter, the cluster does not get the root's key, and may vote (see --role)",
+        Some(ClusterRole::Witness) => {
+            "as a witness, the cluster does not get the root's key, may vote, and exports nothing"
+        }
+        Some(ClusterRole::Guest) => "as a guest, the cluster gets neither the root's key nor a vote",
+        None => {
+            "the cluster gets neither the root's key nor a vote, unless a gateway still has version 0.2.0: see `isthmus problem list`"
+        }
+    }
 }
 
 fn revoked(revoked: &TokenRevoked) -> String {

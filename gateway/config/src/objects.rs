@@ -1,6 +1,5 @@
 //! Settings that limit the objects of the catalog: their use of other namespaces, servers, files and memory.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZeroU64;
@@ -9,9 +8,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use isthmus_model::name::Label;
+use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::http::HostPattern;
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::pattern::Pattern;
+use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders, TrustedNamespaces};
 use isthmus_proxy::config::section::Section;
 use isthmus_sources::{Aliases, IngressSharing};
 use isthmus_wire::plugin::MEMORY_MAX;
@@ -20,8 +20,6 @@ use serde::{Serialize, Serializer};
 use super::display::{listed, quoted};
 use super::{CatalogSource, size};
 
-/// The most namespaces in `trusted_namespaces`.
-const NAMESPACES_MAX: usize = 256;
 /// The most entries in each list of [`Aliases`]. Each alias of the trust domain multiplies the principals of policies.
 const ALIASES_MAX: usize = 64;
 /// The least memory with which a small plug-in compiles and runs.
@@ -29,6 +27,8 @@ const PLUGIN_MEMORY_MIN: u64 = 64 << 20;
 /// The default in a pod: two plug-ins that compile fit the chart's limit of 1 GiB, beside the gateway and the cluster's
 /// plug-in programs.
 const PLUGIN_MEMORY_IN_POD: u64 = 256 << 20;
+/// The most entries in `ingress_team_fields`.
+const TEAM_FIELDS_MAX: usize = 256;
 /// The most entries in `fetch_hosts`.
 const FETCH_HOSTS_MAX: usize = 256;
 
@@ -42,15 +42,28 @@ pub struct ObjectSettings {
     pub plugin_memory: NonZeroU64,
     /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted_namespaces: TrustedNamespaces,
+    /// The other clusters whose gateways are believed when they name their clients.
+    pub trusted_clusters: Trusted<ClusterName>,
     /// Further names of the trust domain and of the ingress.
     #[serde(flatten)]
     pub aliases: Aliases,
     /// The addresses at which Gateways are served; `None` keeps those that the cluster has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress_services: Option<IngressSharing>,
+    /// The fields of its Service that a Gateway of an untrusted namespace may set, such as `annotations/NAME`.
+    #[serde(serialize_with = "as_texts")]
+    pub ingress_team_fields: Vec<Pattern>,
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fetch_hosts: Option<Arc<[FetchHost]>>,
+}
+
+impl ObjectSettings {
+    /// Returns the callers whose statements about another client are believed.
+    #[must_use]
+    pub fn forwarders(&self) -> TrustedForwarders {
+        TrustedForwarders { namespaces: self.trusted_namespaces.clone(), clusters: self.trusted_clusters.clone() }
+    }
 }
 
 pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSource>) -> ObjectSettings {
@@ -59,12 +72,28 @@ pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSo
         plugins: top.scalar("plugins", path).map_or_else(|| base.join("plugins"), |plugins| plugins.value),
         plugin_memory: plugin_memory(top, source),
         trusted_namespaces: trusted_namespaces(top, source),
+        trusted_clusters: trusted(top, "trusted_clusters").unwrap_or_default(),
         aliases: aliases(top),
         ingress_services: top.scalar("ingress_services", sharing).map(|sharing| sharing.value),
+        ingress_team_fields: team_fields(top),
         fetch_hosts: top
             .list("fetch_hosts", FETCH_HOSTS_MAX, str::parse)
             .map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
     }
+}
+
+fn team_fields(top: &mut Section<'_>) -> Vec<Pattern> {
+    let field = |text: &str| {
+        let is_known = text == "*" || ["annotations/", "labels/", "spec/"].iter().any(|part| text.starts_with(part));
+        let pattern = Pattern::of_texts(text).ok().filter(|_| is_known);
+        pattern.ok_or("write annotations/NAME, labels/NAME or spec/FIELD, which can end with *, or * for all")
+    };
+    let fields = top.list("ingress_team_fields", TEAM_FIELDS_MAX, field).unwrap_or_default();
+    fields.into_iter().map(|field| field.value).collect()
+}
+
+fn as_texts<S: Serializer>(patterns: &[Pattern], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(patterns.iter().map(ToString::to_string))
 }
 
 fn sharing(text: &str) -> Result<IngressSharing, &'static str> {
@@ -108,17 +137,12 @@ fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZe
 
 /// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
 fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
-    let namespace = |text: &str| match text {
-        TrustedNamespaces::ALL => Ok(None),
-        text => text.parse::<Label>().map(Some),
-    };
-    let Some(listed) = top.list("trusted_namespaces", NAMESPACES_MAX, namespace) else {
-        let is_shared = matches!(source, Some(CatalogSource::Api(_)));
-        return if is_shared { TrustedNamespaces::default() } else { TrustedNamespaces::All };
-    };
-    // A `*` in the list trusts all namespaces.
-    let listed: Option<BTreeSet<Label>> = listed.into_iter().map(|namespace| namespace.value).collect();
-    listed.map_or(TrustedNamespaces::All, TrustedNamespaces::Listed)
+    let is_shared = matches!(source, Some(CatalogSource::Api(_)));
+    trusted(top, "trusted_namespaces").unwrap_or(if is_shared { Trusted::default() } else { Trusted::All })
+}
+
+fn trusted<T: Ord + FromStr<Err: fmt::Display>>(top: &mut Section<'_>, field: &'static str) -> Option<Trusted<T>> {
+    Some(top.list(field, TRUSTED_MAX, Trusted::<T>::read_entry)?.into_iter().map(|entry| entry.value).collect())
 }
 
 impl fmt::Display for ObjectSettings {
@@ -126,12 +150,14 @@ impl fmt::Display for ObjectSettings {
         writeln!(f, "plugins: {}", quoted(&self.plugins.to_string_lossy()))?;
         writeln!(f, "plugin_memory: {}", size::format(self.plugin_memory))?;
         writeln!(f, "trusted_namespaces: {}", listed(Vec::<String>::from(self.trusted_namespaces.clone())))?;
+        writeln!(f, "trusted_clusters: {}", listed(Vec::<String>::from(self.trusted_clusters.clone())))?;
         writeln!(f, "trustDomainAliases: {}", listed(self.aliases.trust_domains.iter()))?;
         writeln!(f, "ingress_labels: {}", listed(self.aliases.ingress_labels.iter()))?;
         writeln!(f, "ingress_namespaces: {}", listed(self.aliases.ingress_namespaces.iter()))?;
         if let Some(sharing) = self.ingress_services {
             writeln!(f, "ingress_services: {}", format!("{sharing:?}").to_lowercase())?;
         }
+        writeln!(f, "ingress_team_fields: {}", listed(self.ingress_team_fields.iter()))?;
         if let Some(hosts) = &self.fetch_hosts {
             writeln!(f, "fetch_hosts: {}", listed(hosts.iter()))?;
         }

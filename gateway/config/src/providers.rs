@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::authorization::Pattern;
-use isthmus_model::authorization::external::{
+use isthmus_model::name::ServiceName;
+use isthmus_model::rules::http::authorizer::{
     BODY_MAX, BodyCheck, CheckProtocol, ExternalAuthorizer, HEADERS_MAX, HttpCheck, TIMEOUT_MAX,
 };
-use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::{Field, valid};
+use isthmus_model::rules::pattern::Pattern;
 use isthmus_proxy::config::section::Section;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -65,7 +65,7 @@ fn authorizer(section: &mut Section<'_>, is_http: bool) -> Option<ExternalAuthor
     let fail_open = section.scalar("failOpen", boolean);
     let status = section.scalar("statusOnError", |text| match text.parse() {
         Ok(status) if (400..600).contains(&status) => Ok(status),
-        _ => Err("it is no status of a failure: use 400 to 599"),
+        _ => Err("the status of a failure must be 400 to 599"),
     });
     let body = section.optional_section("includeRequestBodyInCheck", body_check);
     Some(ExternalAuthorizer {

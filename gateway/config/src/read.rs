@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_dns::server::private_networks;
-use isthmus_model::catalog::OPAQUE_PORTS;
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::registry::NODES_MAX;
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_proxy::config::istio;
 use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
 use isthmus_proxy::config::tree::{Located, Problem, Value};

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use http::Uri;
-use isthmus_model::telemetry::{Collector, LogFilter, LogFormat, PerSide, SHARE_MAX, Settings};
+use isthmus_model::rules::telemetry::{Collector, LogFilter, LogFormat, PerSide, SHARE_MAX, Settings};
 use isthmus_proxy::config::section::Section;
 use serde::{Serialize, Serializer};
 
@@ -78,7 +78,7 @@ impl GatewayConfig {
             let (host, port) = endpoint.rsplit_once(':')?;
             let host = host.trim_matches(['[', ']']).to_owned();
             let collector = Collector { host, port: port.parse().ok()?, is_grpc: *protocol == Protocol::Grpc };
-            Some(isthmus_model::telemetry::Tracing::new(collector, *sample))
+            Some(isthmus_model::rules::telemetry::Tracing::new(collector, *sample))
         });
         let logged = PerSide::both(requests.clone());
         Settings { logged, format: *format, with_query: *query, tracing, ..Settings::default() }

@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 
 use super::*;
 
@@ -159,7 +159,7 @@ fn every_problem_is_reported_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
             ),
             (8, "`dns.upstreams`"),
         ]
@@ -336,7 +336,7 @@ fn requests_are_not_logged_if_that_is_off() {
     for off in ["off", "'off'", "Off"] {
         assert_eq!(
             config(&format!("access_log: {{requests: {off}}}\n")).access_log.requests,
-            isthmus_model::telemetry::LogFilter::Off,
+            isthmus_model::rules::telemetry::LogFilter::Off,
             "{off}"
         );
     }

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use isthmus_model::voters::VOTERS_MAX;
+use isthmus_model::decision::voters::VOTERS_MAX;
 use isthmus_proxy::config::section::Section;
 use isthmus_proxy::config::tree::Located;
 

@@ -18,30 +18,38 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub use grants::WITHOUT_GRANT;
+use grants::Grants;
 pub(crate) use grants::needs_grant;
-use grants::{Grants, permitted};
-use isthmus_model::catalog::{AppProtocol, LocalCatalog};
-use isthmus_model::name::NamespacedName;
-use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{ByService, HttpRoute, Parent, TooLarge};
-use isthmus_model::selection::Labels;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
+use isthmus_model::service::AppProtocol;
+use isthmus_model::service::selection::Labels;
+use isthmus_model::value::map::OrdMap;
 pub(crate) use joined::JoinedServices;
 use policies::Policies;
 pub(crate) use route_policies::{is_limited, is_processed};
 pub(crate) use scope::USE_WAYPOINT;
 use scope::Workloads;
 use tls::BackendTls;
-pub use tls::{OLDER_TLS_POLICY, WITHOUT_AUTHORITY};
 
 use crate::object::{IstioSidecar, Object, ObjectKey};
+use crate::problem::Cause;
 
 /// An error that only shows when several objects are considered together.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReferenceError {
     pub(crate) key: ObjectKey,
     pub(crate) reason: String,
+    pub(crate) cause: Option<Cause>,
+}
+
+impl ReferenceError {
+    pub(crate) fn new(key: ObjectKey, reason: String) -> Self {
+        Self { key, reason, cause: None }
+    }
 }
 
 /// The properties of a pod that its endpoints need.
@@ -66,13 +74,13 @@ pub(crate) fn build<'a>(
 ) -> (LocalCatalog, Vec<ReferenceError>) {
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
     let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
-    objects.iter().for_each(|(key, object)| services.touch(key, [None, Some(object)]));
-    services.join(&mut catalog.services, &Pods::new(), &isthmus_model::tenancy::TrustedNamespaces::All, |key| {
+    objects.iter().for_each(|(key, object)| services.mark_changed(key, [None, Some(object)]));
+    services.join_changed(&mut catalog.services, &Pods::new(), &TrustedNamespaces::All, |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
     });
     let mut errors: Vec<_> = services.into_errors().collect();
-    add_rules(&mut catalog, objects.clone(), &Pods::new(), None, &[], &mut errors);
-    settle(&mut catalog, objects, &mut errors);
+    add_rules(&mut catalog, objects.clone(), &Pods::new(), None, &[], &TrustedNamespaces::All, &mut errors);
+    resolve_routes(&mut catalog, objects, &TrustedNamespaces::All, &mut errors);
     (catalog, errors)
 }
 
@@ -94,11 +102,12 @@ pub(crate) fn add_rules<'a>(
     pods: &'a Pods,
     namespaces: Option<&'a BTreeMap<Label, Labels>>,
     gateways: &'a [&'a NamespacedName],
+    trusted: &'a TrustedNamespaces,
     errors: &mut Vec<ReferenceError>,
 ) {
     let mut workloads = Workloads::new(pods, namespaces);
     workloads.gateways = gateways;
-    let (mut routes, mut grants) = (Vec::new(), Grants::new());
+    let (mut routes, mut grants) = (Vec::new(), Grants { trusted, all: Vec::new() });
     let (mut limits, mut processors) = (Vec::new(), Vec::new());
     let mut backend_tls = BackendTls::default();
     let (mut outside, mut policies, mut destinations) = (Vec::new(), Policies::default(), Vec::new());
@@ -108,7 +117,7 @@ pub(crate) fn add_rules<'a>(
                 let name = key.kind.route().map(|kind| RouteName { kind, name: key.namespaced() });
                 routes.extend(name.map(|name| (name, route)));
             }
-            Object::ReferenceGrant(grant) => grants.push((&key.namespace, grant)),
+            Object::ReferenceGrant(grant) => grants.all.push((&key.namespace, grant)),
             Object::ServiceEntry(entry) => outside.push((key, entry)),
             Object::Sidecar(record) => policies.sidecars.push((key, record)),
             Object::AuthorizationPolicy(record) => policies.authorization.push((key, record)),
@@ -131,20 +140,35 @@ pub(crate) fn add_rules<'a>(
             Object::ServiceExport(_) | Object::IstioGateway(_) => {}
         }
     }
-    let routes = routes.into_iter().map(|(name, route)| {
-        let route = with_port_numbers(&name, permitted(&name, route, &grants, errors), &workloads, errors);
-        (name, route)
-    });
-    catalog.routes = routes.collect();
-    delegates::resolve(&mut catalog.routes, errors);
-    route_policies::add(&mut catalog.routes, &mut limits, errors);
-    route_policies::add(&mut catalog.routes, &mut processors, errors);
+    catalog.routes = with_references(routes, &grants, &workloads, errors);
+    route_policies::attach_policies(&mut catalog.routes, &mut limits, errors);
+    route_policies::attach_policies(&mut catalog.routes, &mut processors, errors);
     callers::look_up(&mut catalog.routes, &workloads);
     catalog.outside = external::resolve(&outside, &destinations, &catalog.routes, &workloads, errors);
-    traffic::add(catalog, &destinations, &workloads, errors);
-    backend_tls.add(catalog, errors);
+    traffic::add_traffic_policies(catalog, &destinations, &workloads, errors);
+    backend_tls.write_to(catalog, errors);
     traffic::report_unknown_subsets(catalog, errors);
-    policies.add(catalog, &workloads, errors);
+    policies.write_to(catalog, &workloads, trusted, errors);
+}
+
+/// Returns the routes with their ports, their delegates' rules, and only the backends that they may use.
+fn with_references(
+    routes: Vec<(RouteName, &HttpRoute)>,
+    grants: &Grants<'_>,
+    workloads: &Workloads<'_>,
+    errors: &mut Vec<ReferenceError>,
+) -> OrdMap<RouteName, Arc<HttpRoute>> {
+    let routes = routes.into_iter().map(|(name, route)| {
+        let route = with_port_numbers(&name, Arc::new(route.clone()), workloads, errors);
+        (name, route)
+    });
+    let mut routes = routes.collect();
+    delegates::resolve(&mut routes, grants, errors);
+    let permitted = routes.into_iter().map(|(name, mut route)| {
+        grants.enforce(&name, &mut route, errors);
+        (name, route)
+    });
+    permitted.collect()
 }
 
 /// Replaces the names of ports among a route's parents with their numbers.
@@ -160,7 +184,7 @@ fn with_port_numbers(
         let Some(known) = ports.find(|port| port.name.as_ref() == Some(section)) else {
             let reason =
                 format!("parentRefs.sectionName: this cluster has no Service {service} with a port named {section}");
-            errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
+            errors.push(ReferenceError::new(ObjectKey::of_route(name), reason));
             return false;
         };
         *parent = Parent::Service { service: service.clone(), port: Some(known.port) };
@@ -171,12 +195,13 @@ fn with_port_numbers(
 
 /// Resolves conflicts between route kinds, adds the policies of gateways, and reports routes without effect. Routes
 /// must already be attached to their gateways.
-pub(crate) fn settle<'a>(
+pub(crate) fn resolve_routes<'a>(
     catalog: &mut LocalCatalog,
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
+    trusted: &TrustedNamespaces,
     errors: &mut Vec<ReferenceError>,
 ) {
-    conflicts::settle(catalog, errors);
+    conflicts::resolve_conflicts(catalog, trusted, errors);
     let (mut limits, mut processors) = (Vec::new(), Vec::new());
     for (key, object) in objects {
         match object {
@@ -192,7 +217,7 @@ pub(crate) fn settle<'a>(
 
 /// Returns an error for each route that targets a service but has no effect on it.
 fn ineffective_routes(catalog: &LocalCatalog) -> Vec<ReferenceError> {
-    let mismatch = |name: &RouteName, reason| ReferenceError { key: ObjectKey::of_route(name), reason };
+    let mismatch = |name: &RouteName, reason| ReferenceError::new(ObjectKey::of_route(name), reason);
     let mut mismatches = Vec::new();
     for (name, route) in &catalog.routes {
         for parent in &route.parents {
@@ -213,7 +238,7 @@ fn ineffective_routes(catalog: &LocalCatalog) -> Vec<ReferenceError> {
             mismatches.push(mismatch(name, format!("port {port} of {service} {reason}")));
         }
     }
-    let routes = ByService::of(&catalog.routes);
+    let routes = ByService::from_catalog(&catalog.routes);
     mismatches.extend(routes.left_out().map(|(service, route)| {
         mismatch(
             route,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::document::{self, Reading};
+use crate::document::{self, ParsedFile};
 use crate::object::{DEFAULT_NAMESPACE, ReadOptions};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
 use crate::{scan, walk};
@@ -84,7 +84,7 @@ pub struct Checked {
 pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
     let (mut present, mut references) = (BTreeSet::new(), Vec::new());
     let mut foreign: BTreeMap<String, usize> = BTreeMap::new();
-    let mut read = |name: &str, path: &Path| match scan::contents(path) {
+    let mut read = |name: &str, path: &Path| match scan::read_file(path) {
         Ok((_, bytes)) => {
             let mut see = |line: u32, manifest: &Value| {
                 let Some(object) = target(manifest) else { return };
@@ -94,13 +94,13 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
                 present.insert(object);
             };
             let reading = match tool_file(path) {
-                Some(kind) => Reading { foreign: vec![kind.to_owned()], ..Reading::default() },
+                Some(kind) => ParsedFile { foreign: vec![kind.to_owned()], ..ParsedFile::default() },
                 None => document::read_each(name, &bytes, rules, Some(&mut see)),
             };
             reading.foreign.into_iter().for_each(|kind| *foreign.entry(kind).or_default() += 1);
             reading.problems
         }
-        Err(reason) => Reading::unreadable(name, &reason).problems,
+        Err(reason) => ParsedFile::unreadable(name, &reason).problems,
     };
     let mut problems = Problems::default();
     if path.is_dir() {

@@ -36,7 +36,7 @@ const YAML_ALIAS_EVENTS_MAX: usize = 20_000;
 
 /// The result of parsing a file.
 #[derive(Debug, Default)]
-pub(crate) struct Reading {
+pub(crate) struct ParsedFile {
     /// The valid objects, in file order.
     pub(crate) accepted: Vec<Accepted>,
     /// The invalid objects, each with the fallback that applies in its place.
@@ -57,7 +57,7 @@ pub(crate) struct Accepted {
     pub(crate) object: Arc<Object>,
 }
 
-impl Reading {
+impl ParsedFile {
     /// Returns the result for a file that cannot be read at all.
     pub(crate) fn unreadable(file: &str, reason: &str) -> Self {
         let mut reading = Self { unreadable: true, ..Self::default() };
@@ -71,8 +71,8 @@ impl Reading {
     }
 }
 
-/// Parses a file. Never fails: problems are listed in the [`Reading`].
-pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> Reading {
+/// Parses a file. Never fails: problems are listed in the [`ParsedFile`].
+pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile {
     read_each(file, bytes, rules, None)
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> Reading {
 type See<'a> = &'a mut dyn FnMut(u32, &Value);
 
 /// Like [`read`], but also passes each manifest to `see`.
-pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions, see: Option<See<'a>>) -> Reading {
-    let mut reader = Reader { file, rules, documents: 0, reading: Reading::default(), see };
+pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions, see: Option<See<'a>>) -> ParsedFile {
+    let mut reader = Reader { file, rules, documents: 0, reading: ParsedFile::default(), see };
     let text = match decode(bytes) {
         Ok(text) => text,
         Err(line) => {
@@ -90,14 +90,16 @@ pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions,
                 Severity::Error,
                 Some(line),
                 None,
-                "the file is neither UTF-8 text nor UTF-16 with a byte-order mark",
+                &FieldError::new("the file is neither UTF-8 text nor UTF-16 with a byte-order mark"),
             );
-            split(&String::from_utf8_lossy(bytes)).iter().for_each(|chunk| reader.close(&salvage::manifest(chunk)));
+            split_documents(&String::from_utf8_lossy(bytes))
+                .iter()
+                .for_each(|chunk| reader.close(&salvage::salvage_manifest(chunk)));
             return reader.reading;
         }
     };
-    for chunk in split(&text).into_iter().filter(|chunk| !chunk.is_blank()) {
-        if !reader.document(&chunk) {
+    for chunk in split_documents(&text).into_iter().filter(|chunk| !chunk.is_blank()) {
+        if !reader.read_document(&chunk) {
             break;
         }
     }
@@ -135,12 +137,12 @@ struct Chunk<'a> {
     text: &'a str,
 }
 
-fn split(text: &str) -> Vec<Chunk<'_>> {
+fn split_documents(text: &str) -> Vec<Chunk<'_>> {
     let mut chunks = Vec::new();
     let (mut start, mut start_line, mut offset) = (0, 1, 0);
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let next = offset + line.len();
-        let cut = match marker(line) {
+        let cut = match document_marker(line) {
             Some("---") => Some((offset, count(index) + 1)),
             Some(_) => Some((next, count(index) + 2)),
             None => None,
@@ -156,7 +158,7 @@ fn split(text: &str) -> Vec<Chunk<'_>> {
 }
 
 /// Returns `---` or `...` if the line starts with that marker.
-fn marker(line: &str) -> Option<&str> {
+fn document_marker(line: &str) -> Option<&str> {
     let (head, rest) = line.split_at_checked(3)?;
     let ends = rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']);
     (ends && matches!(head, "---" | "...")).then_some(head)
@@ -168,21 +170,21 @@ fn count(number: usize) -> u32 {
 
 impl Chunk<'_> {
     /// Returns the lines with content, each with its number in the file.
-    fn content(&self) -> impl Iterator<Item = (u32, &str)> {
+    fn content_lines(&self) -> impl Iterator<Item = (u32, &str)> {
         let numbered =
             self.text.lines().enumerate().map(|(index, line)| (self.line.saturating_add(count(index)), line));
         numbered.filter(|(_, line)| {
-            let line = if marker(line).is_some() { line.get(3..).unwrap_or_default() } else { line };
+            let line = if document_marker(line).is_some() { line.get(3..).unwrap_or_default() } else { line };
             !(line.trim().is_empty() || line.trim_start().starts_with('#') || line.starts_with('%'))
         })
     }
 
     fn is_blank(&self) -> bool {
-        self.content().next().is_none()
+        self.content_lines().next().is_none()
     }
 
     fn first_line(&self) -> u32 {
-        self.content().next().map_or(self.line, |(line, _)| line)
+        self.content_lines().next().map_or(self.line, |(line, _)| line)
     }
 
     /// Returns the line that contains the text an error refers to, or else the first line.
@@ -196,7 +198,7 @@ impl Chunk<'_> {
 
     /// Returns the first line that contains `words`, or else the document's first line.
     fn line_naming(&self, words: &str) -> u32 {
-        let found = self.content().find(|(_, line)| !words.is_empty() && has_word(line, words));
+        let found = self.content_lines().find(|(_, line)| !words.is_empty() && has_word(line, words));
         found.map_or_else(|| self.first_line(), |(line, _)| line)
     }
 }
@@ -215,43 +217,44 @@ struct Reader<'a> {
     file: &'a str,
     rules: &'a ReadOptions,
     documents: usize,
-    reading: Reading,
+    reading: ParsedFile,
     see: Option<See<'a>>,
 }
 
 impl Reader<'_> {
-    fn report(&mut self, severity: Severity, line: Option<u32>, object: Option<ObjectKey>, reason: &str) {
-        let problem = Problem { line, object, severity, ..Problem::of_file(self.file, reason) };
+    fn report(&mut self, severity: Severity, line: Option<u32>, object: Option<ObjectKey>, error: &FieldError) {
+        let problem =
+            Problem { line, object, severity, cause: error.cause, ..Problem::of_file(self.file, &error.reason) };
         self.reading.problems.push(PROBLEMS_PER_FILE_MAX, problem);
     }
 
     /// Reads one document. Returns `false` if the file has too many.
-    fn document(&mut self, chunk: &Chunk<'_>) -> bool {
+    fn read_document(&mut self, chunk: &Chunk<'_>) -> bool {
         match parse::<Value>(chunk) {
             Ok(mut manifest) => {
                 object::drop_nulls(&mut manifest);
                 match brief::expand(&manifest) {
-                    Some(Ok(objects)) => objects.iter().all(|object| self.manifest(chunk, object, false)),
+                    Some(Ok(objects)) => objects.iter().all(|object| self.read_manifest(chunk, object, false)),
                     Some(Err(remark)) => {
-                        self.unreadable(chunk, &remark);
+                        self.report_unreadable(chunk, &remark);
                         true
                     }
-                    None => self.manifest(chunk, &manifest, true),
+                    None => self.read_manifest(chunk, &manifest, true),
                 }
             }
             Err((line, reason)) => {
                 self.reading.unreadable = true;
                 let other = format!("this is not valid YAML: {reason}");
-                let (line, reason) = salvage::cause(chunk).unwrap_or((line, &other));
-                self.report(Severity::Error, Some(line), None, reason);
-                self.close(&salvage::manifest(chunk));
+                let (line, reason) = salvage::common_cause(chunk).unwrap_or((line, &other));
+                self.report(Severity::Error, Some(line), None, &FieldError::new(reason));
+                self.close(&salvage::salvage_manifest(chunk));
                 true
             }
         }
     }
 
     /// Reads a manifest, or the items of a list. A list within a list is not a Kubernetes object.
-    fn manifest(&mut self, chunk: &Chunk<'_>, manifest: &Value, list_allowed: bool) -> bool {
+    fn read_manifest(&mut self, chunk: &Chunk<'_>, manifest: &Value, list_allowed: bool) -> bool {
         if manifest.is_null() {
             return true;
         }
@@ -259,14 +262,14 @@ impl Reader<'_> {
         if self.documents > DOCUMENTS_PER_FILE_MAX {
             self.reading.unreadable = true;
             let reason = format!("the file has over {DOCUMENTS_PER_FILE_MAX} objects: split it; the rest is not read");
-            self.report(Severity::Error, Some(chunk.first_line()), None, &reason);
+            self.report(Severity::Error, Some(chunk.first_line()), None, &FieldError::new(reason));
             return false;
         }
         if let (Some(see), Some(name)) = (&mut self.see, manifest["metadata"]["name"].as_str()) {
             see(chunk.line_naming(name), manifest);
         }
         match object::subject(manifest) {
-            Ok(Subject::Known(key)) => self.object(chunk, key, manifest),
+            Ok(Subject::Known(key)) => self.read_object(chunk, key, manifest),
             Ok(Subject::List(kind)) if list_allowed => {
                 let items = manifest.get("items").and_then(Value::as_array);
                 return items.into_iter().flatten().all(|item| match (&kind, item) {
@@ -274,61 +277,64 @@ impl Reader<'_> {
                         let mut item = item.clone();
                         item["kind"] = Value::from(kind.as_str());
                         item["apiVersion"] = manifest["apiVersion"].clone();
-                        self.manifest(chunk, &item, false)
+                        self.read_manifest(chunk, &item, false)
                     }
-                    _ => self.manifest(chunk, item, false),
+                    _ => self.read_manifest(chunk, item, false),
                 });
             }
-            Ok(Subject::List(_)) => self.unreadable(chunk, &FieldError::new("a List within a List")),
+            Ok(Subject::List(_)) => self.report_unreadable(chunk, &FieldError::new("a List within a List")),
             Ok(Subject::Unused) => {}
             Ok(Subject::Foreign(kind)) => self.reading.foreign.push(printable(&kind)),
             Ok(Subject::Unknown(remark)) => {
                 let gateway = if self.rules.has_gateways { gateways::check(manifest) } else { None };
                 for remark in gateway.unwrap_or_else(|| vec![remark]) {
-                    self.report(Severity::Warning, Some(chunk.line_of(&remark)), None, &remark.reason);
+                    self.report(Severity::Warning, Some(chunk.line_of(&remark)), None, &remark);
                 }
             }
             Ok(Subject::Broken(key, remark)) => {
-                self.report(Severity::Error, Some(chunk.line_of(&remark)), Some(key.clone()), &remark.reason);
-                self.broken(key, manifest);
+                self.report(Severity::Error, Some(chunk.line_of(&remark)), Some(key.clone()), &remark);
+                self.keep_broken(key, manifest);
             }
             Err(remark) => {
-                self.unreadable(chunk, &remark);
+                self.report_unreadable(chunk, &remark);
                 // Wrong indentation or spaces may have moved the fields, so they are looked up in the text.
                 let is_item = !list_allowed;
-                self.close(&if is_item { manifest.clone() } else { salvage::manifest(chunk) });
+                self.close(&if is_item { manifest.clone() } else { salvage::salvage_manifest(chunk) });
             }
         }
         true
     }
 
-    fn unreadable(&mut self, chunk: &Chunk<'_>, remark: &FieldError) {
+    fn report_unreadable(&mut self, chunk: &Chunk<'_>, remark: &FieldError) {
         self.reading.unreadable = true;
-        self.refuse(chunk, None, remark);
+        self.report_error(chunk, None, remark);
     }
 
     /// Reports an error. A template or a non-breaking space can be valid YAML, with a meaning that nobody intended.
-    fn refuse(&mut self, chunk: &Chunk<'_>, key: Option<ObjectKey>, remark: &FieldError) {
+    fn report_error(&mut self, chunk: &Chunk<'_>, key: Option<ObjectKey>, remark: &FieldError) {
         let line = chunk.line_of(remark);
-        let cause =
-            salvage::cause(chunk).filter(|(at, _)| key.is_none() || *at == line || remark.reason.contains("a0}"));
-        let (line, reason) = cause.unwrap_or((line, &remark.reason));
-        self.report(Severity::Error, Some(line), key, reason);
+        // Errors quote their values with escapes.
+        let quotes_nbsp = remark.reason.contains(r"\u{a0}");
+        let cause = salvage::common_cause(chunk).filter(|(at, _)| key.is_none() || *at == line || quotes_nbsp);
+        match cause {
+            Some((line, reason)) => self.report(Severity::Error, Some(line), key, &FieldError::new(reason)),
+            None => self.report(Severity::Error, Some(line), key, remark),
+        }
     }
 
     /// Closes what a document selects, if it seems to be a policy.
     fn close(&mut self, manifest: &Value) {
         if let Some(key) = fallback::key(manifest, self.file) {
-            self.broken(key, manifest);
+            self.keep_broken(key, manifest);
         }
     }
 
-    fn object(&mut self, chunk: &Chunk<'_>, key: ObjectKey, manifest: &Value) {
+    fn read_object(&mut self, chunk: &Chunk<'_>, key: ObjectKey, manifest: &Value) {
         let mut warnings = Vec::new();
         let checked = object::check(&key, manifest, self.rules, &mut warnings);
         for warning in warnings {
             let line = chunk.line_of(&warning);
-            self.report(Severity::Warning, Some(line), Some(key.clone()), &warning.reason);
+            self.report(Severity::Warning, Some(line), Some(key.clone()), &warning);
         }
         match checked {
             Ok(object) => {
@@ -336,27 +342,27 @@ impl Reader<'_> {
                 self.reading.accepted.push(Accepted { key, line, object: Arc::new(object) });
             }
             Err(remark) => {
-                self.refuse(chunk, Some(key.clone()), &remark);
-                self.broken(key, manifest);
+                self.report_error(chunk, Some(key.clone()), &remark);
+                self.keep_broken(key, manifest);
             }
         }
     }
 
-    fn broken(&mut self, key: ObjectKey, manifest: &Value) {
+    fn keep_broken(&mut self, key: ObjectKey, manifest: &Value) {
         let object = fallback::of(&key, manifest, self.rules);
         self.reading.broken.insert(key, object);
     }
 }
 
 fn parse<T: DeserializeOwned>(chunk: &Chunk<'_>) -> Result<T, (u32, String)> {
-    serde_saphyr::from_str_with_options(chunk.text, options()).map_err(|error| {
+    serde_saphyr::from_str_with_options(chunk.text, parser_options()).map_err(|error| {
         let offset = error.location().map_or(0, |at| u32::try_from(at.line()).unwrap_or(u32::MAX).saturating_sub(1));
         let reason = UserMessageFormatter.format_message(error.without_snippet()).into_owned();
         (chunk.line.saturating_add(offset), reason)
     })
 }
 
-fn options() -> Options {
+fn parser_options() -> Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_events: YAML_EVENTS_MAX,

@@ -14,13 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::document::{Accepted, PROBLEMS_PER_FILE_MAX, Reading};
+use crate::document::{Accepted, PROBLEMS_PER_FILE_MAX, ParsedFile};
 use crate::object::{Object, ObjectKey};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
-
-/// The most objects in all files together. A cluster can export 65,534 services, each of which has at least three
-/// objects; a cluster that large exports few of its services.
-pub(crate) const OBJECTS_MAX: usize = 200_000;
+use crate::shares::{self, Shares};
 
 /// Whether a file may still be changing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +32,8 @@ pub(crate) enum Patience {
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     files: BTreeMap<Arc<str>, FileObjects>,
-    /// The number of objects in all files.
-    count: usize,
+    /// The objects in all files.
+    shares: Shares,
     merged: BTreeMap<ObjectKey, Merged>,
     /// Objects whose files have changed since the last merge.
     touched: BTreeSet<ObjectKey>,
@@ -106,13 +103,13 @@ pub(crate) type Versions = [Option<Arc<Object>>; 2];
 impl Index {
     /// Applies a new reading of a file. Returns whether part of it was deferred: the caller must then read the file
     /// again later, with [`Patience::Final`].
-    pub(crate) fn update(&mut self, file: &str, reading: Reading, patience: Patience) -> bool {
+    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: Patience) -> bool {
         let old = self.files.remove(file).unwrap_or_default();
-        self.count -= old.held.len();
         let broken = reading.is_broken();
         let mut new = FileObjects { problems: reading.problems, ..FileObjects::default() };
         for accepted in reading.accepted {
-            let room = self.count + new.held.len() < OBJECTS_MAX || old.held.contains_key(&accepted.key);
+            let key = &accepted.key;
+            let room = old.held.contains_key(key) || new.held.contains_key(key) || self.take_room(key);
             hold(&mut new, file, accepted, room);
         }
         let mut lost = false;
@@ -132,9 +129,8 @@ impl Index {
         }
         if patience == Patience::Final {
             for (key, object) in reading.broken {
-                let has_room = self.count + new.held.len() < OBJECTS_MAX;
-                let room = new.held.get(&key).map_or(has_room, |held| held.is_fallback);
-                if let Some(object) = object.filter(|_| room) {
+                let is_fallback = new.held.get(&key).map(|held| held.is_fallback);
+                if let Some(object) = object.filter(|_| is_fallback.unwrap_or_else(|| self.take_room(&key))) {
                     let object = Arc::new(object);
                     new.held.insert(key, Held { object, line: 1, claimed: true, in_force: false, is_fallback: true });
                 }
@@ -144,27 +140,35 @@ impl Index {
         if deferred {
             new.problems = old.problems;
         }
-        self.count += new.held.len();
         let file: Arc<str> = file.into();
-        self.touch(&file, &old.held, &new.held);
+        self.mark_changed(&file, &old.held, &new.held);
         self.files.insert(file, new);
         deferred
+    }
+
+    /// Counts an object that is new in its file, if there is room. A policy always has room: the size of all files
+    /// bounds their number.
+    fn take_room(&mut self, key: &ObjectKey) -> bool {
+        if key.kind.is_policy() {
+            self.shares.add(&key.namespace, true);
+        }
+        key.kind.is_policy() || self.shares.try_add(&key.namespace, false)
     }
 
     /// Removes a deleted file and its objects.
     pub(crate) fn remove(&mut self, file: &str) {
         if let Some((file, old)) = self.files.remove_entry(file) {
-            self.count -= old.held.len();
-            self.touch(&file, &old.held, &BTreeMap::new());
+            self.mark_changed(&file, &old.held, &BTreeMap::new());
         }
     }
 
     /// Records which objects a file defines, and marks the ones that changed.
-    fn touch(&mut self, file: &Arc<str>, old: &BTreeMap<ObjectKey, Held>, new: &BTreeMap<ObjectKey, Held>) {
+    fn mark_changed(&mut self, file: &Arc<str>, old: &BTreeMap<ObjectKey, Held>, new: &BTreeMap<ObjectKey, Held>) {
         for key in old.keys().filter(|key| !new.contains_key(*key)) {
             if let Some(merged) = self.merged.get_mut(key) {
                 merged.files.retain(|known| known != file);
             }
+            self.shares.remove(&key.namespace, key.kind.is_policy());
             self.touched.insert(key.clone());
         }
         for (key, _) in new.iter().filter(|(key, held)| old.get(*key) != Some(*held)) {
@@ -246,7 +250,7 @@ fn hold(new: &mut FileObjects, file: &str, accepted: Accepted, room: bool) {
     } else if room {
         new.held.insert(key, Held { object, line, claimed: true, in_force: false, is_fallback: false });
     } else {
-        let reason = format!("the limit of {OBJECTS_MAX} objects is reached: it is not used");
+        let reason = format!("it is not used: {}", shares::left_out(&key.namespace));
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));
     }
 }

@@ -1,7 +1,7 @@
 //! JSON Web Key Sets (JWKS, RFC 7517), as token issuers publish them.
 
 use data_encoding::BASE64URL_NOPAD;
-use isthmus_model::authentication::{Jwk, KEYS_MAX, PublicKey};
+use isthmus_model::rules::authentication::{Jwk, KEYS_MAX, PublicKey};
 use serde::Deserialize;
 
 /// The maximum length of a key's `kid` and `alg`, in bytes.

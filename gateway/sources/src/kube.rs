@@ -9,6 +9,7 @@ pub(crate) mod gateways;
 mod imports;
 mod index;
 mod named;
+mod overflow;
 mod route_hosts;
 mod saved;
 mod survey;
@@ -22,15 +23,15 @@ use std::time::Duration;
 pub use attachment::{Detached, detached};
 use gateways::Part;
 pub use gateways::{
-    CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, SERVES,
-    SHARED_SERVICE, name_in_istio, of_istio, of_set,
+    CLAIMS, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT,
+    SERVES, SHARED_SERVICE, claims_of, name_in_istio, of_istio, of_set,
 };
 pub use imports::{GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL};
 use index::{Change, Index, Watched};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::catalog::{Authority, IngressGateway};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::traffic::TrafficPolicy;
+use isthmus_model::rules::ingress::{Authority, IngressGateway};
+use isthmus_model::rules::traffic::TrafficPolicy;
 use kube::{Client, Config};
 use saved::Saved;
 pub use survey::{Remark, Survey};
@@ -142,10 +143,10 @@ impl Following {
     /// Starts the watches, which run until `stop`. The kinds that `before` has are expected to be served.
     fn start(client: Client, options: ReadOptions, before: &LocalCatalog, stop: &CancellationToken) -> Self {
         let (changes, changed) = mpsc::channel(CHANGES_MAX);
-        let index = Index::new(options.trusted.clone()).sharing(options.ingress_services);
+        let index = Index::new(options.trusted.clone()).with_sharing(options.ingress_services).after(before);
         let watcher = Watcher { client, options, changes };
         for kind in CUSTOM {
-            let watching = watcher.clone().custom(kind, has_any(before, kind));
+            let watching = watcher.clone().watch_custom(kind, has_any(before, kind));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
         for part in Part::ALL {
@@ -154,11 +155,11 @@ impl Following {
             let watching = watcher.clone().ingress(part, own.any(|(_, gateway)| is_of_part(gateway)));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().services()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().slices()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_services()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_slices()));
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().namespaces()));
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().imports()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().pods()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_pods()));
         let (named, wanted) = channel::channel(None);
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.named(wanted)));
         let others = [Kind::Service, Kind::EndpointSlice, Kind::ConfigMap];
@@ -211,7 +212,7 @@ impl Following {
         };
         self.index.apply(change);
         if may_name && !naming.iter().any(|kind| self.awaited.contains(&Watched::Objects(*kind))) {
-            let wanted = Some(self.index.named());
+            let wanted = Some(self.index.referenced_objects());
             self.named.send_if_modified(|known| std::mem::replace(known, wanted.clone()) != wanted);
         }
     }

@@ -47,21 +47,19 @@ mod manifests;
 mod object;
 mod problem;
 mod scan;
+mod shares;
 mod source;
 mod walk;
 mod watch;
 
-pub use catalog::{OLDER_TLS_POLICY, WITHOUT_AUTHORITY, WITHOUT_GRANT};
 pub use check::{Checked, GroupKind, Reference, Target, check};
 pub use kube::{
-    CONTROLLER, Detached, GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS,
-    INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE,
-    SIDECAR_LABEL, Survey, detached, name_in_istio, of_istio, of_set,
+    CLAIMS, CONTROLLER, Detached, GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
+    INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE,
+    SIDECAR_LABEL, Survey, claims_of, detached, name_in_istio, of_istio, of_set,
 };
-pub use object::SHARE_LOST;
-pub use object::backend_tls::NO_CONFIG_MAP;
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 pub use object::{Kind, ObjectKey, SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
-pub use problem::{PROBLEMS_MAX, Problem, Severity};
+pub use problem::{Cause, PROBLEMS_MAX, Problem, Severity};
 pub use source::{Source, SourceError, SourceState};

@@ -6,16 +6,17 @@
 use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 
 use crate::catalog::{self, JoinedServices, Pods, ReferenceError};
-use crate::document::Reading;
+use crate::document::ParsedFile;
 use crate::index::{Index, Patience};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
 /// The manifests by file, and the catalog built from them.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
+    trusted: TrustedNamespaces,
     index: Index,
     services: JoinedServices,
     rule_errors: Vec<ReferenceError>,
@@ -23,8 +24,12 @@ pub(crate) struct Manifests {
 }
 
 impl Manifests {
+    pub(crate) fn new(trusted: TrustedNamespaces) -> Self {
+        Self { trusted, ..Self::default() }
+    }
+
     /// Applies a new reading of a file. Returns whether part of it was deferred ([`Index::update`]).
-    pub(crate) fn update(&mut self, file: &str, reading: Reading, patience: Patience) -> bool {
+    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: Patience) -> bool {
         self.index.update(file, reading, patience)
     }
 
@@ -34,24 +39,24 @@ impl Manifests {
     }
 
     /// Returns the current catalog, as the same `Arc` while nothing changes, and the problems of the manifests.
-    pub(crate) fn join(&mut self) -> (Arc<LocalCatalog>, Problems) {
+    pub(crate) fn build_catalog(&mut self) -> (Arc<LocalCatalog>, Problems) {
         let mut rules_changed = false;
         for (key, versions) in self.index.merge() {
-            self.services.touch(&key, versions.each_ref().map(Option::as_deref));
+            self.services.mark_changed(&key, versions.each_ref().map(Option::as_deref));
             rules_changed |= !key.kind.is_of_service();
         }
         let mut next = LocalCatalog::clone(&self.catalog);
         let (index, pods) = (&self.index, Pods::new());
         // One team writes the directory, so all addresses in it are trusted.
-        self.services.join(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
+        self.services.join_changed(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
         });
         let objects = index.objects().map(|(key, placed)| (key, &*placed.object));
         let has_rules = index.objects().next_back().is_some_and(|(last, _)| !last.kind.is_of_service());
         if has_rules || rules_changed {
             self.rule_errors.clear();
-            catalog::add_rules(&mut next, objects.clone(), &pods, None, &[], &mut self.rule_errors);
-            catalog::settle(&mut next, objects, &mut self.rule_errors);
+            catalog::add_rules(&mut next, objects.clone(), &pods, None, &[], &self.trusted, &mut self.rule_errors);
+            catalog::resolve_routes(&mut next, objects, &self.trusted, &mut self.rule_errors);
         }
         if *self.catalog != next {
             self.catalog = Arc::new(next);
@@ -61,7 +66,9 @@ impl Manifests {
 
     fn problems(&self) -> Problems {
         let mut problems = self.index.problems();
-        for ReferenceError { key, reason } in self.services.errors().map(|(_, error)| error).chain(&self.rule_errors) {
+        for ReferenceError { key, reason, cause } in
+            self.services.errors().map(|(_, error)| error).chain(&self.rule_errors)
+        {
             let placed = self.index.get(key).map(|(_, placed)| placed);
             let problem = Problem {
                 file: placed.map(|placed| placed.file.to_string()),
@@ -69,6 +76,7 @@ impl Manifests {
                 object: Some(key.clone()),
                 severity: Severity::Warning,
                 reason: printable(reason),
+                cause: *cause,
             };
             problems.push(PROBLEMS_MAX, problem);
         }
@@ -99,10 +107,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_catalog_that_follows_changes_is_the_one_that_is_built_from_nothing(
+        fn an_incremental_catalog_equals_a_fresh_one(
             edits in prop::collection::vec((select(vec!["f", "g"]), prop::collection::vec(select(DOCUMENTS.to_vec()), 0..5)), 1..8),
         ) {
-            let mut manifests = Manifests::default();
+            let mut manifests = Manifests::new(TrustedNamespaces::All);
             for (file, documents) in edits {
                 let text = documents.join("---\n");
                 if documents.is_empty() {
@@ -111,7 +119,7 @@ mod tests {
                     let reading = read(file, text.as_bytes(), &ReadOptions::default());
                     manifests.update(file, reading, Patience::Final);
                 }
-                let (catalog, _) = manifests.join();
+                let (catalog, _) = manifests.build_catalog();
                 let objects = manifests.index.objects().map(|(key, placed)| (key, &*placed.object));
                 let (built, errors) = catalog::build(objects);
                 prop_assert_eq!(&*catalog, &built);

@@ -38,22 +38,23 @@ mod workload_entry;
 
 use std::fmt;
 
-use isthmus_model::catalog::IngressGateway;
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::plugin::PullSecret;
 use isthmus_model::rules::http::HttpRoute;
+use isthmus_model::rules::ingress::IngressGateway;
+use isthmus_model::rules::plugin::PullSecret;
 use isthmus_model::rules::{RouteKind, RouteName};
-use isthmus_model::selection::Labels;
+use isthmus_model::service::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use authorization_policy::{PolicyRecord, WITHOUT_PROVIDER};
+use crate::problem::Cause;
+
+pub(crate) use authorization_policy::PolicyRecord;
 pub(crate) use backend_tls::BackendTlsRecord;
 pub(crate) use destination_rule::{DestinationRecord, RuleHost, SubsetRecord};
 pub(crate) use endpoint_slice::{Instance, Readiness, SliceRecord};
 pub use endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 pub(crate) use extension_policy::ProcessorRecord;
-pub use http_route::SHARE_LOST;
 pub(crate) use istio_sidecar::IstioSidecar;
 pub use istio_sidecar::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
 #[cfg(test)]
@@ -144,6 +145,21 @@ impl Kind {
     /// the last object in key order shows whether there are any routes or policies.
     pub(crate) fn is_of_service(self) -> bool {
         self <= Self::ServiceExport
+    }
+
+    /// Whether calls that would be refused pass if an object of this kind is left out.
+    pub(crate) fn is_policy(self) -> bool {
+        matches!(
+            self,
+            Self::AuthorizationPolicy
+                | Self::PeerAuthentication
+                | Self::RequestAuthentication
+                | Self::WasmPlugin
+                | Self::Sidecar
+                | Self::BackendTrafficPolicy
+                | Self::ExtensionPolicy
+                | Self::BackendTlsPolicy
+        )
     }
 }
 
@@ -239,11 +255,17 @@ pub(crate) struct FieldError {
     pub(crate) about: Option<String>,
     /// The names and indices that lead to a field of the wrong type, used to find the line. Otherwise empty.
     pub(crate) path: Vec<String>,
+    /// The cause, if a caller decides by it.
+    pub(crate) cause: Option<Cause>,
 }
 
 impl FieldError {
     pub(crate) fn new(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), about: None, path: Vec::new() }
+        Self { reason: reason.into(), about: None, path: Vec::new(), cause: None }
+    }
+
+    pub(crate) fn with_cause(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
     }
 
     pub(crate) fn about(about: impl Into<String>, reason: impl Into<String>) -> Self {

@@ -22,6 +22,25 @@ pub enum Severity {
     Warning,
 }
 
+/// The causes of problems that a status condition or the plan of a migration has to tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// No ReferenceGrant permits a route's backend in another namespace.
+    BackendNotPermitted,
+    /// A route's backend is not a port of a Service.
+    InvalidBackend,
+    /// A BackendTLSPolicy names another kind than ConfigMap as its authority.
+    AuthorityKind,
+    /// A ConfigMap of a BackendTLSPolicy is missing, or has no certificate.
+    UnusableAuthority,
+    /// An older BackendTLSPolicy has the same target.
+    TlsPolicyConflict,
+    /// The provider of a CUSTOM policy is not configured, so the requests that it matches are denied.
+    MissingProvider,
+    /// The instances of a ServiceEntry expect mutual TLS, and are called in plaintext.
+    PlaintextEntry,
+}
+
 /// An error or warning, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Problem {
@@ -35,6 +54,9 @@ pub struct Problem {
     pub severity: Severity,
     /// The message: the problem and what to check.
     pub reason: String,
+    /// The cause, if a caller decides by it. The message cannot serve for that: it quotes the input, and may be cut.
+    #[serde(skip)]
+    pub cause: Option<Cause>,
 }
 
 impl Problem {
@@ -45,7 +67,7 @@ impl Problem {
 
     /// A problem of the directory, or of the API server.
     pub(crate) fn of_source(reason: &str) -> Self {
-        Self { file: None, line: None, object: None, severity: Severity::Error, reason: printable(reason) }
+        Self { file: None, line: None, object: None, severity: Severity::Error, reason: printable(reason), cause: None }
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use isthmus_model::catalog::LocalCatalog;
 use rustix::fs::OFlags;
 
-use crate::document::{self, Reading};
+use crate::document::{self, ParsedFile};
 use crate::index::Patience;
 use crate::manifests::Manifests;
 use crate::object::ReadOptions;
@@ -41,7 +41,7 @@ pub(crate) struct Scanner {
     root: PathBuf,
     rules: ReadOptions,
     watches: Watches,
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, ScannedFile>,
     manifests: Manifests,
     /// The result of the last join, and whether the manifests have changed since.
     joined: (Arc<LocalCatalog>, Problems),
@@ -52,14 +52,14 @@ pub(crate) struct Scanner {
 
 /// A file as it was last read.
 #[derive(Debug, Default)]
-struct Known {
+struct ScannedFile {
     /// The file's stamp, or `None` if the next scan must read it.
     stamp: Option<Stamp>,
     /// The time since which part of the file has been deferred, if any is.
     unsettled_since: Option<Instant>,
 }
 
-impl Known {
+impl ScannedFile {
     /// Whether the file's grace period has ended.
     fn is_due(&self, now: Instant) -> bool {
         self.unsettled_since.is_some_and(|since| now.saturating_duration_since(since) >= SETTLE_GRACE)
@@ -78,7 +78,7 @@ pub(crate) struct Scan {
 
 impl Scanner {
     pub(crate) fn new(root: PathBuf, rules: ReadOptions, watches: Watches) -> Self {
-        let (known, manifests) = (BTreeMap::new(), Manifests::default());
+        let (known, manifests) = (BTreeMap::new(), Manifests::new(rules.trusted.clone()));
         Self { root, rules, watches, known, manifests, joined: Default::default(), stale: false, lost: false }
     }
 
@@ -88,7 +88,7 @@ impl Scanner {
     }
 
     /// Returns the time at which a file's grace period ends, so that a scan is due even without an event.
-    pub(crate) fn due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.known.values().filter_map(|known| known.unsettled_since).min().map(|since| since + SETTLE_GRACE)
     }
 
@@ -104,27 +104,27 @@ impl Scanner {
     }
 
     fn scan_directory(&mut self, now: Instant, first: bool) -> io::Result<Scan> {
-        let before = identity(&self.root)?;
-        self.watches.begin();
+        let before = directory_id(&self.root)?;
+        self.watches.begin_scan();
         let listing = walk::list(&self.root, &mut |directory| self.watches.watch(directory))?;
-        self.watches.finish();
+        self.watches.finish_scan();
         let mut problems = listing.problems;
         let files = self.read_changed(listing.files, now, first, &mut problems);
         // Files that are missing because the directory was replaced or unmounted during the scan must not count as
         // deleted.
-        if identity(&self.root)? != before {
+        if directory_id(&self.root)? != before {
             return Err(io::Error::other("it was replaced while it was read"));
         }
         self.forget_deleted(&files);
         if self.stale {
-            self.joined = self.manifests.join();
+            self.joined = self.manifests.build_catalog();
             self.stale = false;
         }
         self.lost = false;
         if let Some(reason) = self.watches.failure() {
             problems.push(PROBLEMS_MAX, Problem { severity: Severity::Warning, ..Problem::of_source(reason) });
         }
-        Ok(self.result(problems))
+        Ok(self.finish_scan(problems))
     }
 
     /// Returns the result of a scan that could not read the directory: the previous state, with the error as a problem.
@@ -136,12 +136,12 @@ impl Scanner {
         );
         let mut problems = Problems::default();
         problems.push(PROBLEMS_MAX, Problem::of_source(&reason));
-        self.result(problems)
+        self.finish_scan(problems)
     }
 
     /// Combines the problems of the directory and of its objects. They are sorted, so that equal states have equal
     /// lists.
-    fn result(&self, mut problems: Problems) -> Scan {
+    fn finish_scan(&self, mut problems: Problems) -> Scan {
         problems.extend(PROBLEMS_MAX, &self.joined.1);
         problems.list.sort();
         Scan { catalog: self.joined.0.clone(), problems, files: self.known.len(), is_stale: false }
@@ -177,9 +177,9 @@ impl Scanner {
         if known.stamp == Some(file.stamp) && !known.is_due(now) {
             return;
         }
-        let (stamp, reading) = match contents(&file.path) {
+        let (stamp, reading) = match read_file(&file.path) {
             Ok((stamp, bytes)) => (stamp, parse(&file.name, &bytes, &self.rules)),
-            Err(reason) => (Some(file.stamp), Reading::unreadable(&file.name, &reason)),
+            Err(reason) => (Some(file.stamp), ParsedFile::unreadable(&file.name, &reason)),
         };
         let patience = if settled { Patience::Final } else { Patience::Settling };
         let deferred = self.manifests.update(&file.name, reading, patience);
@@ -192,7 +192,7 @@ impl Scanner {
     /// reachable; otherwise the next scan would be due immediately, in a busy loop.
     fn stop_waiting(&mut self, now: Instant) {
         for known in self.known.values_mut().filter(|known| known.is_due(now)) {
-            *known = Known::default();
+            *known = ScannedFile::default();
         }
     }
 
@@ -210,7 +210,7 @@ impl Scanner {
 }
 
 /// Returns the device and inode that identify the directory.
-fn identity(root: &Path) -> io::Result<(u64, u64)> {
+fn directory_id(root: &Path) -> io::Result<(u64, u64)> {
     use std::os::unix::fs::MetadataExt;
     fs::metadata(root).map(|metadata| (metadata.dev(), metadata.ino()))
 }
@@ -224,7 +224,7 @@ fn is_deleted(path: &Path) -> bool {
 
 /// Returns the bytes of a file and their stamp, which is `None` if it might not reveal the next change. The file is
 /// opened non-blocking and checked again once open, so that a FIFO that has replaced it since the listing cannot block.
-pub(crate) fn contents(path: &Path) -> Result<(Option<Stamp>, Vec<u8>), String> {
+pub(crate) fn read_file(path: &Path) -> Result<(Option<Stamp>, Vec<u8>), String> {
     let unreadable = |error: io::Error| format!("cannot be read: {error}");
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOFOLLOW).bits()).unwrap_or(0);
     let file: File = OpenOptions::new().read(true).custom_flags(flags).open(path).map_err(unreadable)?;
@@ -255,9 +255,9 @@ fn is_old(stamp: Stamp) -> bool {
 
 /// Parses a file. Catches panics of the third-party YAML parser, so that one hostile file cannot end the watch of all
 /// the others.
-fn parse(name: &str, bytes: &[u8], rules: &ReadOptions) -> Reading {
+fn parse(name: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile {
     catch_unwind(AssertUnwindSafe(|| document::read(name, bytes, rules)))
-        .unwrap_or_else(|_| Reading::unreadable(name, "the YAML parser failed on it: simplify the file"))
+        .unwrap_or_else(|_| ParsedFile::unreadable(name, "the YAML parser failed on it: simplify the file"))
 }
 
 #[cfg(test)]

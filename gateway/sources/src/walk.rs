@@ -129,7 +129,7 @@ impl Walk<'_> {
     fn resolve(&mut self, path: &Path) -> Result<Option<(PathBuf, Metadata)>, String> {
         let unreadable = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => Ok(None),
-            _ => Err(format!("cannot be looked at: {error}")),
+            _ => Err(format!("its metadata cannot be read: {error}")),
         };
         let metadata = match fs::symlink_metadata(path) {
             Ok(metadata) => metadata,
@@ -148,7 +148,7 @@ impl Walk<'_> {
         }
         match fs::symlink_metadata(&target) {
             Ok(metadata) if metadata.is_dir() && path.starts_with(&target) => {
-                Err("the symbolic link leads to a directory that it is in".to_owned())
+                Err("the symbolic link leads to one of its own parent directories".to_owned())
             }
             Ok(metadata) => Ok(Some((target, metadata))),
             Err(error) => unreadable(error),

@@ -57,13 +57,13 @@ impl Source {
             .map_err(|error| SourceError::Directory { directory, error })?;
         let (publisher, state) = watch::channel(Arc::new(SourceState::first(scan)));
         let stop = CancellationToken::new();
-        tokio::spawn(follow(scanner, happened, publisher, stop.clone()));
+        tokio::spawn(scan_on_events(scanner, happened, publisher, stop.clone()));
         Ok(Self::new(state, stop.drop_guard()))
     }
 }
 
 /// Scans after each event or when a scan is due, and publishes the result.
-async fn follow(
+async fn scan_on_events(
     mut scanner: Scanner,
     mut happened: watch::Receiver<()>,
     publisher: watch::Sender<Arc<SourceState>>,
@@ -101,7 +101,7 @@ async fn follow(
 
 fn next_scan(scanner: &Scanner) -> Duration {
     let regular = if scanner.is_watched() { RESCAN_INTERVAL } else { POLL_INTERVAL };
-    let due = scanner.due().map(|due| due.saturating_duration_since(Instant::now()));
+    let due = scanner.next_due().map(|due| due.saturating_duration_since(Instant::now()));
     due.map_or(regular, |due| due.min(regular))
 }
 
@@ -126,7 +126,7 @@ impl Watches {
         let mut watches = Self { watcher: None, failure: None, watched: BTreeSet::new(), seen: BTreeSet::new() };
         match notify::recommended_watcher(handler) {
             Ok(watcher) => watches.watcher = Some(watcher),
-            Err(error) => watches.fail(&error),
+            Err(error) => watches.record_failure(&error),
         }
         watches
     }
@@ -135,11 +135,11 @@ impl Watches {
     #[cfg(test)]
     pub(crate) fn unavailable() -> Self {
         let mut watches = Self { watcher: None, failure: None, watched: BTreeSet::new(), seen: BTreeSet::new() };
-        watches.fail(&notify::Error::new(ErrorKind::MaxFilesWatch));
+        watches.record_failure(&notify::Error::new(ErrorKind::MaxFilesWatch));
         watches
     }
 
-    fn fail(&mut self, error: &notify::Error) {
+    fn record_failure(&mut self, error: &notify::Error) {
         self.failure = Some(format!(
             "the manifest directory cannot be watched: {error}; it is looked at every second instead; \
              check fs.inotify.max_user_watches and fs.inotify.max_user_instances"
@@ -152,7 +152,7 @@ impl Watches {
     }
 
     /// Starts a scan. Watches that failed earlier are retried.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn begin_scan(&mut self) {
         self.seen.clear();
         if self.watcher.is_some() {
             self.failure = None;
@@ -171,13 +171,13 @@ impl Watches {
                 }
                 // Already deleted: the watch on its parent reports that.
                 Err(error) if matches!(error.kind, ErrorKind::PathNotFound) => {}
-                Err(error) => self.fail(&error),
+                Err(error) => self.record_failure(&error),
             }
         }
     }
 
     /// Ends a scan, and stops watching the directories that it did not see.
-    pub(crate) fn finish(&mut self) {
+    pub(crate) fn finish_scan(&mut self) {
         if let Some(watcher) = &mut self.watcher {
             for gone in self.watched.difference(&self.seen) {
                 // The kernel has already removed the watch of a deleted directory.

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use isthmus_model::catalog::LocalService;
 use isthmus_model::name::ServiceName;
+use isthmus_model::service::LocalService;
 use isthmus_sources::{Kind, ReadOptions, Severity, Source, SourceError, SourceState};
 use tempfile::TempDir;
 use tokio::sync::watch;

@@ -12,8 +12,9 @@ use std::time::SystemTime;
 use axum::http::StatusCode;
 use isthmus_api::ca as api;
 use isthmus_federation::ProposeError;
-use isthmus_model::command::{Command, Outcome, Refusal};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::trust::{Phase, Root};
 pub(super) use routes::{changes, reads};
 

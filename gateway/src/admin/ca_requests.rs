@@ -9,20 +9,21 @@ use axum::http::StatusCode;
 use isthmus_api::ca_files::Signed;
 use isthmus_api::{CaIssued, CaRequests};
 use isthmus_identity::check_issued;
-use isthmus_model::command::{Command, Outcome};
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::admission::DER_LEN_MAX;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::trust::Trust;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use super::failure::Failure;
-use crate::state::{AdminState, Reading, is_offline};
+use crate::state::{AdminState, GatewaySnapshot, is_offline};
 
 /// The largest import request: two certificates at the registry's size limit, in hexadecimal, and the other fields.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;
 
-impl Reading {
+impl GatewaySnapshot {
     pub(super) fn ca_requests(&self) -> Result<CaRequests, Failure> {
         let trust = self.trust()?;
         let (federation, requests) = (self.config.federation.clone(), self.waiting());

@@ -10,14 +10,14 @@ use axum::{Json, Router};
 use isthmus_api as api;
 use isthmus_identity::certificate_summary;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use serde::Deserialize;
 
 use super::failure::Failure;
 use super::traffic::{proxies, traffic};
 use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// A root is shown as due this many days before it expires. A rotation waits for every cluster; a year is enough.
 const ROOT_DUE_DAYS: u64 = 365;
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/certificates", get(certificates))
 }
 
-fn now(state: &AdminState) -> Reading {
+fn now(state: &AdminState) -> GatewaySnapshot {
     state.read(SystemTime::now().into())
 }
 

@@ -5,7 +5,7 @@ use axum::{Extension, Json};
 use serde_json::{Value, json};
 
 use super::traffic::{proxies, traffic};
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 use crate::telemetry::Exposition;
 use crate::warnings;
 
@@ -33,14 +33,14 @@ const CONFIGURATION: [&str; 17] = [
     "raft",
 ];
 
-fn config(now: &Reading) -> Value {
+fn config(now: &GatewaySnapshot) -> Value {
     let all = serde_json::to_value(&*now.config).unwrap_or_default();
     CONFIGURATION.into_iter().filter_map(|name| Some((name.to_owned(), all.get(name)?.clone()))).collect()
 }
 
 pub(super) async fn answer(
     State(state): State<AdminState>,
-    State(now): State<Reading>,
+    State(now): State<GatewaySnapshot>,
     Extension(metrics): Extension<Exposition>,
 ) -> Json<Value> {
     let mut diagnosis = json!({

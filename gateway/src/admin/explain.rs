@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
 use isthmus_api::{ExplainRequest, Explanation, Proxy};
-use isthmus_model::catalog::AppProtocol;
+use isthmus_model::service::AppProtocol;
 use isthmus_wire::observe::{DryRun, DryRunResult};
 use tokio::time::timeout;
 

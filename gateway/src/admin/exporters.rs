@@ -1,7 +1,8 @@
 //! Sets the rules that say which clusters may export which services.
 
 use isthmus_api::{ExportRule, ExportRuleSet};
-use isthmus_model::command::{Command, Outcome};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
 
 use super::failure::Failure;
 use crate::state::AdminState;

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use isthmus_api as api;
 use isthmus_federation::ProposeError;
-use isthmus_model::command::Refusal;
+use isthmus_model::registry::outcome::Refusal;
 use serde::de::DeserializeOwned;
 
 /// An HTTP error status, with a message for the operator.

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use isthmus_api as api;
 use isthmus_federation::ProposeError;
-use isthmus_model::command::{Command, Outcome, Refusal};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
 
 use super::failure::Failure;
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// How long a leaving cluster waits for confirmation. The other clusters close its connections once they apply the
 /// departure, so the response may be lost; the log entry still arrives by replication.
@@ -26,6 +27,7 @@ pub(super) async fn change(
         api::MembershipChange::Drain { draining } => Command::Drain { cluster: cluster.clone(), draining },
         api::MembershipChange::Leave {} => Command::Leave { cluster: cluster.clone() },
         api::MembershipChange::Fence { why } => Command::Fence { cluster: cluster.clone(), why },
+        api::MembershipChange::Role { role } => Command::SetRole { cluster: cluster.clone(), role },
         api::MembershipChange::Unfence {} => Command::Unfence { cluster: cluster.clone() },
         api::MembershipChange::Administer { administrator } => {
             Command::SetAdministrator { cluster: cluster.clone(), administrator }
@@ -63,7 +65,7 @@ async fn leave(state: &AdminState, command: Command, cluster: &ClusterName) -> R
     }
 }
 
-impl Reading {
+impl GatewaySnapshot {
     /// Returns the audit log of membership and trust changes.
     pub(super) fn audit(&self) -> api::Audit {
         api::Audit { records: self.registry.audit().iter().cloned().collect() }

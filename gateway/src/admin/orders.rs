@@ -18,7 +18,7 @@ use crate::state::AdminState;
 
 fn watchable(state: &AdminState, service: &ServiceName) -> u32 {
     let view = state.snapshots.borrow().clone();
-    state.attached.watchable(&view, service)
+    state.attached.count_watchable(&view, service)
 }
 
 impl From<OrderError> for Failure {
@@ -41,7 +41,7 @@ pub(super) async fn tap(
     let own = state.live.orders().tap(&service, tap.clone())?;
     let own = Watched { sidecars: watchable(&state, &service), ..own };
     let others = match &state.others {
-        Some(others) => others.watch(&service, &tap).await.entries,
+        Some(others) => others.tap_siblings(&service, &tap).await.entries,
         None => Vec::new(),
     };
     let mut tapped = Tapped::default();
@@ -66,7 +66,7 @@ pub(super) async fn log(
     state.live.orders().log(&service, filter.clone(), lasts)?;
     let own = watchable(&state, &service);
     let others = match &state.others {
-        Some(others) => others.log(&service, &filter, lasts).await.entries,
+        Some(others) => others.set_log_filter(&service, &filter, lasts).await.entries,
         None => Vec::new(),
     };
     Ok(Json(Logging { sidecars: own + others.iter().map(|logging| logging.sidecars).sum::<u32>() }))

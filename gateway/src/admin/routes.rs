@@ -19,10 +19,11 @@ use serde_json::{Map, Value};
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{Failure, read_json};
 use super::{
-    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, membership, orders, tokens, traffic,
+    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, membership, orders, takeover, tokens,
+    traffic,
 };
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// The default limit on request bodies. A token request has under 300 bytes.
 const BODY_BYTES_MAX: usize = 4096;
@@ -39,22 +40,22 @@ pub enum Surface {
 /// Builds the router for `surface`.
 pub fn router(state: AdminState, surface: Surface) -> Router {
     let routes = Router::new()
-        .route("/v1/status", get(async |State(now): State<Reading>| Json(now.status())))
-        .route("/v1/snapshot", get(async |State(now): State<Reading>| Json(now.snapshot_age())))
-        .route("/v1/clusters", get(async |State(now): State<Reading>| Json(now.clusters())))
-        .route("/v1/services", get(async |State(now): State<Reading>| Json(now.services())))
+        .route("/v1/status", get(async |State(now): State<GatewaySnapshot>| Json(now.status())))
+        .route("/v1/snapshot", get(async |State(now): State<GatewaySnapshot>| Json(now.snapshot_age())))
+        .route("/v1/clusters", get(async |State(now): State<GatewaySnapshot>| Json(now.clusters())))
+        .route("/v1/services", get(async |State(now): State<GatewaySnapshot>| Json(now.services())))
         .route("/v1/endpoints/{namespace}/{name}", get(endpoints))
         .route("/v1/problems", get(async |State(state): State<AdminState>| Json(state.problems())))
         .route("/v1/proxies", get(async |State(state): State<AdminState>| Json(traffic::proxies(&state).await)))
         .route("/v1/traffic", get(recent_calls))
-        .route("/v1/plaintext", get(async |State(now): State<Reading>| Json(now.plaintext())))
+        .route("/v1/plaintext", get(async |State(now): State<GatewaySnapshot>| Json(now.plaintext())))
         .route("/v1/names", get(names))
-        .route("/v1/exporters", get(async |State(now): State<Reading>| Json(now.export_rules())))
-        .route("/v1/config", get(async |State(now): State<Reading>| Json(now.config.with_absolute_paths())))
-        .route("/v1/registry", get(async |State(now): State<Reading>| Json(now.replicas())))
-        .route("/v1/audit", get(async |State(now): State<Reading>| Json(now.audit())))
-        .route("/v1/tokens", get(async |State(now): State<Reading>| Json(now.tokens())))
-        .route("/v1/ca/requests", get(async |State(now): State<Reading>| now.ca_requests().map(Json)))
+        .route("/v1/exporters", get(async |State(now): State<GatewaySnapshot>| Json(now.export_rules())))
+        .route("/v1/config", get(async |State(now): State<GatewaySnapshot>| Json(now.config.with_absolute_paths())))
+        .route("/v1/registry", get(async |State(now): State<GatewaySnapshot>| Json(now.replicas())))
+        .route("/v1/audit", get(async |State(now): State<GatewaySnapshot>| Json(now.audit())))
+        .route("/v1/tokens", get(async |State(now): State<GatewaySnapshot>| Json(now.tokens())))
+        .route("/v1/ca/requests", get(async |State(now): State<GatewaySnapshot>| now.ca_requests().map(Json)))
         .merge(ca::reads())
         .merge(dashboard::routes());
     let has_page = state.config.dashboard;
@@ -63,6 +64,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         Surface::Loopback => routes,
         Surface::Socket => routes
             .merge(ca::changes())
+            .merge(takeover::routes())
             .route("/v1/tokens", post(create_token))
             .route("/v1/tokens/{id}", delete(revoke_token))
             .route("/v1/clusters/{name}", post(change_membership))
@@ -97,7 +99,7 @@ fn not_allowed() -> Failure {
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
-impl FromRef<AdminState> for Reading {
+impl FromRef<AdminState> for GatewaySnapshot {
     fn from_ref(state: &AdminState) -> Self {
         state.read(SystemTime::now().into())
     }
@@ -110,7 +112,7 @@ struct PortQuery {
 }
 
 async fn endpoints(
-    State(now): State<Reading>,
+    State(now): State<GatewaySnapshot>,
     path: Result<Path<(Label, Label)>, PathRejection>,
     query: Result<Query<PortQuery>, QueryRejection>,
 ) -> Result<Json<api::Endpoints>, Failure> {

@@ -9,8 +9,9 @@ use hyper_util::service::TowerToHyperService;
 use isthmus_api as api;
 use isthmus_federation::ProposeError;
 use isthmus_identity::BearerToken;
-use isthmus_model::command::{Command, Outcome};
-use isthmus_model::locality::Proximity;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -59,20 +60,22 @@ async fn status_reports_the_leader_and_the_age_of_the_state() {
     assert_eq!(leader.cluster.as_ref().map(|cluster| cluster.as_str()), Some("us-east"));
     assert!(status.registry.stale_for_ms.expect("stale") >= 12_000);
     assert_eq!((status.clusters.up, status.clusters.down, status.clusters.unknown), (2, 0, 0));
-    assert_eq!((status.exports, status.services, status.problems), (1, 1, 1));
+    assert_eq!((status.exports, status.services, status.problems), (1, 1, 3));
 }
 
 #[tokio::test]
 async fn clusters_and_problems_are_listed() {
     let asked = World::sample().on(Surface::Loopback);
     let clusters: api::Clusters = asked.get("/v1/clusters").await;
-    let seats: Vec<_> = clusters.clusters.iter().flat_map(|c| &c.gateways).map(|gateway| gateway.seat).collect();
-    assert_eq!(seats, [api::Seat::Leader, api::Seat::Learner]);
+    let roles: Vec<_> = clusters.clusters.iter().flat_map(|c| &c.gateways).map(|gateway| gateway.role).collect();
+    assert_eq!(roles, [api::RaftRole::Leader, api::RaftRole::Learner]);
     assert_eq!(clusters.clusters[0].proximity, Proximity::SameCluster);
     assert_eq!(clusters.clusters[1].proximity, Proximity::OtherRegion);
     assert!(clusters.clusters[1].gateways[0].heard_ago_ms.is_some());
     let problems: api::Problems = asked.get("/v1/problems").await;
-    assert_eq!(problems.problems[0].line, Some(3));
+    assert!(problems.problems[0].is_outage());
+    assert_eq!(problems.problems[1].line, Some(3));
+    assert!(problems.problems[2].reason.ends_with("isthmus cluster set-role us-west keeper"));
     let age: api::SnapshotAge = asked.get("/v1/snapshot").await;
     assert_eq!((age.generation, age.services, age.clusters), (7, 1, 1));
 }
@@ -255,9 +258,9 @@ async fn a_rebound_name_is_refused() {
 /// Both listeners list pending requests. Only the socket imports certificates, and only if the root signed them.
 #[tokio::test]
 async fn requests_for_the_root_are_listed_and_answers_are_judged() {
-    use isthmus_model::command::Entry;
     use isthmus_model::fixture;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::registry::command::Entry;
+    use isthmus_model::value::time::UnixMillis;
 
     let world = World::sample();
     let renewal = {

@@ -9,14 +9,16 @@ use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
 use isthmus_identity::{BearerToken, CONTACTS_MAX};
-use isthmus_model::command::{Command, Outcome};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_model::registry::token::{Digest, Grant, Invitation, Redemption, Token, TokenId};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::outcome::Outcome;
+use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, Redemption, Token, TokenId};
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 
 use super::failure::Failure;
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// The longest lifetime of a join token. Most are used within minutes; a forgotten one should not stay valid.
 const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -29,11 +31,11 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
     if matches!(request.grant, api::Grant::Join(_)) {
         check_reachable(state, &reading)?;
     }
-    let Minted { token, command, expires_at } = mint(&reading, request)?;
+    let Minted { token, command, expires_at, role } = mint(&reading, request)?;
     state.proposals.propose(command).await?;
     let cluster = token.cluster.as_ref().map(tracing::field::display);
     tracing::info!(id = %token.id, cluster, "minted a token");
-    Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), expires_at })
+    Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), role, expires_at })
 }
 
 /// Mints a join token for another gateway of this cluster, which reaches this one at `contact`.
@@ -41,8 +43,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
 /// # Errors
 /// The reason why the token could not be minted or committed.
 pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duration) -> Result<BearerToken, String> {
-    let cluster = Some(state.config.cluster.clone());
-    let grant = api::Grant::Join(api::Invitation { cluster, region: None, from: None, uses: 1 });
+    let grant = api::Grant::Join(api::Invitation::of_cluster(state.config.cluster.clone()));
     let request = api::TokenRequest { grant, ttl_seconds: ttl.as_secs() };
     let minted = mint(&state.read(SystemTime::now().into()), request);
     let Minted { token, command, .. } = minted.map_err(|failure| failure.message)?;
@@ -51,7 +52,7 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
 }
 
 /// Refuses join tokens until the gateway has an address that other clusters can reach.
-fn check_reachable(state: &AdminState, reading: &Reading) -> Result<(), Failure> {
+fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), Failure> {
     let Some(pod) = &state.pod else { return Ok(()) };
     let outside = *pod.outside.borrow();
     let own = reading.registry.nodes().get(&reading.status.node).map(|node| node.east_west);
@@ -77,20 +78,48 @@ struct Minted {
     token: BearerToken,
     command: Command,
     expires_at: UnixMillis,
+    role: Option<ClusterRole>,
 }
 
-fn mint(reading: &Reading, request: api::TokenRequest) -> Result<Minted, Failure> {
+/// Settles the role of the cluster that an invitation admits, so that the answer to the operator stays true.
+fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result<Option<ClusterRole>, Failure> {
+    let registry = &reading.registry;
+    let refuse = |why: &str| Err(Failure::new(StatusCode::CONFLICT, why));
+    let member = invitation.cluster.as_ref().filter(|cluster| registry.clusters().contains(cluster));
+    match (member.map(|cluster| registry.role_of(cluster)), invitation.role) {
+        (Some(present), asked) if asked.is_none_or(|asked| asked == present) => {
+            invitation.role = None;
+            Ok(Some(present))
+        }
+        (Some(_), _) => refuse("the cluster is a member with another role: change it with `isthmus cluster set-role`"),
+        (None, None) if registry.roles().is_none() => Ok(None),
+        (None, Some(_)) if registry.roles().is_none() => {
+            refuse("clusters have no roles since the upgrade: run the command that `isthmus problem list` prints")
+        }
+        (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => {
+            refuse("the keepers are named: let the cluster join, and add it with `isthmus ca set-keepers`")
+        }
+        (None, asked) => {
+            invitation.role = asked.or_else(|| Some(registry.default_role(invitation, reading.now)));
+            Ok(invitation.role)
+        }
+    }
+}
+
+fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, Failure> {
     let own = &reading.config.cluster;
-    let (cluster, grant, ttl_max) = match request.grant {
-        api::Grant::Join(api::Invitation { cluster, region, from, uses }) => {
+    let (cluster, grant, role, ttl_max) = match request.grant {
+        api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces }) => {
             if cluster.is_none() && region.is_none() {
                 let message = "a join token is for a cluster, a region, or both: name one";
                 return Err(Failure::new(StatusCode::BAD_REQUEST, message));
             }
-            (cluster.clone(), Grant::Join(Invitation { cluster, region, from, uses }), JOIN_TTL_MAX)
+            let mut invitation = Invitation { cluster: cluster.clone(), region, from, uses, role, replaces };
+            let role = settle_role(reading, &mut invitation)?;
+            (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
         api::Grant::Workload { workload } => {
-            (Some(own.clone()), Grant::Workload { cluster: own.clone(), workload }, WORKLOAD_TTL_MAX)
+            (Some(own.clone()), Grant::Workload { cluster: own.clone(), workload }, None, WORKLOAD_TTL_MAX)
         }
     };
     let ttl = Duration::from_secs(request.ttl_seconds);
@@ -112,7 +141,7 @@ fn mint(reading: &Reading, request: api::TokenRequest) -> Result<Minted, Failure
     let expires_at = reading.now.saturating_add(ttl);
     let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), reading.config.gateway.clone());
     let command = Command::MintToken { id, secret_hash, grant, expires_at, gateway, root };
-    Ok(Minted { token, command, expires_at })
+    Ok(Minted { token, command, expires_at, role })
 }
 
 /// Returns the root that a gateway presents to token holders: the one that signed its certificates. Gateways differ
@@ -132,7 +161,7 @@ fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<Soc
 
 /// Returns the addresses that a sidecar tries, in order: this gateway, then others of its cluster that present the same
 /// root.
-fn control_contacts(reading: &Reading, root: &Digest) -> Vec<SocketAddr> {
+fn control_contacts(reading: &GatewaySnapshot, root: &Digest) -> Vec<SocketAddr> {
     let shows = |id: &NodeId| shown_root(&reading.registry, *id).is_some_and(|shown| shown == *root);
     let others = reading
         .registry
@@ -142,7 +171,7 @@ fn control_contacts(reading: &Reading, root: &Digest) -> Vec<SocketAddr> {
     reading.config.control_contact().into_iter().chain(others).take(CONTACTS_MAX).collect()
 }
 
-impl Reading {
+impl GatewaySnapshot {
     /// Whether any gateway that accepts the token has a certificate from the root that the token pins.
     fn is_root_in_use(&self, token: &Token) -> bool {
         let is_meant = |node: &Node| match &token.grant {
@@ -164,12 +193,16 @@ impl Reading {
         api::Token {
             id: id.clone(),
             grant: match &token.grant {
-                Grant::Join(Invitation { cluster, region, from, uses }) => api::Grant::Join(api::Invitation {
-                    cluster: cluster.clone(),
-                    region: region.clone(),
-                    from: *from,
-                    uses: *uses,
-                }),
+                Grant::Join(Invitation { cluster, region, from, uses, role, replaces }) => {
+                    api::Grant::Join(api::Invitation {
+                        cluster: cluster.clone(),
+                        region: region.clone(),
+                        from: *from,
+                        uses: *uses,
+                        role: *role,
+                        replaces: *replaces,
+                    })
+                }
                 Grant::Workload { workload, .. } => api::Grant::Workload { workload: workload.clone() },
             },
             minted_by: token.minted_by.clone(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use isthmus_api as api;
-use isthmus_model::telemetry::Edge;
+use isthmus_model::rules::telemetry::Edge;
 
 use crate::live::{Observed, PRESENT, STEP};
 use crate::peers::Answers;
@@ -14,7 +14,7 @@ use crate::state::AdminState;
 /// Lists the sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
     let Answers { entries: mut proxies, silent } = match &state.others {
-        Some(others) => others.sidecars().await,
+        Some(others) => others.sibling_sidecars().await,
         None => Answers::default(),
     };
     proxies.extend(own_proxies(&state.attached, &state.config.gateway));
@@ -31,7 +31,7 @@ pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
 pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::TrafficReport {
     let others = async {
         match &state.others {
-            Some(others) => others.recent(with_history).await,
+            Some(others) => others.recent_calls(with_history).await,
             None => Answers::default(),
         }
     };
@@ -81,7 +81,7 @@ fn calls(Observed { edge, present, steps }: Observed) -> api::Calls {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::telemetry::Tally;
+    use isthmus_model::rules::telemetry::Tally;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::Connect;
+use isthmus_federation::dial::{Connect, Wire};
 use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
@@ -16,6 +16,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
 use isthmus_proxy::net::preface::LoadBalancers;
+use isthmus_proxy::net::socket::connect_balanced;
 use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_sources::{ReadOptions, Source, SourceState};
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -78,8 +79,11 @@ pub(super) fn options(config: &GatewayConfig, pod: Option<&InPod>) -> Options {
     let raft = &config.raft;
     Options {
         timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
-        voting: Voting { seats: raft.voters, replace_after: raft.voter_replace_after },
+        voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
+        connect: Connect::from_fn(|address| {
+            Box::pin(async move { Ok(Box::new(connect_balanced(address).await?) as Box<dyn Wire>) })
+        }),
         siblings: pod.map(|pod| pod.siblings.clone()),
         outside: pod.map(|pod| pod.outside.clone()),
         ..Options::default()
@@ -101,6 +105,7 @@ pub(super) fn view_inputs(
         vip_range: config.vip_range,
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
+        forwarders: Arc::new(config.objects.forwarders()),
         registry: handle.registry(),
         catalog: catalog.clone(),
         peers: peers.clone(),
@@ -141,7 +146,7 @@ pub(super) async fn services(
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let failed = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),
-        CatalogSource::Api(_) => probe::none(shutdown.clone()),
+        CatalogSource::Api(_) => probe::without_probes(shutdown.clone()),
     };
     Ok((source, catalog, failed, Fetched { programs, problems }))
 }

@@ -8,12 +8,12 @@ use isthmus_config::Users;
 use isthmus_federation::caller::{self, Proof};
 use isthmus_identity::{LiveAuthority, random_digest};
 use isthmus_model::name::ServiceName;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::registry::{Epoch, Registry};
 use isthmus_model::rules::FORM;
-use isthmus_model::spiffe::{SpiffeId, WorkloadName};
-use isthmus_model::telemetry::Settings;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::rules::telemetry::Settings;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Coverage, PolicyTarget, Site, View};
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::net::unix;
@@ -30,13 +30,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::credential::{Credential, Presented, accept_unconfirmed, authenticate};
 use super::review::Reviewer;
-use super::warrant::{Shown, Warrant, authenticate, unconfirmed};
 use super::{module, observe};
 use crate::live::Live;
 use crate::plugins::Programs;
 use crate::quotas::{PlaneId, Quotas};
-use crate::sidecars::attached::{PER_WORKLOAD_MAX, Seat};
+use crate::sidecars::attached::{PER_WORKLOAD_MAX, Registration};
 use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
 
 /// The time within which a new stream must send its `Hello`.
@@ -100,13 +100,13 @@ impl ControlService {
 struct Session {
     inputs: Arc<Inputs>,
     identity: SpiffeId,
-    warrant: Warrant,
+    credential: Credential,
     asked: Asked,
     /// Whether the log has a warning that the sidecar is too old for its workload's policies.
     warned_of_policies: bool,
     /// Whether the log has a warning that the sidecar is too old for some routes.
     warned_of_routes: bool,
-    seat: Seat,
+    registration: Registration,
     plane: PlaneId,
     /// The view that the sidecar was last sent.
     sent: View,
@@ -126,16 +126,16 @@ impl Session {
         let shutdown = self.inputs.shutdown.clone();
         let first = view.borrow_and_update().clone();
         self.update(&first, outgoing).await?;
-        self.renew(outgoing).await?;
+        self.request_renewal(outgoing).await?;
         loop {
             tokio::select! {
-                () = self.seat.asked() => self.renew(outgoing).await?,
+                () = self.registration.wait_for_issuer_change() => self.request_renewal(outgoing).await?,
                 () = shutdown.cancelled() => return Err(Status::unavailable("the gateway is stopping")),
                 () = outgoing.closed() => return Ok(()),
                 message = incoming.message() => match message? {
                     None => return Ok(()),
                     Some(message) => {
-                        if self.take(message, outgoing).await? {
+                        if self.handle_message(message, outgoing).await? {
                             let current = view.borrow().clone();
                             self.update(&current, outgoing).await?;
                         }
@@ -146,7 +146,7 @@ impl Session {
                         return Ok(());
                     }
                     let current = registry.borrow_and_update().clone();
-                    self.warrant.still_holds(&self.inputs.site.cluster, &current, SystemTime::now())?;
+                    self.credential.still_holds(&self.inputs.site.cluster, &current, SystemTime::now())?;
                 }
                 changed = view.changed() => {
                     if changed.is_err() {
@@ -160,18 +160,20 @@ impl Session {
     }
 
     /// Handles a message. Returns whether the sidecar asked for more of the view.
-    async fn take(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
+    async fn handle_message(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
         match message.message {
             // Ignore the request, so that the sidecar reattaches later, when the Kubernetes API may be back to verify
             // its token.
-            Some(FromSidecarMessage::CertificateRequest(_)) if matches!(self.warrant, Warrant::Unconfirmed { .. }) => {
+            Some(FromSidecarMessage::CertificateRequest(_))
+                if matches!(self.credential, Credential::Unconfirmed { .. }) =>
+            {
                 Ok(false)
             }
             Some(FromSidecarMessage::CertificateRequest(csr)) => {
                 let ends = SystemTime::now() + self.inputs.certificate_ttl;
                 let (chain, issuer) = self.sign(&csr)?;
                 send(outgoing, ToSidecar::Certificate(Certificate { chain })).await?;
-                self.seat.certified(issuer, ends);
+                self.registration.record_certificate(issuer, ends);
                 Ok(false)
             }
             Some(FromSidecarMessage::Ask(ask)) => {
@@ -190,20 +192,20 @@ impl Session {
             Some(FromSidecarMessage::LimitUsages(usages)) => {
                 let usages = quota::decode(&usages.limits, LIMITS_PER_SIDECAR_MAX);
                 let usages = usages.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                let limits = quota::encode_parts(&self.inputs.quotas.report(self.plane, usages));
+                let limits = quota::encode_shares(&self.inputs.quotas.record_usage(self.plane, usages));
                 send(outgoing, ToSidecar::LimitParts(LimitParts { limits })).await?;
                 Ok(false)
             }
             Some(FromSidecarMessage::Acknowledged(generation)) => {
-                self.seat.acknowledged(generation);
+                self.registration.record_acknowledged(generation);
                 if self.newer_epoch.is_none() && self.roots_sent_in.take_if(|sent_in| *sent_in <= generation).is_some()
                 {
-                    self.seat.trusts(self.sent.roots.clone());
+                    self.registration.record_roots(self.sent.roots.clone());
                 }
                 Ok(false)
             }
-            Some(FromSidecarMessage::Hello(_)) => Err(Status::invalid_argument("a second hello")),
-            None => Err(Status::invalid_argument("an empty message")),
+            Some(FromSidecarMessage::Hello(_)) => Err(Status::invalid_argument("the sidecar sent a second hello")),
+            None => Err(Status::invalid_argument("the sidecar sent an empty message")),
         }
     }
 
@@ -218,16 +220,16 @@ impl Session {
         }
         let (lifetime, now) = (self.inputs.certificate_ttl, SystemTime::now());
         let registry = self.inputs.registry.borrow().clone();
-        self.warrant.still_holds(&self.inputs.site.cluster, &registry, now)?;
+        self.credential.still_holds(&self.inputs.site.cluster, &registry, now)?;
         let authority = self.inputs.authority.current();
-        let signed = authority.sign(csr, &self.identity, self.warrant.voucher(), lifetime, now);
+        let signed = authority.sign(csr, &self.identity, self.credential.voucher(), lifetime, now);
         let chain = signed.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok((chain, authority.key_digest()))
     }
 
     /// Asks the sidecar to renew its certificate if the signing authority has changed.
-    async fn renew(&mut self, outgoing: &Outgoing) -> Result<(), Status> {
-        if self.seat.has_to_renew() { send(outgoing, ToSidecar::Renew(Renew {})).await } else { Ok(()) }
+    async fn request_renewal(&mut self, outgoing: &Outgoing) -> Result<(), Status> {
+        if self.registration.has_to_renew() { send(outgoing, ToSidecar::Renew(Renew {})).await } else { Ok(()) }
     }
 
     async fn update(&mut self, current: &View, outgoing: &Outgoing) -> Result<(), Status> {
@@ -253,8 +255,8 @@ impl Session {
         match update {
             // A sidecar subscribes to the services that its workload calls, so these count as called.
             Some(update) => {
-                self.sent.services.values().for_each(|service| self.inputs.empty_services.note(service));
-                self.seat.sent(self.sent.generation);
+                self.sent.services.values().for_each(|service| self.inputs.empty_services.record_call(service));
+                self.registration.record_sent(self.sent.generation);
                 send(outgoing, ToSidecar::Update(update)).await
             }
             None => Ok(()),
@@ -289,7 +291,7 @@ async fn send(outgoing: &Outgoing, message: ToSidecar) -> Result<(), Status> {
 }
 
 /// Reads the first message of a stream, which must be a `Hello` and arrive within [`HELLO_TIMEOUT`].
-async fn hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Status> {
+async fn read_hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await;
     match first.map_err(|_| Status::deadline_exceeded("no hello"))?? {
         Some(FromSidecar { message: Some(FromSidecarMessage::Hello(hello)) }) => Ok(hello),
@@ -299,34 +301,34 @@ async fn hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Status> {
 
 /// The client of a connection.
 struct Client {
-    shown: Shown,
+    presented: Presented,
     proof: Proof,
     address: Option<IpAddr>,
 }
 
 async fn serve(
     inputs: Arc<Inputs>,
-    Client { shown, proof, address }: Client,
+    Client { presented, proof, address }: Client,
     mut incoming: Streaming<FromSidecar>,
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
-    let hello = hello(&mut incoming).await?;
+    let hello = read_hello(&mut incoming).await?;
     let own_address: IpAddr = hello
         .workload_address
         .parse()
         .map_err(|error| Status::invalid_argument(format!("workload_address: {error}")))?;
     let known = Epoch { restored_at: UnixMillis(hello.known_restored_at), revision: hello.known_revision };
     let site = inputs.site.clone();
-    let certificate_ends = match &shown {
-        Shown::Certificate(shown) => Some(shown.not_after()),
-        Shown::Nothing | Shown::Former(_) | Shown::User(_) => None,
+    let certificate_ends = match &presented {
+        Presented::Certificate(presented) => Some(presented.not_after()),
+        Presented::Nothing | Presented::Former(_) | Presented::User(_) => None,
     };
-    let (workload, warrant) = introduce(&inputs, &hello, shown, own_address, address).await?;
-    proof.give();
+    let (workload, credential) = authenticate_client(&inputs, &hello, presented, own_address, address).await?;
+    proof.record_authorized();
     inputs.refused.remove(own_address);
     let identity = SpiffeId::workload(site.trust_domain(), workload.clone());
     let ticket = random_digest().map_err(|error| Status::internal(error.to_string()))?;
-    let seat =
+    let registration =
         inputs.attached.register(identity.clone(), own_address, certificate_ends, ticket, proof).ok_or_else(|| {
             let reason = format!(
                 "{PER_WORKLOAD_MAX} sidecars of {workload} are attached to this gateway, the most for one workload: \
@@ -356,42 +358,42 @@ async fn serve(
     };
     let coverage = Coverage::Partial { absent: Default::default(), absent_addresses: Default::default() };
     let session = Session {
-        seat,
-        plane: inputs.quotas.enter(),
+        registration,
+        plane: inputs.quotas.register_data_plane(),
         newer_epoch: Some(known).filter(|known| *known > inputs.view.borrow().epoch),
         roots_sent_in: None,
         sent: View::empty(site, coverage),
         inputs,
         identity,
-        warrant,
+        credential,
         asked,
         warned_of_policies: false,
         warned_of_routes: false,
         certificates: 0,
         window_began: tokio::time::Instant::now(),
     };
-    let detached = session.seat.detached();
+    let detached = session.registration.detach_token();
     tokio::select! {
         ended = session.run(incoming, outgoing) => ended,
         // Detaching here also works while `run` is blocked on a sidecar that does not read.
-        () = detached.cancelled() => Err(Status::aborted("out of step with the gateway: attach again")),
+        () = detached.cancelled() => Err(Status::aborted("the sidecar did not follow the new root in time: attach again")),
     }
 }
 
 /// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
-async fn introduce(
+async fn authenticate_client(
     inputs: &Inputs,
     hello: &Hello,
-    shown: Shown,
+    presented: Presented,
     own_address: IpAddr,
     source: Option<IpAddr>,
-) -> Result<(WorkloadName, Warrant), Status> {
-    let stranger = matches!(shown, Shown::User(uid) if !inputs.users.contains_key(&uid));
+) -> Result<(WorkloadName, Credential), Status> {
+    let stranger = matches!(presented, Presented::User(uid) if !inputs.users.contains_key(&uid));
     let authenticated = if hello.service_account_token.is_empty() {
         let registry = inputs.registry.borrow().clone();
-        authenticate(hello, shown, &inputs.site, &inputs.users, &registry, SystemTime::now())
+        authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
     } else {
-        by_service_account(inputs, hello, shown, own_address, source).await
+        by_service_account(inputs, hello, presented, own_address, source).await
     };
     authenticated.inspect_err(|status| {
         let why = status.message();
@@ -417,10 +419,10 @@ fn is_from(source: Option<IpAddr>, claimed: IpAddr) -> bool {
 async fn by_service_account(
     inputs: &Inputs,
     hello: &Hello,
-    shown: Shown,
+    presented: Presented,
     claimed: IpAddr,
     source: Option<IpAddr>,
-) -> Result<(WorkloadName, Warrant), Status> {
+) -> Result<(WorkloadName, Credential), Status> {
     let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
         Status::unimplemented("this gateway runs in no pod and cannot confirm service accounts: use a workload token")
     })?;
@@ -429,11 +431,11 @@ async fn by_service_account(
             "the pod at {claimed} connects from {source:?}: is its traffic rewritten?"
         )));
     }
-    match (reviewer.review(&hello.service_account_token, claimed).await, shown) {
-        (Err(status), Shown::Certificate(shown)) if status.code() == Code::Unavailable => {
-            unconfirmed(&shown, &inputs.site)
+    match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {
+        (Err(status), Presented::Certificate(presented)) if status.code() == Code::Unavailable => {
+            accept_unconfirmed(&presented, &inputs.site)
         }
-        (reviewed, _) => Ok((reviewed?, Warrant::ServiceAccount)),
+        (reviewed, _) => Ok((reviewed?, Credential::ServiceAccount)),
     }
 }
 
@@ -442,16 +444,17 @@ impl control_server::Control for ControlService {
     type AttachStream = ReceiverStream<Result<FromGateway, Status>>;
 
     async fn attach(&self, request: Request<Streaming<FromSidecar>>) -> Result<Response<Self::AttachStream>, Status> {
-        let shown = match request.extensions().get::<unix::Caller>() {
-            Some(local) => Shown::User(local.uid),
-            None => match (caller::verified(&request), caller::former(&request)) {
-                (Ok(verified), _) => Shown::Certificate(verified),
-                (Err(_), Some(former)) => Shown::Former(former),
-                (Err(_), None) => Shown::Nothing,
+        let presented = match request.extensions().get::<unix::Caller>() {
+            Some(local) => Presented::User(local.uid),
+            None => match (caller::verified_peer(&request), caller::former_identity(&request)) {
+                (Ok(verified), _) => Presented::Certificate(verified),
+                (Err(_), Some(former)) => Presented::Former(former),
+                (Err(_), None) => Presented::Nothing,
             },
         };
         let (outgoing, stream) = mpsc::channel(WAITING_MAX);
-        let client = Client { shown, proof: caller::proof(&request), address: caller::source(&request) };
+        let client =
+            Client { presented, proof: caller::connection_proof(&request), address: caller::source_address(&request) };
         let inputs = self.0.clone();
         let incoming = request.into_inner();
         tokio::spawn(async move {

@@ -48,11 +48,17 @@ impl ControlListener {
             async move {
                 let Accepted { stream, permit: entry, peer, .. } = accepted;
                 set_user_timeout(&stream, UNREAD_MAX);
-                if let Some(tls) =
-                    handshake::accept_new(&acceptor, stream, handshake::HANDSHAKE_WITHIN, entry.pend(), &metrics).await
+                if let Some(tls) = handshake::accept_new(
+                    &acceptor,
+                    stream,
+                    handshake::HANDSHAKE_WITHIN,
+                    entry.mark_pending(),
+                    &metrics,
+                )
+                .await
                 {
                     // Sending fails only when the gateway stops.
-                    let _ = server.send(PeerStream::new(tls, &identity, Some(peer.ip())).holding(entry)).await;
+                    let _ = server.send(PeerStream::new(tls, &identity, Some(peer.ip())).with_guard(entry)).await;
                 }
             }
         };

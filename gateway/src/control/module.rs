@@ -1,6 +1,6 @@
 //! Serves the programs (WebAssembly modules) of plug-ins to sidecars.
 
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::control::{ModulePart, ModuleRequest};
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -10,11 +10,11 @@ use super::attach::Inputs;
 /// The bytes of a program per message.
 const PART_LEN: usize = 256 * 1024;
 
-pub(super) type Parts = mpsc::Sender<Result<ModulePart, Status>>;
+pub(super) type ChunkSender = mpsc::Sender<Result<ModulePart, Status>>;
 
 /// Sends a program to an attached sidecar.
-pub(super) async fn send(inputs: &Inputs, request: &ModuleRequest, parts: &Parts) -> Result<(), Status> {
-    if !inputs.attached.has(&request.ticket) {
+pub(super) async fn send(inputs: &Inputs, request: &ModuleRequest, chunks: &ChunkSender) -> Result<(), Status> {
+    if !inputs.attached.has_ticket(&request.ticket) {
         return Err(Status::unauthenticated("unknown ticket: no attached sidecar has it"));
     }
     let digest =
@@ -23,7 +23,7 @@ pub(super) async fn send(inputs: &Inputs, request: &ModuleRequest, parts: &Parts
     let program = program.ok_or_else(|| Status::not_found("this gateway does not have the program yet"))?;
     for part in program.chunks(PART_LEN) {
         let part = ModulePart { content: part.to_vec() };
-        parts.send(Ok(part)).await.map_err(|_| Status::cancelled("the sidecar is gone"))?;
+        chunks.send(Ok(part)).await.map_err(|_| Status::cancelled("the sidecar is gone"))?;
     }
     Ok(())
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::plugin::PLUGINS_MAX;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::telemetry::{Edge, LogFilter, PerSide, Settings, Tally};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::plugin::PLUGINS_MAX;
+use isthmus_model::rules::telemetry::{Edge, LogFilter, PerSide, Settings, Tally};
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, Report, Taps};
 use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_calls, encode_settings};
@@ -31,19 +31,19 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("no report"))??.unwrap_or_default();
-    let watched = inputs.attached.watch(&first.ticket);
+    let watched = inputs.attached.by_ticket(&first.ticket);
     let (watched, asked) =
         watched.ok_or_else(|| Status::unauthenticated("unknown ticket: no attached sidecar has it"))?;
-    watched.heard(UnixMillis(first.clock), Some(first.software));
+    watched.record_report(UnixMillis(first.clock), Some(first.software));
     tokio::select! {
-        ended = follow(&inputs,&watched, asked, incoming, outgoing) => ended,
-        // Detaching here also works while `follow` is blocked on a sidecar that does not read.
-        () = watched.detached() => Ok(()),
+        ended = serve_stream(&inputs, &watched, asked, incoming, outgoing) => ended,
+        // Detaching here also works while `serve_stream` is blocked on a sidecar that does not read.
+        () = watched.wait_until_detached() => Ok(()),
         () = inputs.shutdown.cancelled() => Err(Status::unavailable("the gateway is stopping")),
     }
 }
 
-async fn follow(
+async fn serve_stream(
     inputs: &Inputs,
     watched: &Watched,
     mut asked: mpsc::Receiver<Question>,
@@ -98,13 +98,13 @@ async fn follow(
                 // Delay an early report, and thereby all later ones.
                 sleep_until(reported + REPORT_INTERVAL_MIN).await;
                 reported = Instant::now();
-                watched.heard(UnixMillis(report.clock), None);
+                watched.record_report(UnixMillis(report.clock), None);
                 orders.take(watched.address, std::mem::take(&mut report.tapped));
                 if report.plugins.len() > PLUGINS_MAX {
                     return Err(Status::invalid_argument(format!("a sidecar has at most {PLUGINS_MAX} plug-ins")));
                 }
                 watched.has_plugins(std::mem::take(&mut report.plugins));
-                take(inputs, &watched.identity, &report)?;
+                record_report(inputs, &watched.identity, &report)?;
             }
         }
     }
@@ -128,7 +128,7 @@ fn settings_for(defaults: &Settings, view: &View, watched: &Watched, logged: Opt
     settings
 }
 
-fn take(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Result<(), Status> {
+fn record_report(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Result<(), Status> {
     if report.calls.len() > CALLS_PER_REPORT_MAX {
         return Err(Status::invalid_argument(format!("a report has at most {CALLS_PER_REPORT_MAX} entries")));
     }

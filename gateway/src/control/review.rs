@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use isthmus_model::name::TrustDomain;
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, PostParams};
@@ -32,12 +32,12 @@ impl Reviewer {
     /// Creates a reviewer that accepts tokens with the audience of `domain`.
     #[must_use]
     pub fn new(client: Client, domain: &TrustDomain) -> Self {
-        Self { reviews: Api::all(client.clone()), client, audience: audience(domain) }
+        Self { reviews: Api::all(client.clone()), client, audience: token_audience(domain) }
     }
 
     /// Returns the token's workload. The token must belong to the pod at `address`, so that a stolen one does not work
     /// elsewhere. Fails with `Unavailable` if the API server does not answer.
-    pub(super) async fn review(&self, token: &str, address: IpAddr) -> Result<WorkloadName, Status> {
+    pub(super) async fn review_token(&self, token: &str, address: IpAddr) -> Result<WorkloadName, Status> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(Status::invalid_argument("the service account's token is too long"));
         }
@@ -91,6 +91,6 @@ impl Reviewer {
 
 /// Returns the audience of tokens for a cluster's sidecars. Other services refuse tokens with this audience.
 #[must_use]
-pub fn audience(domain: &TrustDomain) -> String {
+pub fn token_audience(domain: &TrustDomain) -> String {
     format!("spiffe://{domain}")
 }

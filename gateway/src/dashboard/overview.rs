@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::time::{moment, span};
 use isthmus_api::{
-    Calls, ClusterTraffic, Event, Link, Overview, Proxy, Severity, Sum, TrafficReport, Verdict, WorstCalls,
+    Calls, ClusterTraffic, Event, Link, Overview, Problem, Proxy, Severity, Sum, TrafficReport, Verdict, WorstCalls,
 };
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use super::{OUTSIDE, UNKNOWN};
-use crate::state::Reading;
+use crate::state::GatewaySnapshot;
 
 /// The most rows in the list of failing or slow calls.
 const WORST_MAX: usize = 8;
@@ -25,7 +25,12 @@ const FAILURES_BAD: f64 = 0.05;
 const RATE_NOTABLE: f64 = 0.5;
 
 /// Builds the overview page.
-pub(crate) fn overview(now: &Reading, traffic: &TrafficReport, sidecars: &[Proxy], events: Vec<Event>) -> Overview {
+pub(crate) fn overview(
+    now: &GatewaySnapshot,
+    traffic: &TrafficReport,
+    sidecars: &[Proxy],
+    events: Vec<Event>,
+) -> Overview {
     let clusters = clusters(now, &traffic.calls);
     let mut worst = worst(&traffic.calls);
     for calls in &mut worst {
@@ -46,7 +51,7 @@ pub(crate) fn overview(now: &Reading, traffic: &TrafficReport, sidecars: &[Proxy
 }
 
 /// Returns the command that explains these calls, if it can: the caller needs a sidecar in this cluster.
-fn explain(now: &Reading, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
+fn explain(now: &GatewaySnapshot, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
     let (from, to): (ServiceName, ServiceName) = (calls.source.parse().ok()?, calls.service.parse().ok()?);
     let instances = now.snapshot.services.get(&from).map(|service| &service.endpoints[..]).unwrap_or_default();
     let is_caller = |sidecar: &Proxy| {
@@ -62,7 +67,7 @@ fn top(calls: &WorstCalls) -> String {
     named.map_or_else(|| "isthmus top".to_owned(), |name| format!("isthmus top {name}"))
 }
 
-fn clusters(now: &Reading, calls: &[Calls]) -> Vec<ClusterTraffic> {
+fn clusters(now: &GatewaySnapshot, calls: &[Calls]) -> Vec<ClusterTraffic> {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in calls {
         // Calls without a response count for the caller's cluster, whose data planes found no other cluster.
@@ -136,7 +141,7 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
 }
 
 /// Summarizes the worst known problem in a sentence.
-fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &[WorstCalls]) -> Verdict {
+fn verdict(now: &GatewaySnapshot, clusters: &[ClusterTraffic], calls: &[Calls], worst: &[WorstCalls]) -> Verdict {
     let mut sum = Sum::default();
     calls.iter().for_each(|calls| sum.add(calls));
     let callers = match (sum.failures(), sum.per_second > 0.0) {
@@ -149,17 +154,18 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
         text,
         command: (!command.is_empty()).then(|| command.to_owned()),
     };
+    let problems = now.problems().problems;
+    let outage = problems.iter().find(|problem| problem.is_outage());
     let down: Vec<_> = clusters.iter().filter(|cluster| cluster.reach == Reach::Down).collect();
     if let [first, ..] = down.as_slice() {
         let names = down.iter().map(|cluster| cluster.name.as_str()).collect::<Vec<_>>().join(", ");
         let (verb, since) = (if down.len() == 1 { "does" } else { "do" }, since(now.now, first.heard_at));
         let text = format!("{names} {verb} not answer{since}. {}{callers}", moved(now, &first.name));
-        return verdict(Severity::Bad, text, "isthmus cluster list");
+        return verdict(if outage.is_some() { Severity::Bad } else { Severity::Notice }, text, "isthmus cluster list");
     }
-    if let Some(stale) = now.status.stale_since {
-        let since = since(now.now, Some(stale));
-        let text = format!("The registry has no quorum{since}: traffic goes on, and changes wait. {callers}");
-        return verdict(Severity::Bad, text, "isthmus registry show");
+    if let Some(Problem { about: Some(about), reason, .. }) = outage {
+        let text = format!("The {about} has a problem{}: {reason}. {callers}", since(now.now, now.status.stale_since));
+        return verdict(Severity::Bad, text, "isthmus problem list");
     }
     let failing = worst.first().filter(|calls| {
         calls.per_second >= RATE_NOTABLE && calls.failed_per_second / calls.per_second >= FAILURES_NOTABLE
@@ -171,7 +177,7 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
         let severity = if share >= FAILURES_BAD { Severity::Bad } else { Severity::Notice };
         return verdict(severity, text, &top(calls));
     }
-    match now.problems().problems.iter().filter(|problem| problem.severity != "notice").count() {
+    match problems.iter().filter(|problem| problem.severity != "notice").count() {
         0 => verdict(Severity::Good, format!("All clusters answer. {callers}"), ""),
         1 => verdict(Severity::Notice, format!("There is 1 problem to look at. {callers}"), "isthmus problem list"),
         count => verdict(
@@ -183,7 +189,7 @@ fn verdict(now: &Reading, clusters: &[ClusterTraffic], calls: &[Calls], worst: &
 }
 
 /// Describes how many services of an unreachable `cluster` have failed over to other clusters, and how many have not.
-fn moved(now: &Reading, cluster: &ClusterName) -> String {
+fn moved(now: &GatewaySnapshot, cluster: &ClusterName) -> String {
     let mut had = now.snapshot.services.values().filter(|service| {
         service.remotes.iter().any(|remote| remote.cluster.name == *cluster && remote.capacity.ready > 0)
     });

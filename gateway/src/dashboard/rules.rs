@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use isthmus_api::RuleRow;
-use isthmus_model::authorization;
 use isthmus_model::name::ServiceName;
+use isthmus_model::rules::authorization;
 use isthmus_model::rules::http::{Action, Backend, Match, PathMatch, Rule};
 use isthmus_model::view::PolicyTarget;
 
-use crate::state::Reading;
+use crate::state::GatewaySnapshot;
 
 /// The most rows in the list.
 const ROWS_MAX: usize = 100;
@@ -16,8 +16,9 @@ const ROWS_MAX: usize = 100;
 const MATCHES_SHOWN_MAX: usize = 3;
 
 /// Lists a service's route rules and authorization policies, each with the object that defines it.
-pub(super) fn rules(now: &Reading, name: &ServiceName) -> Vec<RuleRow> {
-    let routes = now.source.catalog.routes.iter().filter(|(_, route)| route.services().any(|service| service == name));
+pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
+    let routes =
+        now.source.catalog.routes.iter().filter(|(_, route)| route.parent_services().any(|service| service == name));
     let routes = routes.flat_map(|(object, route)| {
         route.all_rules().map(move |rule| RuleRow {
             object: object.to_string(),
@@ -29,7 +30,8 @@ pub(super) fn rules(now: &Reading, name: &ServiceName) -> Vec<RuleRow> {
     let policies: BTreeSet<_> = endpoints
         .flat_map(|endpoint| {
             let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
-            now.snapshot.access_rules_for(target).map(|(object, says)| (object, access(&says.action)))
+            let applied = endpoint.ports.values().flat_map(move |port| now.snapshot.access_rules_for(target, *port));
+            applied.map(|policy| (policy.name, access(&policy.says.action)))
         })
         .collect();
     let policies = policies.into_iter().map(|(object, outcome)| RuleRow {
@@ -65,7 +67,7 @@ fn describe_match(one: &Match) -> String {
         path if path.is_any() => String::new(),
         PathMatch::Exact(path) => path.clone(),
         PathMatch::Prefix(path) => format!("{}/…", path.trim_end_matches('/')),
-        PathMatch::Start(path) => format!("{path}…"),
+        PathMatch::Start(path) | PathMatch::StartInAnyCase(path) => format!("{path}…"),
         PathMatch::Regex(regex) => format!("paths like {}", regex.text()),
     };
     let conditions = [("header", &one.headers), ("parameter", &one.query), ("without header", &one.without)];

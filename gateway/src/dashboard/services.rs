@@ -8,13 +8,13 @@ use isthmus_model::name::ServiceName;
 use super::rules::rules;
 use super::{OUTSIDE, UNKNOWN, parts};
 use crate::live::prometheus::RANGES;
-use crate::state::Reading;
+use crate::state::GatewaySnapshot;
 
 /// The most rows per page.
 const ROWS_MAX: usize = 100;
 
 /// Returns a page of the services whose name contains `search`, the worst first.
-pub(crate) fn services(now: &Reading, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
+pub(crate) fn services(now: &GatewaySnapshot, traffic: &TrafficReport, search: &str, page: usize) -> ServiceRows {
     let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
     for calls in &traffic.calls {
         if let Some(service) = &calls.service {
@@ -60,7 +60,7 @@ fn row(service: api::Service, sum: Sum) -> ServiceRow {
 
 /// Returns the page of one service, or `None` if the service is unknown.
 pub(crate) fn service(
-    now: &Reading,
+    now: &GatewaySnapshot,
     traffic: &TrafficReport,
     events: Vec<Event>,
     name: &ServiceName,

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use isthmus_federation::dial::Siblings;
 use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
 use isthmus_identity::ClientAuth;
-use isthmus_model::locality::affinity::score;
+use isthmus_model::decision::affinity::score;
 use isthmus_model::name::Label;
 use isthmus_model::view::Service;
 use isthmus_proxy::listeners::serve_terminated;
@@ -73,7 +73,7 @@ struct Admitted {
 }
 
 /// The state that all connections share.
-struct Shared {
+struct ListenerState {
     plane: DataPlane,
     named: Named,
     load_balancers: LoadBalancers,
@@ -112,7 +112,7 @@ impl EastWestListener {
         shutdown: CancellationToken,
     ) {
         let identity = plane.identity();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ListenerState {
             known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[ALPN_H2])),
             newcomers: TlsAcceptor::from(identity.server_config(ClientAuth::None, &[ALPN_H2])),
             load: Load::default(),
@@ -126,7 +126,7 @@ impl EastWestListener {
         let metrics = shared.plane.metrics().clone();
         let handle = |accepted: Accepted| {
             let shared = shared.clone();
-            async move { shared.connection(accepted).await }
+            async move { shared.serve_connection(accepted).await }
         };
         let retiring = async {
             shutdown.cancelled().await;
@@ -142,13 +142,13 @@ impl EastWestListener {
     }
 }
 
-impl Shared {
-    async fn connection(&self, accepted: Accepted) {
+impl ListenerState {
+    async fn serve_connection(&self, accepted: Accepted) {
         let Some((admitted, hello, pending)) = self.open(accepted).await else { return };
         let ClientHello { sni, bytes } = hello;
         let view = self.plane.view();
         // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
-        match SniTarget::of(&sni, &view) {
+        match SniTarget::from_server_name(&sni, &view) {
             SniTarget::Gateway => {
                 Box::pin(self.hand_over(admitted, bytes, &self.known, &self.gateway_server, pending)).await;
             }
@@ -163,7 +163,7 @@ impl Shared {
                 Box::pin(self.hand_over(admitted, bytes, &self.newcomers, &self.newcomer_server, pending)).await;
             }
             SniTarget::Service { service, clients } => {
-                Box::pin(self.session(&service, clients, admitted, bytes, pending)).await;
+                Box::pin(self.route_session(&service, clients, admitted, bytes, pending)).await;
             }
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
@@ -179,7 +179,7 @@ impl Shared {
         let (stop, metrics) = (&self.shutdown, self.metrics());
         let mut opening = Preface::new(&mut stream, HELLO_TIMEOUT);
         let peer = self.load_balancers.client(&mut opening, peer, &mut entry, stop, metrics).await?;
-        let pending = entry.pend();
+        let pending = entry.mark_pending();
         let hello = pending.unless_cut(opening.client_hello(), stop, metrics).await?;
         let hello = usable(hello, Reason::Tls, peer, metrics)?;
         Some((Admitted { stream, peer, entry }, hello, pending))
@@ -210,13 +210,13 @@ impl Shared {
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
             // Sending fails only when the gateway stops.
-            let _ = server.send(PeerStream::new(tls, self.plane.identity(), Some(peer.ip())).holding(entry)).await;
+            let _ = server.send(PeerStream::new(tls, self.plane.identity(), Some(peer.ip())).with_guard(entry)).await;
         }
     }
 
     /// Passes a session for a service through to a sidecar, or terminates it for instances without one. Sessions of one
     /// group of `clients` always go to the same instance.
-    async fn session(
+    async fn route_session(
         &self,
         service: &Service,
         clients: Option<u8>,
@@ -225,17 +225,17 @@ impl Shared {
         pending: PendingConnection,
     ) {
         let Admitted { stream: client, peer, entry } = admitted;
-        let mut landings = self.load.order(&service.endpoints);
+        let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = clients {
             landings.sort_by_cached_key(|landing| Reverse(score(clients, landing.address)));
         } else if service.keeps_clients {
             landings.sort_by_cached_key(|landing| Reverse(score(peer.ip(), landing.address)));
         }
         for Landing { address, has_sidecar } in landings.iter().copied().take(ATTEMPTS_MAX) {
-            let counted = self.load.enter(address);
+            let counted = self.load.count_session(address);
             if !has_sidecar {
                 // Boxed, so that passthrough sessions do not pay for the size of this future.
-                Box::pin(self.terminated(Prefixed::new(read, client), peer, pending)).await;
+                Box::pin(self.serve_terminated(Prefixed::new(read, client), peer, pending)).await;
                 return drop((counted, entry));
             }
             let Some(upstream) = connect(address).await else { continue };
@@ -249,7 +249,7 @@ impl Shared {
         }
         if landings.is_empty() {
             // Terminate TLS to respond that no instance is ready.
-            return Box::pin(self.terminated(Prefixed::new(read, client), peer, pending)).await;
+            return Box::pin(self.serve_terminated(Prefixed::new(read, client), peer, pending)).await;
         }
         self.metrics().handshake_failed(Reason::Connect);
     }
@@ -270,7 +270,7 @@ impl Shared {
     }
 
     /// Terminates a session's TLS and serves it.
-    async fn terminated(&self, stream: Prefixed<TcpStream>, peer: SocketAddr, pending: PendingConnection) {
+    async fn serve_terminated(&self, stream: Prefixed<TcpStream>, peer: SocketAddr, pending: PendingConnection) {
         if let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await {
             serve_terminated(tls, self.plane.clone(), peer, self.shutdown.clone()).await;
         }

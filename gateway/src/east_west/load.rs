@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use isthmus_model::catalog::Endpoint;
+use isthmus_model::service::Endpoint;
 
 /// A destination of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) struct Landing {
 }
 
 impl Landing {
-    fn of(endpoint: &Endpoint) -> Self {
+    fn from_endpoint(endpoint: &Endpoint) -> Self {
         // Port 0 only identifies the instance; nothing connects to it.
         let address = SocketAddr::new(endpoint.address, endpoint.sidecar_port.unwrap_or(0));
         Self { address, has_sidecar: endpoint.sidecar_port.is_some() }
@@ -42,12 +42,12 @@ pub(super) struct Session {
 
 impl Load {
     /// Returns the instances among `endpoints` that accept sessions, the least loaded first.
-    pub(super) fn order(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
+    pub(super) fn least_loaded_first(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
         // A failed probe is only a hint: if every instance fails its probes, all are tried.
         let some_answer = endpoints.iter().any(|one| one.accepts_traffic() && !one.is_silent());
         let ready =
             endpoints.iter().filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.is_silent()));
-        let mut landings: Vec<Landing> = ready.map(Landing::of).collect();
+        let mut landings: Vec<Landing> = ready.map(Landing::from_endpoint).collect();
         if !landings.is_empty() {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % landings.len();
             landings.rotate_left(turn);
@@ -58,7 +58,7 @@ impl Load {
     }
 
     /// Counts a session.
-    pub(super) fn enter(&self, address: SocketAddr) -> Session {
+    pub(super) fn count_session(&self, address: SocketAddr) -> Session {
         *self.sessions.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default() += 1;
         Session { load: self.clone(), address }
     }
@@ -112,20 +112,20 @@ mod tests {
             endpoint(3, None, true),
             endpoint(4, Some(15006), false),
         ];
-        assert_eq!(load.order(&endpoints).len(), 3, "not the unready one");
+        assert_eq!(load.least_loaded_first(&endpoints).len(), 3, "not the unready one");
         let mut counts: BTreeMap<SocketAddr, usize> = BTreeMap::new();
         let sessions: Vec<Session> = (0..30)
             .map(|_| {
-                let first = load.order(&endpoints)[0];
+                let first = load.least_loaded_first(&endpoints)[0];
                 assert_eq!(first.has_sidecar, first.address.port() == 15006);
                 *counts.entry(first.address).or_default() += 1;
-                load.enter(first.address)
+                load.count_session(first.address)
             })
             .collect();
         assert_eq!(counts.into_values().collect::<Vec<_>>(), [10; 3]);
         drop(sessions);
         assert!(load.addresses().is_empty());
-        let firsts: BTreeSet<SocketAddr> = (0..3).map(|_| load.order(&endpoints)[0].address).collect();
+        let firsts: BTreeSet<SocketAddr> = (0..3).map(|_| load.least_loaded_first(&endpoints)[0].address).collect();
         assert_eq!(firsts.len(), 3, "idle ones take turns");
     }
 }

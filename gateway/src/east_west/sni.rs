@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use isthmus_model::name::{ClusterName, Label};
-use isthmus_model::selection::Selection;
+use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Extent, Service, View};
 
 /// The target of a connection.
@@ -28,12 +28,12 @@ pub(super) enum SniTarget {
 
 impl SniTarget {
     /// Resolves a server name, ignoring case (RFC 6066 §3).
-    pub(super) fn of(sni: &str, view: &View) -> Self {
+    pub(super) fn from_server_name(sni: &str, view: &View) -> Self {
         let domain = view.site.trust_domain();
         if let Some((name, label)) = domain.service_of_sni(sni) {
             // An unexported service must look the same from outside as one that does not exist.
             let exported = view.services.get(&name).filter(|service| service.exported_here);
-            return exported.map_or(Self::Unknown, |service| Self::selected(service, label, &view.site.cluster));
+            return exported.map_or(Self::Unknown, |service| Self::for_selection(service, label, &view.site.cluster));
         }
         if sni.eq_ignore_ascii_case(&domain.gateway_sni()) {
             Self::Gateway
@@ -46,14 +46,14 @@ impl SniTarget {
         }
     }
 
-    fn selected(service: &Arc<Service>, label: Option<Label>, cluster: &ClusterName) -> Self {
+    fn for_selection(service: &Arc<Service>, label: Option<Label>, cluster: &ClusterName) -> Self {
         let Some(selection) = label.map(Selection::from) else {
             return Self::Service { service: service.clone(), clients: None };
         };
         let (selected, clients) = match &selection {
             // An instance that is addressed by name gets the session even if it is not ready.
-            Selection::Instance(hostname) => match service.named(cluster, hostname) {
-                Some(instance) => (service.within(Extent::Instance(instance.address)), None),
+            Selection::Instance(hostname) => match service.instance_named(cluster, hostname) {
+                Some(instance) => (service.for_extent(Extent::Instance(instance.address)), None),
                 None => return Self::Unknown,
             },
             _ => (Arc::new(service.selected_or_fallback(cluster, &selection)), selection.clients()),
@@ -79,7 +79,7 @@ mod tests {
             let name: isthmus_model::name::ServiceName = name.parse().expect("valid");
             Service { federated: exported_here, exported_here, ..Service::new(name) }
         });
-        view.with(services)
+        view.with_services(services)
     }
 
     #[test]
@@ -91,9 +91,9 @@ mod tests {
             ("isthmus-1.gateway.us-east.acme.mesh", SniTarget::GatewayNamed("isthmus-1".parse().expect("valid"))),
             ("join.acme.mesh", SniTarget::Newcomer),
         ] {
-            assert_eq!(SniTarget::of(sni, &view), meaning, "{sni}");
+            assert_eq!(SniTarget::from_server_name(sni, &view), meaning, "{sni}");
         }
-        let service = SniTarget::of("Reviews.shop.svc.us-east.acme.mesh", &view);
+        let service = SniTarget::from_server_name("Reviews.shop.svc.us-east.acme.mesh", &view);
         assert!(matches!(service, SniTarget::Service { service, .. } if service.name.to_string() == "shop/reviews"));
     }
 
@@ -114,7 +114,7 @@ mod tests {
             "example.com",
             "",
         ] {
-            assert_eq!(SniTarget::of(sni, &view), SniTarget::Unknown, "{sni}");
+            assert_eq!(SniTarget::from_server_name(sni, &view), SniTarget::Unknown, "{sni}");
         }
     }
 }

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_model::health::{PeerHealth, PeerTable};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use super::*;
 use crate::state::fixture::World;
@@ -34,7 +34,7 @@ fn question(to: &str, port: Option<u16>) -> ExplainRequest {
     }
 }
 
-fn now() -> Reading {
+fn now() -> GatewaySnapshot {
     World::sample().state.read(SystemTime::now().into())
 }
 
@@ -48,7 +48,7 @@ fn failure(
 }
 
 fn failure_at(
-    now: &Reading,
+    now: &GatewaySnapshot,
     asked: &ExplainRequest,
     caller: Option<Proxy>,
     dry_run_result: Option<DryRunResult>,

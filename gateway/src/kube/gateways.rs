@@ -1,14 +1,15 @@
 //! The leader's work for Gateways: their Services and status, and the status of their classes and ListenerSets.
 
 mod service;
+mod settings;
 mod status;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_config::kube::{CONTROLLER, MANAGER, gateway_class};
-use isthmus_model::catalog::Refusal;
 use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::ingress::Refusal;
 use isthmus_sources::{INGRESS, INVALID_PARAMETERS, of_set};
 use kube::api::{DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};

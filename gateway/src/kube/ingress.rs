@@ -49,7 +49,7 @@ impl InPod {
         shutdown: &CancellationToken,
     ) -> watch::Receiver<Arc<UnusableSecrets>> {
         let (shared, (publish, mut unusable)) = (Arc::new(GatewayPorts::new(plane)), watch::channel(Arc::default()));
-        let following = Certificates::new(self.client.clone()).follow(plane.watch(), shared.clone(), publish);
+        let following = Certificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), publish);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let _ = timeout(CERTIFICATES_WITHIN, unusable.changed()).await;
         let (pod, plane, open, last) = (self.clone(), plane.clone(), BTreeMap::new(), LastFailure::default());
@@ -64,7 +64,7 @@ impl InPod {
 
 impl Listeners {
     async fn follow(mut self) {
-        let mut view = self.plane.watch();
+        let mut view = self.plane.watch_view();
         loop {
             let ports = view.borrow_and_update().ingress_ports.clone();
             if !self.bind(&ports) {

@@ -15,7 +15,7 @@ use isthmus_config::kube::{
     unsuitable,
 };
 use isthmus_model::name::TrustDomain;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use isthmus_proxy::app_health::{AppHealthCheck, PATH};
 use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
 use isthmus_proxy::istiod::{self, IstioConfig};
@@ -24,7 +24,7 @@ use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
 use resources::Constraints;
 use serde_json::{Value, json};
 
-use crate::control::review::audience;
+use crate::control::review::token_audience;
 
 /// The init container that installs the redirection rules.
 const REDIRECT: &str = "isthmus-redirect";
@@ -247,7 +247,8 @@ impl Sidecars {
     }
 
     fn volumes(&self) -> Vec<Value> {
-        let token = json!({ "path": "token", "expirationSeconds": TOKEN_SECONDS, "audience": audience(&self.domain) });
+        let token =
+            json!({ "path": "token", "expirationSeconds": TOKEN_SECONDS, "audience": token_audience(&self.domain) });
         let mut volumes = vec![
             json!({ "name": TOKEN_VOLUME, "projected": { "sources": [{ "serviceAccountToken": token }] } }),
             json!({ "name": STATE_VOLUME, "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" } }),

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use isthmus_config::ObjectSettings;
 use isthmus_config::kube::{NAMESPACE, cause};
+use isthmus_model::health::PeerTable;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::RouteKind;
@@ -34,6 +36,8 @@ pub struct LeaderInputs {
     pub cluster: ClusterName,
     /// The replicated registry.
     pub registry: watch::Receiver<Arc<Registry>>,
+    /// The other gateways' health.
+    pub peers: watch::Receiver<Arc<PeerTable>>,
     /// The cluster's own catalog.
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The view built from both.
@@ -44,6 +48,8 @@ pub struct LeaderInputs {
     pub(crate) fetch_problems: FetchProblems,
     /// The `parentRefs` name of the ingress in the gateway's configuration.
     pub ingress: Option<String>,
+    /// The limits for the objects of teams.
+    pub objects: Arc<ObjectSettings>,
     /// Whether the cluster's DNS is to forward the federation's names.
     pub configures_dns: bool,
 }
@@ -52,14 +58,15 @@ impl InPod {
     /// Writes the cluster's objects whenever this gateway holds the Lease. Returns when the senders of `inputs` are
     /// dropped.
     pub async fn lead(self, inputs: LeaderInputs) {
-        let mut tenure = Tenure::seek(self.clone());
+        let unreachable = self.find_unreachable(inputs.cluster.clone(), inputs.registry.clone(), inputs.peers.clone());
+        let mut tenure = Tenure::seek(self.clone(), unreachable.clone());
         loop {
             tenure.begins().await;
             tracing::info!("this gateway writes the cluster's objects");
             tokio::select! {
                 biased;
                 () = tenure.ends() => tracing::info!("this gateway does not hold the Lease any more"),
-                () = self.write_imports(inputs.clone()) => return,
+                () = self.write_imports(inputs.clone(), unreachable.clone()) => return,
                 () = self.report_exports(inputs.clone()) => return,
                 _ = select_all(RouteKind::GATEWAY_API.map(|kind| Box::pin(self.report_routes(kind, inputs.clone())))) => return,
                 () = self.report_policies(inputs.clone()) => return,

@@ -3,21 +3,29 @@
 //! No date is compared, because the clocks of two nodes may differ. A candidate takes the Lease when it has seen it
 //! unchanged for its duration, and a holder that cannot renew it stops earlier than that. The crates for this purpose
 //! compare dates, and go on leading while the API server is silent.
+//!
+//! A candidate does not wait for a holder whose node is [unreachable](super::unreachable). The Lease names the gateways that
+//! its holder cannot reach, and those do wait: of two that cannot reach each other, only one takes the other out.
 
 use std::time::Duration;
 
 use isthmus_config::kube::{LEASE, NAMESPACE, cause};
 use isthmus_identity::clock;
+use isthmus_model::name::Label;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, PostParams};
-use kube::{Api, Error};
+use kube::{Api, Error, ResourceExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::unreachable::Unreachable;
 use super::{InPod, LastFailure};
 
+/// The annotation with the gateways that the holder cannot reach.
+const UNREACHABLE: &str = "isthmus.dev/unreachable";
 /// The duration that the holder writes into the Lease.
 const LEASE_SECONDS: i32 = 15;
 /// How long the holder writes after it began its last successful renewal.
@@ -32,10 +40,10 @@ pub(super) struct Tenure(watch::Receiver<Instant>);
 
 impl Tenure {
     /// Starts a task that takes the Lease when it is free, and renews it.
-    pub(super) fn seek(pod: InPod) -> Self {
+    pub(super) fn seek(pod: InPod, unreachable: Unreachable) -> Self {
         let (publish, until) = watch::channel(Instant::now());
         let leases = Api::namespaced(pod.client.clone(), NAMESPACE);
-        tokio::spawn(Candidate { pod, leases, seen: Seen::default() }.run(publish));
+        tokio::spawn(Candidate { pod, leases, unreachable, seen: Seen::default() }.run(publish));
         Self(until)
     }
 
@@ -72,9 +80,17 @@ impl Seen {
     }
 }
 
+/// Whether the holder is among the `lost` pods, and has not said the same of gateway `own` first.
+fn may_seize(lease: &Lease, own: &str, lost: &[Pod]) -> bool {
+    let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
+    let is_named = lease.annotations().get(UNREACHABLE).is_some_and(|names| names.split(',').any(|name| name == own));
+    !is_named && lost.iter().any(|pod| pod.metadata.name.as_ref() == holder)
+}
+
 struct Candidate {
     pod: InPod,
     leases: Api<Lease>,
+    unreachable: Unreachable,
     seen: Seen,
 }
 
@@ -94,6 +110,7 @@ impl Candidate {
             }
             tokio::select! {
                 () = publish.closed() => {}
+                Ok(()) = self.unreachable.changed() => {}
                 () = clock::pause(ATTEMPT_EVERY) => {}
             }
         }
@@ -106,8 +123,13 @@ impl Candidate {
     async fn hold(&mut self) -> Result<bool, Error> {
         let metadata = ObjectMeta { name: Some(LEASE.to_owned()), ..ObjectMeta::default() };
         let mut lease = self.leases.get_opt(LEASE).await?.unwrap_or(Lease { metadata, spec: None });
-        let (spec, own) = (lease.spec.get_or_insert_default(), self.pod.pod.name.as_str());
-        if !self.seen.is_free(spec, own, Instant::now()) {
+        let unreachable = self.unreachable.borrow_and_update().clone();
+        let names: Vec<&str> = unreachable.keys().map(Label::as_str).collect();
+        let (own, lost) = (self.pod.pod.name.as_str(), self.pod.pods_to_remove(&unreachable).await?);
+        let may_seize = may_seize(&lease, own, &lost);
+        lease.annotations_mut().insert(UNREACHABLE.to_owned(), names.join(","));
+        let spec = lease.spec.get_or_insert_default();
+        if !self.seen.is_free(spec, own, Instant::now()) && !may_seize {
             return Ok(false);
         }
         spec.renew_time = Some(MicroTime(Timestamp::now()));
@@ -124,9 +146,13 @@ impl Candidate {
             None => self.leases.create(&PostParams::default(), &lease).await,
         };
         match written {
-            Err(Error::Api(status)) if status.is_conflict() || status.is_already_exists() => Ok(false),
-            written => written.map(|_| true),
+            Err(Error::Api(status)) if status.is_conflict() || status.is_already_exists() => return Ok(false),
+            written => written?,
+        };
+        for pod in &lost {
+            self.pod.mark_unready(pod).await;
         }
+        Ok(true)
     }
 
     /// Removes this gateway's name, so that the next one need not wait.
@@ -174,5 +200,19 @@ mod tests {
         };
         tokio::join!(tenure.ends(), renew_once);
         assert_eq!(start.elapsed(), ATTEMPT_EVERY + HELD_FOR);
+    }
+
+    #[test]
+    fn only_one_of_two_gateways_that_cannot_reach_each_other_gets_the_lease() {
+        let pod = |name: &str| Pod {
+            metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
+            ..Pod::default()
+        };
+        let spec = LeaseSpec { holder_identity: Some("isthmus-0".to_owned()), ..LeaseSpec::default() };
+        let mut lease = Lease { spec: Some(spec), ..Lease::default() };
+        assert!(!may_seize(&lease, "isthmus-1", &[pod("isthmus-2")]));
+        assert!(may_seize(&lease, "isthmus-1", &[pod("isthmus-0")]));
+        lease.annotations_mut().insert(UNREACHABLE.to_owned(), "isthmus-1,isthmus-2".to_owned());
+        assert!(!may_seize(&lease, "isthmus-1", &[pod("isthmus-0")]));
     }
 }

@@ -22,10 +22,11 @@ use isthmus_model::view::View;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 pub(crate) use objects::OWNER_LABEL;
-use plan::{Assigned, Headless, Kind, Known, Place, Wanted};
+use plan::{Assigned, Headless, Kind, Place, PlanInputs, Wanted};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::status::served;
+use super::unreachable::Unreachable;
 use super::{Backoff, GATHER, InPod, LeaderInputs};
 
 /// How often everything is written again.
@@ -95,7 +96,7 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
 
 impl InPod {
     /// Reconciles the imported services' objects for as long as this gateway leads.
-    pub(super) async fn write_imports(&self, mut inputs: LeaderInputs) {
+    pub(super) async fn write_imports(&self, mut inputs: LeaderInputs, mut unreachable: Unreachable) {
         let (mut siblings, mut written, mut again) = (self.ready_siblings.clone(), Written::default(), Instant::now());
         // `done` holds the inputs of the last complete write, to skip catalog changes that only concern endpoints.
         let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Backoff::default());
@@ -104,6 +105,8 @@ impl InPod {
             let source = inputs.source.borrow_and_update().clone();
             let imports = source.catalog.imports.clone();
             let mut gateways: BTreeSet<_> = siblings.borrow_and_update().iter().map(|address| address.ip()).collect();
+            let lost = unreachable.borrow_and_update().clone();
+            gateways.retain(|ip| lost.values().all(|lost| lost.ip() != *ip));
             gateways.insert(self.pod.ip);
             let view = inputs.view.borrow_and_update().clone();
             let headless = headless(&view);
@@ -125,7 +128,7 @@ impl InPod {
                         written.imports = self.served_imports().await;
                     }
                     let (exports, gateways, headless) = (seen.0.exports(), &seen.2, &seen.3);
-                    let known = Known { exports, imports, gateways, headless };
+                    let known = PlanInputs { exports, imports, gateways, headless };
                     let mut wanted = plan::objects(known, &mut written.assigned);
                     wanted.retain(|place, _| place.kind != Kind::ServiceImport || written.imports.is_some());
                     self.write_changes(wanted, &mut written, is_current).await
@@ -152,6 +155,7 @@ impl InPod {
                 changed = inputs.registry.changed() => changed.is_ok(),
                 changed = inputs.source.changed() => changed.is_ok(),
                 changed = siblings.changed() => changed.is_ok(),
+                changed = unreachable.changed() => changed.is_ok(),
                 changed = inputs.view.changed() => changed.is_ok(),
             };
             if !changed {

@@ -8,14 +8,12 @@ use isthmus_config::kube::CONTROLLER;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http::{Backend, Rule};
-use isthmus_sources::{
-    Kind, NO_CONFIG_MAP, OLDER_TLS_POLICY, ObjectKey, Severity, WITHOUT_AUTHORITY, name_in_istio, of_istio,
-};
+use isthmus_sources::{Cause, Kind, ObjectKey, Problem, Severity, name_in_istio, of_istio};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ingress::UnusableSecrets;
-use super::status::{Condition, Known, StatusWatch, now, problem, written};
+use super::status::{Condition, StatusWatch, WatchedObject, now, problems, written};
 use super::{InPod, LeaderInputs};
 
 /// The kinds, with their groups.
@@ -56,7 +54,8 @@ impl InPod {
             let unusable = inputs.unusable_secrets.borrow().clone();
             let unfetched = inputs.fetch_problems.all();
             for (name, known) in &watch.objects {
-                let remark = |severity| Some((severity, problem(&source, kind, name, severity)?));
+                let problem = |severity| problems(&source, kind, name, severity).next();
+                let remark = |severity| Some((severity, problem(severity)?.reason.clone()));
                 let certificate =
                     || certificate(&source.catalog, name, &unusable).filter(|_| kind == Kind::IstioGateway);
                 let remark = remark(Severity::Error)
@@ -68,7 +67,8 @@ impl InPod {
                     .or_else(|| remark(Severity::Warning));
                 let status = match kind {
                     Kind::BackendTlsPolicy => {
-                        ancestors(known, &of_backend_tls(remark), callers(&source.catalog, name, known))
+                        let problem = problem(Severity::Error).or_else(|| problem(Severity::Warning));
+                        ancestors(known, &of_backend_tls(problem), callers(&source.catalog, name, known))
                     }
                     Kind::BackendTrafficPolicy | Kind::ExtensionPolicy => {
                         ancestors(known, &[accepted("Accepted", remark)], targets(&source.catalog, name, known))
@@ -103,17 +103,19 @@ fn accepted(kind: &'static str, remark: Option<(Severity, String)>) -> Condition
 }
 
 /// Returns the conditions of a BackendTLSPolicy, with the reasons of the Gateway API.
-fn of_backend_tls(remark: Option<(Severity, String)>) -> [Condition; 2] {
-    let message = remark.as_ref().map(|(_, message)| message.clone()).unwrap_or_default();
-    let unresolved = [(NO_CONFIG_MAP, "InvalidKind"), (WITHOUT_AUTHORITY, "InvalidCACertificateRef")];
-    let unresolved = unresolved.into_iter().find(|(part, _)| message.contains(part)).map(|(_, reason)| reason);
-    let refused =
-        unresolved.map(|_| "NoValidCACertificate").or(message.contains(OLDER_TLS_POLICY).then_some("Conflicted"));
+fn of_backend_tls(problem: Option<&Problem>) -> [Condition; 2] {
+    let (refused, unresolved) = match problem.and_then(|problem| problem.cause) {
+        Some(Cause::AuthorityKind) => (Some("NoValidCACertificate"), Some("InvalidKind")),
+        Some(Cause::UnusableAuthority) => (Some("NoValidCACertificate"), Some("InvalidCACertificateRef")),
+        Some(Cause::TlsPolicyConflict) => (Some("Conflicted"), None),
+        _ => (None, None),
+    };
+    let remark = problem.map(|problem| (problem.severity, problem.reason.clone()));
     let failed = |kind, reason: &'static str| Condition {
         kind,
         is_true: false,
         reason: reason.into(),
-        message: message.clone(),
+        message: problem.map(|problem| problem.reason.clone()).unwrap_or_default(),
     };
     let resolved =
         Condition { kind: "ResolvedRefs", is_true: true, reason: "ResolvedRefs".into(), message: String::new() };
@@ -124,7 +126,7 @@ fn of_backend_tls(remark: Option<(Severity, String)>) -> [Condition; 2] {
 }
 
 /// Returns a policy's `targetRefs`, without the Gateways of other controllers.
-fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &Known) -> Vec<Value> {
+fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
     let spec = &known.data["spec"];
     let is_served =
         |name: &str| catalog.gateways.contains_key(&NamespacedName { name: name.to_owned(), ..policy.clone() });
@@ -136,7 +138,7 @@ fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &Known) -> Ve
 }
 
 /// Returns the Gateways whose routes lead to the Services of a BackendTLSPolicy, and these Services for calls in the mesh.
-fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &Known) -> Vec<Value> {
+fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
     let targets = targets(catalog, policy, known);
     let is_target = |backend: &Backend| {
         backend.service.namespace == policy.namespace
@@ -151,7 +153,7 @@ fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &Known) -> Ve
 
 /// Returns a policy's desired status with `ancestors` (GEP-713), or `None` if it is up to date. Entries of other
 /// controllers are kept.
-fn ancestors(known: &Known, own: &[Condition], targets: Vec<Value>) -> Option<Value> {
+fn ancestors(known: &WatchedObject, own: &[Condition], targets: Vec<Value>) -> Option<Value> {
     let present = known.data["status"]["ancestors"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_ours = |entry: &&Value| entry["controllerName"] == CONTROLLER;
     let targets: Vec<&Value> = targets.iter().take(ANCESTORS_MAX).collect();
@@ -173,7 +175,7 @@ fn ancestors(known: &Known, own: &[Condition], targets: Vec<Value>) -> Option<Va
 }
 
 /// Returns an object's desired conditions, or `None` if they are up to date.
-fn conditions(known: &Known, remark: Option<(Severity, String)>) -> Option<Vec<Value>> {
+fn conditions(known: &WatchedObject, remark: Option<(Severity, String)>) -> Option<Vec<Value>> {
     let present = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let own = written(&[accepted(ACCEPTED, remark)], known.generation, present, &now());
     // The condition keeps its position: two controllers that sort would undo each other's changes for ever.
@@ -193,7 +195,7 @@ mod tests {
     fn a_policy_has_a_status_for_each_target() {
         let target = json!({ "group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public" });
         let others = json!({ "ancestorRef": target, "controllerName": "example.com/gateway", "conditions": [] });
-        let known = |ancestors: &[Value]| Known {
+        let known = |ancestors: &[Value]| WatchedObject {
             generation: 1,
             version: None,
             data: json!({ "spec": { "targetRefs": [target] }, "status": { "ancestors": ancestors } }),
@@ -213,8 +215,21 @@ mod tests {
     }
 
     #[test]
+    fn the_reason_of_a_backend_tls_condition_follows_the_cause_and_not_the_message() {
+        let reasons = |cause| {
+            let reason = "Service shop/a has no port named \"requests get 502\"".to_owned();
+            let problem = Problem { file: None, line: None, object: None, severity: Severity::Warning, reason, cause };
+            of_backend_tls(Some(&problem)).map(|condition| condition.reason.to_string())
+        };
+        assert_eq!(reasons(None), ["Accepted", "ResolvedRefs"]);
+        assert_eq!(reasons(Some(Cause::AuthorityKind)), ["NoValidCACertificate", "InvalidKind"]);
+        assert_eq!(reasons(Some(Cause::UnusableAuthority)), ["NoValidCACertificate", "InvalidCACertificateRef"]);
+        assert_eq!(reasons(Some(Cause::TlsPolicyConflict)), ["Conflicted", "ResolvedRefs"]);
+    }
+
+    #[test]
     fn conditions_of_istio_stay() {
-        let known = |conditions: &[Value]| Known {
+        let known = |conditions: &[Value]| WatchedObject {
             generation: 1,
             version: None,
             data: json!({ "status": { "conditions": conditions } }),

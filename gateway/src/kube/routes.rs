@@ -7,10 +7,10 @@ use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::http::{Backend, Parent, Rule};
 use isthmus_model::rules::{RouteKind, RouteName};
-use isthmus_sources::{Detached, ObjectKey, SHARE_LOST, Severity, SourceState, WITHOUT_GRANT, detached, of_set};
+use isthmus_sources::{Cause, Detached, ObjectKey, Severity, SourceState, detached, of_set};
 use serde_json::{Value, json};
 
-use super::status::{Condition, Known, StatusWatch, now, problem, problems, written};
+use super::status::{Condition, StatusWatch, WatchedObject, now, problems, written};
 use super::{InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -42,7 +42,7 @@ impl InPod {
 /// Returns the route's desired `status.parents`, or `None` if there is nothing to write.
 fn parents(
     name: &RouteName,
-    known: &Known,
+    known: &WatchedObject,
     registry: &Registry,
     source: &SourceState,
     ingress: Option<&str>,
@@ -133,7 +133,7 @@ fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Optio
 /// Returns the conditions `Accepted` and `ResolvedRefs`. `None` if the catalog has not read the route yet.
 fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Option<[Condition; 2]> {
     let ObjectKey { kind, .. } = ObjectKey::of_route(name);
-    let refused = problem(source, kind, &name.name, Severity::Error);
+    let refused = problems(source, kind, &name.name, Severity::Error).next();
     let route = source.catalog.routes.get(name);
     if refused.is_none() && route.is_none() {
         return None;
@@ -147,12 +147,12 @@ fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Op
     let missing = missing.map(|backend| {
         // The warnings about its manifest and the ReferenceGrants say why the backend is invalid.
         let find_warning =
-            |part: &str| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.contains(part));
+            |cause| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.cause == Some(cause));
         let invalid = || {
-            let (reason, warning) = find_warning(WITHOUT_GRANT)
+            let (reason, warning) = find_warning(Cause::BackendNotPermitted)
                 .map(|warning| ("RefNotPermitted", warning))
-                .or(find_warning(SHARE_LOST).map(|warning| ("InvalidKind", warning)))?;
-            Some((reason, warning.to_owned()))
+                .or(find_warning(Cause::InvalidBackend).map(|warning| ("InvalidKind", warning)))?;
+            Some((reason, warning.reason.clone()))
         };
         let is_invalid = *backend == Backend::invalid(backend.weight);
         let known = is_invalid.then(invalid).flatten();
@@ -163,7 +163,7 @@ fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Op
         let (reason, message) = failure.unwrap_or((kind, String::new()));
         Condition { kind, is_true, reason: reason.into(), message }
     };
-    let refused = refused.map(|reason| ("UnsupportedValue", reason));
+    let refused = refused.map(|problem| ("UnsupportedValue", problem.reason.clone()));
     Some([condition("Accepted", refused), condition("ResolvedRefs", missing)])
 }
 
@@ -195,7 +195,7 @@ mod tests {
         let references = json!([{ "group": "", "kind": "Service", "name": "reviews" }, { "name": "public" }]);
         let next = |present: &[Value], source: &SourceState| {
             let data = json!({ "spec": { "parentRefs": references }, "status": { "parents": present } });
-            parents(&name, &Known { generation: 2, version: None, data }, &Registry::default(), source, None)
+            parents(&name, &WatchedObject { generation: 2, version: None, data }, &Registry::default(), source, None)
         };
         let other = json!({ "parentRef": { "name": "public" }, "controllerName": "example.com/gateway" });
         let first = next(std::slice::from_ref(&other), &source).expect("news");
@@ -215,6 +215,7 @@ mod tests {
             object: Some(ObjectKey::of_route(&name)),
             severity: Severity::Error,
             reason: "rules.matches: too many".to_owned(),
+            cause: None,
         });
         let second = next(&first, &source).expect("news");
         assert_eq!(second[1]["conditions"][0]["message"], "rules.matches: too many");

@@ -49,7 +49,7 @@ pub(super) async fn follow(
     }
 }
 
-fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
+pub(super) fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
     sender.send_if_modified(|last| {
         let is_new = **last != next;
         if is_new {
@@ -65,13 +65,16 @@ fn name(pod: &Pod) -> Option<Label> {
 
 fn set(pods: &mut BTreeMap<Label, Sibling>, pod: &Pod, port: u16) {
     let Some(name) = name(pod) else { return };
-    let status = pod.status.as_ref();
-    let ip = status.and_then(|status| status.pod_ip.as_deref()?.parse().ok());
-    let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_ready = pod.metadata.deletion_timestamp.is_none()
-        && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let ip = pod.status.as_ref().and_then(|status| status.pod_ip.as_deref()?.parse().ok());
     match ip {
-        Some(ip) => drop(pods.insert(name, (SocketAddr::new(ip, port), is_ready))),
+        Some(ip) => drop(pods.insert(name, (SocketAddr::new(ip, port), is_ready(pod)))),
         None => drop(pods.remove(&name)),
     }
+}
+
+/// Whether Services send new connections to a pod.
+pub(super) fn is_ready(pod: &Pod) -> bool {
+    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    pod.metadata.deletion_timestamp.is_none()
+        && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

@@ -28,7 +28,7 @@ const SETTLE: Duration = Duration::from_millis(500);
 
 /// An object as last seen in the cluster.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct WatchedObject {
     pub(super) generation: i64,
     pub(super) version: Option<String>,
     pub(super) data: Value,
@@ -43,7 +43,7 @@ pub(super) struct StatusWriter {
 impl StatusWriter {
     /// Merges `status` into an object's status. Writes nothing if the object has changed meanwhile: that change
     /// triggers another write.
-    pub(super) async fn write(&self, name: &NamespacedName, known: &Known, status: Value) -> Result<(), Error> {
+    pub(super) async fn write(&self, name: &NamespacedName, known: &WatchedObject, status: Value) -> Result<(), Error> {
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.client.clone(), name.namespace.as_str(), &self.resource);
         let patch = json!({ "metadata": { "resourceVersion": known.version }, "status": status });
@@ -57,9 +57,9 @@ impl StatusWriter {
 /// The objects of one kind, by `namespace/name`.
 pub(super) struct StatusWatch<K> {
     pub(super) writer: StatusWriter,
-    pub(super) objects: BTreeMap<K, Known>,
+    pub(super) objects: BTreeMap<K, WatchedObject>,
     events: BoxStream<'static, watcher::Result<Event<DynamicObject>>>,
-    listed: BTreeMap<K, Known>,
+    listed: BTreeMap<K, WatchedObject>,
     is_listed: bool,
     due: Option<Instant>,
     /// The end of the pause after a failure.
@@ -141,11 +141,11 @@ pub(super) async fn served(client: &Client, group: &str, versions: &[&str], kind
     None
 }
 
-fn read<K: TryFrom<String>>(object: DynamicObject) -> Option<(K, Known)> {
+fn read<K: TryFrom<String>>(object: DynamicObject) -> Option<(K, WatchedObject)> {
     let DynamicObject { metadata, data, .. } = object;
     let name = format!("{}/{}", metadata.namespace?, metadata.name?);
     let generation = metadata.generation.unwrap_or_default();
-    Some((K::try_from(name).ok()?, Known { generation, version: metadata.resource_version, data }))
+    Some((K::try_from(name).ok()?, WatchedObject { generation, version: metadata.resource_version, data }))
 }
 
 /// A condition without its time.
@@ -174,18 +174,13 @@ pub(super) fn written(conditions: &[Condition], generation: i64, known: &[Value]
     timed.collect()
 }
 
-/// Returns an object's first problem of this severity.
-pub(super) fn problem(source: &SourceState, kind: Kind, name: &NamespacedName, severity: Severity) -> Option<String> {
-    problems(source, kind, name, severity).next().map(ToOwned::to_owned)
-}
-
 /// Returns all of an object's problems of this severity.
 pub(super) fn problems<'a>(
     source: &'a SourceState,
     kind: Kind,
     name: &'a NamespacedName,
     severity: Severity,
-) -> impl Iterator<Item = &'a str> {
+) -> impl Iterator<Item = &'a Problem> {
     let is_about = move |problem: &&Problem| {
         let object = problem.object.as_ref();
         problem.severity == severity
@@ -193,7 +188,7 @@ pub(super) fn problems<'a>(
                 (object.kind, &object.namespace, &object.name) == (kind, &name.namespace, &name.name)
             })
     };
-    source.problems.iter().filter(is_about).map(|problem| problem.reason.as_str())
+    source.problems.iter().filter(is_about)
 }
 
 /// The time for new conditions.

@@ -109,7 +109,7 @@ impl Injector {
                 let Some(tls) = shown.borrow().clone() else { return };
                 let (routes, shutdown) = (routes.clone(), shutdown.clone());
                 tokio::spawn(async move {
-                    let pending = entry.pend();
+                    let pending = entry.mark_pending();
                     let serving = async {
                         if let Ok(Ok(stream)) = timeout(HANDSHAKE_WITHIN, TlsAcceptor::accept(&tls, stream)).await {
                             let _ = serve_connection(stream, routes, shutdown).await;
@@ -117,7 +117,7 @@ impl Injector {
                     };
                     tokio::select! {
                         () = serving => {}
-                        () = pending.displaced() => {}
+                        () = pending.evicted() => {}
                     }
                     drop(entry);
                 });

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_api::{Event, Severity};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::shared::{DiffItem, OrdMap};
+use isthmus_model::value::map::{DiffItem, OrdMap};
 use isthmus_model::view::{Service, View};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval};

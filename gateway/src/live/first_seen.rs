@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use isthmus_api::Problem;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 /// When each of the present problems was first seen. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::telemetry::{Edge, Tally};
+use isthmus_model::rules::telemetry::{Edge, Tally};
 
 /// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At the limit, the edges
 /// that have been idle longest are evicted.

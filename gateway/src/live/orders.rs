@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::telemetry::LogFilter;
+use isthmus_model::rules::telemetry::LogFilter;
 use isthmus_model::view::View;
 use isthmus_wire::observe::{Tap, Tapped, Watched};
 use tokio::sync::watch;

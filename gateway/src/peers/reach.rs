@@ -42,7 +42,7 @@ impl Watchers {
         (watchers, missing)
     }
 
-    pub(super) fn enter(&self, cluster: ClusterName) -> Watching {
+    pub(super) fn register_watcher(&self, cluster: ClusterName) -> Watching {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(cluster.clone()).or_default() += 1;
         Watching(self.clone(), cluster)
     }
@@ -61,7 +61,7 @@ impl Watchers {
             let answers = |id| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
             let answering = registry.members().filter(|(id, _)| answers(*id)).map(|(_, node)| &node.cluster);
             let absent: BTreeSet<ClusterName> =
-                answering.filter(|cluster| **cluster != own && !self.has(cluster)).cloned().collect();
+                answering.filter(|cluster| **cluster != own && !self.is_watched_by(cluster)).cloned().collect();
             missing.retain(|cluster, _| absent.contains(cluster));
             for cluster in absent {
                 missing.entry(cluster).or_insert_with(Instant::now);
@@ -82,7 +82,7 @@ impl Watchers {
         }
     }
 
-    fn has(&self, cluster: &ClusterName) -> bool {
+    fn is_watched_by(&self, cluster: &ClusterName) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains_key(cluster)
     }
 }

@@ -5,16 +5,16 @@ use std::time::SystemTime;
 
 use isthmus_federation::caller;
 use isthmus_federation::raft::protocol::LATEST;
-use isthmus_model::drain;
-use isthmus_model::headless::INSTANCES_PER_CLUSTER_MAX;
-use isthmus_model::health::Capacity;
+use isthmus_model::decision::drain;
 use isthmus_model::name::ServiceName;
-use isthmus_model::selection::{
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::service::Capacity;
+use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
+use isthmus_model::service::selection::{
     SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
 };
-use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::SharedLimit;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::map::OrdMap;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_wire::health::{self, Offered};
 use isthmus_wire::peer::{HealthRequest, HealthUpdate, health_server};
@@ -52,9 +52,11 @@ impl HealthService {
 }
 
 /// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
-pub(super) fn offered(view: &View, now: UnixMillis) -> Offered {
-    let remaining =
-        |since, capacity: &Capacity| Capacity { ready: drain::remaining(capacity.ready, since, now), ..*capacity };
+pub(super) fn offered_services(view: &View, now: UnixMillis) -> Offered {
+    let remaining = |since, capacity: &Capacity| Capacity {
+        ready: drain::advertised_instances(capacity.ready, since, now),
+        ..*capacity
+    };
     let variants = within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());
     let instances = within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
     let count = |sidecars: &Sidecars| sidecars.iter().map(|group| group.ids.len()).sum();
@@ -69,7 +71,7 @@ pub(super) fn offered(view: &View, now: UnixMillis) -> Offered {
         variants.iter().map(|(name, variants)| (name.clone(), variants.iter().map(drained).collect::<Variants>()));
     let few = |sidecars: &Sidecars| -> Sidecars {
         let all = u32::try_from(count(sidecars)).unwrap_or(u32::MAX);
-        let mut left = drain::remaining(all, since, now) as usize;
+        let mut left = drain::advertised_instances(all, since, now) as usize;
         let some = |group: &SidecarGroup| {
             let ids: Vec<SidecarId> = group.ids.iter().take(left).copied().collect();
             left -= ids.len();
@@ -109,8 +111,8 @@ async fn send_updates(
     let mut last_sent = Offered::default();
     loop {
         let current = view.borrow_and_update().clone();
-        let limits = quota::encode(&quotas.sums());
-        let update = HealthUpdate { limits, ..news(&current, &mut last_sent) };
+        let limits = quota::encode(&quotas.local_usage());
+        let update = HealthUpdate { limits, ..next_update(&current, &mut last_sent) };
         if updates.send(Ok(update)).await.is_err() {
             return;
         }
@@ -124,8 +126,8 @@ async fn send_updates(
 }
 
 /// Returns the changes since `last_sent`, or a heartbeat if there are none.
-fn news(view: &View, last_sent: &mut Offered) -> HealthUpdate {
-    let current = offered(view, SystemTime::now().into());
+fn next_update(view: &View, last_sent: &mut Offered) -> HealthUpdate {
+    let current = offered_services(view, SystemTime::now().into());
     let change = health::changes(last_sent, &current).unwrap_or_else(health::heartbeat);
     *last_sent = current;
     let (stale, clock) = (view.agreement.stale_since.is_some(), UnixMillis::from(SystemTime::now()).0);
@@ -137,7 +139,8 @@ impl health_server::Health for HealthService {
     type WatchStream = ReceiverStream<Result<HealthUpdate, Status>>;
 
     async fn watch(&self, request: Request<HealthRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let watching = self.watchers.enter(caller::gateway(&request)?.id().trust_domain.cluster.clone());
+        let watching =
+            self.watchers.register_watcher(caller::calling_gateway(&request)?.id().trust_domain.cluster.clone());
         let (updates, stream) = mpsc::channel(WAITING_MAX);
         let sending = send_updates(self.view.clone(), self.quotas.clone(), updates, self.shutdown.clone());
         tokio::spawn(async move {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::HEARTBEAT;
-use super::serve::offered;
+use super::serve::offered_services;
 
 /// The longest wait: a directory without notifications is read once a second, and a round of probes takes up to a second.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub async fn wait_for_successor(
     let is_ahead = || {
         let (registry, view, peers) =
             (handle.registry().borrow().clone(), view.borrow().clone(), peers.borrow().clone());
-        let own = offered(&view, SystemTime::now().into()).services;
+        let own = offered_services(&view, SystemTime::now().into()).services;
         let siblings = registry.members().filter(|(_, node)| node.cluster == view.site.cluster);
         let mut up = siblings.filter_map(|(id, _)| peers.get(id)).filter(|peer| peer.reach == Reach::Up).peekable();
         up.peek().is_some()

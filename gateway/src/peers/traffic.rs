@@ -14,11 +14,11 @@ use futures_util::future::join_all;
 use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::telemetry::{Edge, LogFilter};
+use isthmus_model::rules::telemetry::{Edge, LogFilter};
 use isthmus_model::view::View;
 use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
@@ -57,7 +57,7 @@ pub struct TrafficService {
 }
 
 /// Returns the calls that a gateway of cluster `asking` may see.
-async fn recent(live: &Live, hears_all: bool, asking: &str, with_history: bool) -> RecentCalls {
+async fn visible_calls(live: &Live, hears_all: bool, asking: &str, with_history: bool) -> RecentCalls {
     let has_end_there = |edge: &Edge| *edge.source_cluster == *asking || *edge.cluster == *asking;
     let observed = live.look(|edge| hears_all || has_end_there(edge), with_history).await;
     let history = observed.into_iter().map(|Observed { edge, present, steps }| History {
@@ -74,26 +74,26 @@ fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status>
 
 impl TrafficService {
     fn only_siblings<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        if *caller::gateway(request)?.cluster() == self.own.0 {
+        if *caller::calling_gateway(request)?.cluster() == self.own.0 {
             return Ok(());
         }
-        Err(Status::permission_denied("only gateways of the own cluster deal with its sidecars"))
+        Err(Status::permission_denied("only gateways of the same cluster may query its sidecars"))
     }
 
-    fn watchable(&self, service: &ServiceName) -> u32 {
+    fn count_watchable(&self, service: &ServiceName) -> u32 {
         let view = self.view.borrow().clone();
-        self.attached.watchable(&view, service)
+        self.attached.count_watchable(&view, service)
     }
 }
 
 #[tonic::async_trait]
 impl Traffic for TrafficService {
     async fn recent(&self, request: Request<RecentRequest>) -> Result<Response<RecentCalls>, Status> {
-        let caller = caller::gateway(&request)?;
+        let caller = caller::calling_gateway(&request)?;
         let cluster = caller.cluster();
         let hears_all = *cluster == self.own.0 || self.registry.borrow().is_administrator(cluster);
         let with_history = request.get_ref().with_history;
-        Ok(Response::new(recent(&self.live, hears_all, cluster.as_str(), with_history).await))
+        Ok(Response::new(visible_calls(&self.live, hears_all, cluster.as_str(), with_history).await))
     }
 
     async fn sidecars(&self, request: Request<SidecarsRequest>) -> Result<Response<AttachedSidecars>, Status> {
@@ -109,7 +109,7 @@ impl Traffic for TrafficService {
         let service = parse::<ServiceName>("service", &service)?;
         let watched = self.live.orders().tap(&service, tap.unwrap_or_default());
         let watched = watched.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        Ok(Response::new(Watched { sidecars: self.watchable(&service), ..watched }))
+        Ok(Response::new(Watched { sidecars: self.count_watchable(&service), ..watched }))
     }
 
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<Logging>, Status> {
@@ -118,7 +118,7 @@ impl Traffic for TrafficService {
         let (service, filter) = (parse::<ServiceName>("service", &service)?, parse::<LogFilter>("filter", &filter)?);
         let logging = self.live.orders().log(&service, filter, Duration::from_millis(lasts));
         logging.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        Ok(Response::new(Logging { sidecars: self.watchable(&service) }))
+        Ok(Response::new(Logging { sidecars: self.count_watchable(&service) }))
     }
 
     async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
@@ -161,7 +161,7 @@ impl OtherGateways {
     }
 
     /// Queries all other gateways of the clusters that `is_asked` selects, concurrently.
-    async fn ask<T, F: Future<Output = Option<Vec<T>>> + Send>(
+    async fn query_gateways<T, F: Future<Output = Option<Vec<T>>> + Send>(
         &self,
         is_asked: impl Fn(&ClusterName) -> bool,
         question: impl Fn(TrafficClient<Channel>, ClusterName) -> F,
@@ -191,43 +191,43 @@ impl OtherGateways {
     }
 
     /// Returns the recent calls that the other gateways report.
-    pub async fn recent(&self, with_history: bool) -> Answers<Observed> {
+    pub async fn recent_calls(&self, with_history: bool) -> Answers<Observed> {
         let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
             let answer = client.recent(RecentRequest { with_history }).await.ok()?.into_inner();
             let history = answer.history.into_iter().take(CALLS_PER_GATEWAY_MAX);
             Some(history.filter_map(|history| read(history, cluster.as_str())).collect())
         };
-        let mut collected = self.ask(|_| true, question).await;
+        let mut collected = self.query_gateways(|_| true, question).await;
         collected.entries.truncate(CALLS_MAX);
         collected
     }
 
     /// Returns the sidecars that are attached to other gateways of this cluster.
-    pub async fn sidecars(&self) -> Answers<Proxy> {
+    pub async fn sibling_sidecars(&self) -> Answers<Proxy> {
         let question = |mut client: TrafficClient<Channel>, _| async move {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
             serde_json::from_slice(&answer.proxies).ok()
         };
-        self.ask(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|cluster| *cluster == self.cluster, question).await
     }
 
     /// Starts or continues a tap at the other gateways of this cluster.
-    pub async fn watch(&self, service: &ServiceName, tap: &Tap) -> Answers<Watched> {
+    pub async fn tap_siblings(&self, service: &ServiceName, tap: &Tap) -> Answers<Watched> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = WatchRequest { service: service.to_string(), tap: Some(tap.clone()) };
             async move { client.watch(request).await.ok().map(|answer| vec![answer.into_inner()]) }
         };
-        self.ask(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|cluster| *cluster == self.cluster, question).await
     }
 
     /// Sets a temporary log filter at the other gateways of this cluster.
-    pub async fn log(&self, service: &ServiceName, filter: &LogFilter, lasts: Duration) -> Answers<Logging> {
+    pub async fn set_log_filter(&self, service: &ServiceName, filter: &LogFilter, lasts: Duration) -> Answers<Logging> {
         let lasts = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = LogRequest { service: service.to_string(), filter: filter.to_string(), lasts };
             async move { client.log(request).await.ok().map(|answer| vec![answer.into_inner()]) }
         };
-        self.ask(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|cluster| *cluster == self.cluster, question).await
     }
 
     /// Requests a dry run from a sidecar that is attached to another gateway of this cluster.
@@ -262,7 +262,7 @@ fn read(History { calls, counts, failed }: History, cluster: &str) -> Option<Obs
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::telemetry::Tally;
+    use isthmus_model::rules::telemetry::Tally;
 
     use super::*;
 
@@ -282,7 +282,7 @@ mod tests {
         let calls = calls.map(|edge| (edge, Tally { count: 1, ..Tally::default() }));
         live.record("a", Duration::from_secs(1), calls);
         for (asking, hears_all, expected) in [("own", true, 3), ("west", false, 1), ("north", false, 0)] {
-            assert_eq!(recent(&live, hears_all, asking, true).await.history.len(), expected, "{asking}");
+            assert_eq!(visible_calls(&live, hears_all, asking, true).await.history.len(), expected, "{asking}");
         }
     }
 

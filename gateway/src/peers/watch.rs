@@ -9,21 +9,22 @@ use isthmus_federation::dial::Dialer;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::health::{PeerHealth, PeerTable, Reach};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::time::UnixMillis;
-use isthmus_wire::health::{self, HEALTH_UPDATE_BYTES_MAX, Offered};
-use isthmus_wire::peer::health_client::HealthClient;
-use isthmus_wire::peer::{HealthRequest, HealthUpdate};
+use isthmus_model::value::time::UnixMillis;
+use isthmus_wire::WireError;
+use isthmus_wire::health::{self, Offered, Updates};
+use isthmus_wire::peer::HealthUpdate;
 use isthmus_wire::quota::{self, LIMITS_PER_GATEWAY_MAX};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
 
 use super::SILENCE_MAX;
 use crate::quotas::Quotas;
 
 /// The pause between attempts to reconnect to a gateway that is down.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+/// The further pause after an invalid update. The next stream is likely to begin with the same, of up to 32 MiB.
+const INVALID_PAUSE: Duration = Duration::from_secs(2);
 
 /// The retries for reopening a broken stream before the gateway counts as down. A gRPC channel may need one failure to
 /// notice that its connection is gone. A gateway that was killed refuses each retry at once.
@@ -53,7 +54,7 @@ impl PeerWatcher {
     }
 
     /// Watches until `shutdown`.
-    pub async fn keep(self, shutdown: CancellationToken) {
+    pub async fn run(self, shutdown: CancellationToken) {
         let mut registry = self.handle.registry();
         let mut watched: BTreeMap<NodeId, (PeerAddress, CancellationToken)> = BTreeMap::new();
         loop {
@@ -73,8 +74,9 @@ impl PeerWatcher {
                 watched.entry(*id).or_insert_with(|| {
                     let stop = shutdown.child_token();
                     let (table, quotas) = (self.table.clone(), self.quotas.clone());
-                    let peer = Peer { id: *id, address: address.clone(), table, quotas };
-                    tokio::spawn(stop.clone().run_until_cancelled_owned(peer.follow(self.handle.dialer().clone())));
+                    let peer =
+                        Peer { id: *id, address: address.clone(), dialer: self.handle.dialer().clone(), table, quotas };
+                    tokio::spawn(stop.clone().run_until_cancelled_owned(peer.watch_peer()));
                     (address.clone(), stop)
                 });
             }
@@ -97,31 +99,38 @@ impl PeerWatcher {
 enum Ended {
     /// The connection broke; `after_update` is whether an update had arrived.
     Broken { why: String, after_update: bool },
-    /// The gateway ended the stream, fell silent, or sent an invalid update.
+    /// The gateway ended the stream, or fell silent.
     Over(String),
+    /// The gateway sent an invalid update.
+    Invalid(WireError),
 }
 
 /// One other gateway.
 struct Peer {
     id: NodeId,
     address: PeerAddress,
+    dialer: Dialer,
     table: watch::Sender<Arc<PeerTable>>,
     quotas: Quotas,
 }
 
 impl Peer {
-    async fn follow(self, dialer: Dialer) {
+    async fn watch_peer(self) {
         // The remaining attempts to open the stream that may fail before the gateway counts as down.
         let mut lenient = 0;
         loop {
-            match timeout(SILENCE_MAX, self.open(&dialer)).await {
-                Ok(Ok(stream)) => match self.listen(stream).await {
+            match timeout(SILENCE_MAX, health::watch(self.dialer.channel(&self.address))).await {
+                Ok(Ok(stream)) => match self.read_stream(stream).await {
                     // A gateway closes connections with a certificate of a retired root, but accepts new ones.
                     Ended::Broken { after_update: true, .. } => {
                         lenient = REOPENINGS;
                         continue;
                     }
                     Ended::Broken { why, .. } | Ended::Over(why) => self.mark_down(&why),
+                    Ended::Invalid(error) => {
+                        self.mark_down(&format!("its health report is invalid: {error}"));
+                        tokio::time::sleep(INVALID_PAUSE).await;
+                    }
                 },
                 Ok(Err(_)) if lenient > 0 => {
                     lenient -= 1;
@@ -136,20 +145,14 @@ impl Peer {
         }
     }
 
-    async fn open(&self, dialer: &Dialer) -> Result<Streaming<HealthUpdate>, Status> {
-        let client = HealthClient::new(dialer.channel(&self.address));
-        let mut client = client.max_decoding_message_size(HEALTH_UPDATE_BYTES_MAX);
-        Ok(client.watch(HealthRequest {}).await?.into_inner())
-    }
-
     /// Reads a stream to its end, and returns how it ended.
-    async fn listen(&self, mut stream: Streaming<HealthUpdate>) -> Ended {
+    async fn read_stream(&self, mut stream: Updates) -> Ended {
         let mut first = true;
         loop {
             match timeout(SILENCE_MAX, stream.message()).await {
                 Ok(Ok(Some(update))) => {
-                    if let Err(error) = self.take(update, first) {
-                        return Ended::Over(format!("it tells nonsense: {error}"));
+                    if let Err(error) = update.and_then(|update| self.apply_update(update, first)) {
+                        return Ended::Invalid(error);
                     }
                     first = false;
                 }
@@ -157,12 +160,12 @@ impl Peer {
                 Ok(Err(status)) => {
                     return Ended::Broken { why: status.message().to_owned(), after_update: !first };
                 }
-                Err(_) => return Ended::Over("it fell silent".to_owned()),
+                Err(_) => return Ended::Over("its health reports stopped".to_owned()),
             }
         }
     }
 
-    fn take(&self, update: HealthUpdate, first: bool) -> Result<(), isthmus_wire::WireError> {
+    fn apply_update(&self, update: HealthUpdate, first: bool) -> Result<(), WireError> {
         let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
         let mut offered = Offered::default();
         if !first {
@@ -170,7 +173,7 @@ impl Peer {
             offered = Offered { services, instances, variants, sidecars };
         }
         health::apply(&mut offered, &update)?;
-        self.quotas.hear(self.id, quota::decode(&update.limits, LIMITS_PER_GATEWAY_MAX)?);
+        self.quotas.record_peer_usage(self.id, quota::decode(&update.limits, LIMITS_PER_GATEWAY_MAX)?);
         let Offered { services, instances, variants, sidecars } = offered;
         let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, clock, .. } = update;
         let now = UnixMillis::from(SystemTime::now());
@@ -185,13 +188,14 @@ impl Peer {
             keeps_clients,
             knows_sidecars,
             protocol,
+            moved_to: self.dialer.moved_to(&self.address),
             clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),
         };
         if known.reach != Reach::Up {
             tracing::info!(cluster = %self.address.cluster, gateway = %self.address.gateway, "a gateway is up");
         }
         let news = PeerHealth { heard_at: health.heard_at, clock_ahead: health.clock_ahead, ..known } != health;
-        self.store(health, news);
+        self.publish_health(health, news);
         Ok(())
     }
 
@@ -199,11 +203,11 @@ impl Peer {
         let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
         if known.reach != Reach::Down {
             tracing::warn!(cluster = %self.address.cluster, gateway = %self.address.gateway, why, "a gateway is down");
-            self.store(PeerHealth { reach: Reach::Down, ..known }, true);
+            self.publish_health(PeerHealth { reach: Reach::Down, ..known }, true);
         }
     }
 
-    fn store(&self, health: PeerHealth, news: bool) {
+    fn publish_health(&self, health: PeerHealth, news: bool) {
         self.table.send_if_modified(|table| {
             Arc::make_mut(table).insert(self.id, health);
             news

@@ -9,7 +9,7 @@ use flate2::read::GzDecoder;
 use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderName, StatusCode};
 use isthmus_identity::sha256;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use serde::Deserialize;
 use tar::Archive;
 use tokio::task::spawn_blocking;

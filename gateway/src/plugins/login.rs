@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64;
 use isthmus_config::kube::NAMESPACE;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::plugin::PullSecret;
+use isthmus_model::rules::plugin::PullSecret;
 use serde::Deserialize;
 
 use crate::fetch::FetchError;

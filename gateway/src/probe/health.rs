@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use isthmus_model::catalog::{AppProtocol, HealthCheck, LocalCatalog, ServicePort};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::FailedEndpoints;
+use isthmus_model::service::{AppProtocol, HealthCheck, ServicePort};
 use isthmus_proxy::app_health::AppHealthCheck;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,7 +31,7 @@ struct Target {
 }
 
 /// Returns the instances to check, by the address of the check.
-fn targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, Target> {
+fn check_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, Target> {
     let targets = catalog.services.values().flat_map(|service| {
         let asked = service.health.as_ref().and_then(|check| {
             let speaks_http = |port: &&ServicePort| check.path.is_none() || port.protocol != AppProtocol::Tcp;
@@ -58,7 +59,7 @@ struct Health {
 
 impl Health {
     /// Records a result. The first one decides at once, so that a starting application gets no requests.
-    fn hear(known: Option<Self>, check: &HealthCheck, is_good: bool, now: Instant) -> Self {
+    fn record_result(known: Option<Self>, check: &HealthCheck, is_good: bool, now: Instant) -> Self {
         let due = now + check.every;
         let Some(Self { has_failed, against, .. }) = known else {
             return Self { due, has_failed: !is_good, against: 0 };
@@ -75,7 +76,7 @@ impl Health {
     }
 }
 
-async fn ask(address: SocketAddr, check: Arc<HealthCheck>) -> (SocketAddr, bool) {
+async fn run_check(address: SocketAddr, check: Arc<HealthCheck>) -> (SocketAddr, bool) {
     let probe = AppHealthCheck { port: address.port(), path: check.path.clone(), grpc: None, headers: Vec::new() };
     let answer = timeout(ANSWER_WITHIN, probe.run(address)).await;
     // 2xx and 3xx pass, as with the kubelet.
@@ -92,20 +93,20 @@ pub(super) fn start(
         let mut known: BTreeMap<SocketAddr, Health> = BTreeMap::new();
         loop {
             let current = catalog.borrow().clone();
-            let targets = targets(&current);
+            let targets = check_targets(&current);
             known.retain(|address, _| targets.contains_key(address));
             let now = Instant::now();
             let is_due = |address: &SocketAddr| known.get(address).is_none_or(|health| health.due <= now);
             let due = targets.iter().filter(|(address, _)| is_due(address));
             let due: Vec<_> = due.map(|(address, target)| (*address, target.check.clone())).collect();
             let answers: Vec<_> = futures_util::stream::iter(due)
-                .map(|(address, check)| ask(address, check))
+                .map(|(address, check)| run_check(address, check))
                 .buffer_unordered(AT_ONCE)
                 .collect()
                 .await;
             for (address, is_good) in answers {
                 if let Some(target) = targets.get(&address) {
-                    let health = Health::hear(known.remove(&address), &target.check, is_good, now);
+                    let health = Health::record_result(known.remove(&address), &target.check, is_good, now);
                     known.insert(address, health);
                 }
             }
@@ -132,7 +133,7 @@ mod tests {
         let check = HealthCheck { path: None, port: None, every: LOOK_EVERY, healthy: 2, unhealthy: 3 };
         let now = Instant::now();
         let after = |answers: &[bool]| {
-            let hear = |known, is_good: &bool| Some(Health::hear(known, &check, *is_good, now));
+            let hear = |known, is_good: &bool| Some(Health::record_result(known, &check, *is_good, now));
             answers.iter().fold(None, hear).is_some_and(|health| health.has_failed)
         };
         assert!(after(&[false]) && !after(&[true]), "the first answer decides");

@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::caller::Proof;
 use isthmus_model::name::ServiceName;
-use isthmus_model::registry::token::Digest;
-use isthmus_model::spiffe::{SpiffeId, WorkloadName};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_wire::observe::{DryRun, DryRunResult, PluginState};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,25 +32,25 @@ const SOFTWARE_LEN_MAX: usize = 32;
 /// The attached sidecars. Clones share them. The stream limit of a connection bounds how many it can attach.
 #[derive(Clone, Default)]
 pub struct Attached {
-    seats: Arc<Mutex<Seats>>,
+    table: Arc<Mutex<SidecarTable>>,
     /// The key of the authority that must certify every sidecar; `None` while any authority is accepted.
     issuer: watch::Sender<Option<Digest>>,
 }
 
 #[derive(Default)]
-struct Seats {
+struct SidecarTable {
     next: u64,
-    taken: BTreeMap<u64, Sidecar>,
-    /// The number of entries in `taken` per identity. Counts of zero are removed.
+    by_number: BTreeMap<u64, Sidecar>,
+    /// The number of entries in `by_number` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
     /// Sidecars whose stream has ended, with the start of their silence. One that then closes its connection has shut
     /// down; the others have stopped answering.
     ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, Proof)>,
 }
 
-impl Seats {
+impl SidecarTable {
     /// Adds a sidecar and returns its number, or `None` if its workload is at the limit.
-    fn take(&mut self, sidecar: Sidecar) -> Option<u64> {
+    fn try_insert(&mut self, sidecar: Sidecar) -> Option<u64> {
         let of_workload = self.by_identity.entry(sidecar.identity.clone()).or_default();
         if *of_workload >= PER_WORKLOAD_MAX {
             return None;
@@ -58,7 +58,7 @@ impl Seats {
         *of_workload += 1;
         self.ended.remove(&(sidecar.identity.clone(), sidecar.address));
         self.next += 1;
-        self.taken.insert(self.next, sidecar);
+        self.by_number.insert(self.next, sidecar);
         Some(self.next)
     }
 
@@ -67,8 +67,8 @@ impl Seats {
         self.ended.retain(|_, (_, since, proof)| !proof.has_closed() && since.elapsed() < LOST_FOR);
     }
 
-    fn leave(&mut self, number: u64, proof: &Proof) {
-        let Some(sidecar) = self.taken.remove(&number) else { return };
+    fn remove(&mut self, number: u64, proof: &Proof) {
+        let Some(sidecar) = self.by_number.remove(&number) else { return };
         self.forget_left();
         if self.ended.len() < LOST_MAX {
             let since = sidecar.heard.unwrap_or_else(Instant::now);
@@ -182,7 +182,7 @@ impl Attached {
         certificate_ends: Option<SystemTime>,
         ticket: Digest,
         proof: Proof,
-    ) -> Option<Seat> {
+    ) -> Option<Registration> {
         let detach = CancellationToken::new();
         let sidecar = Sidecar {
             identity,
@@ -201,25 +201,25 @@ impl Attached {
             dry_runs: None,
             detach: detach.clone(),
         };
-        let number = self.seats().take(sidecar)?;
-        Some(Seat { number, proof, detach, issuer: self.issuer.subscribe(), attached: self.clone() })
+        let number = self.lock_table().try_insert(sidecar)?;
+        Some(Registration { number, proof, detach, issuer: self.issuer.subscribe(), attached: self.clone() })
     }
 
-    fn seats(&self) -> MutexGuard<'_, Seats> {
-        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_table(&self) -> MutexGuard<'_, SidecarTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lists the sidecars by identity and address, including recently lost ones.
     #[must_use]
     pub fn list(&self) -> Vec<AttachedSidecar> {
-        let mut seats = self.seats();
-        seats.forget_left();
-        let lost = seats.ended.values().map(|(sidecar, since, _)| {
+        let mut table = self.lock_table();
+        table.forget_left();
+        let lost = table.ended.values().map(|(sidecar, since, _)| {
             let silent_for = Some(since.elapsed());
             AttachedSidecar { silent_for, ..sidecar.clone() }
         });
-        let mut list: Vec<_> = seats.taken.values().map(Sidecar::describe).chain(lost).collect();
-        drop(seats);
+        let mut list: Vec<_> = table.by_number.values().map(Sidecar::describe).chain(lost).collect();
+        drop(table);
         list.sort_by(|one, other| (&one.identity, one.address).cmp(&(&other.identity, other.address)));
         list
     }
@@ -228,18 +228,18 @@ impl Attached {
     #[must_use]
     pub fn without_landlock(&self) -> usize {
         let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
-        self.seats().taken.values().filter(lacks).count()
+        self.lock_table().by_number.values().filter(lacks).count()
     }
 
     /// Whether a sidecar has this ticket.
-    pub(crate) fn has(&self, ticket: &[u8]) -> bool {
-        self.seats().taken.values().any(|sidecar| sidecar.ticket.0 == *ticket)
+    pub(crate) fn has_ticket(&self, ticket: &[u8]) -> bool {
+        self.lock_table().by_number.values().any(|sidecar| sidecar.ticket.0 == *ticket)
     }
 
     /// Returns the sidecar whose `Observe` stream begins with this ticket, and the receiver of its dry runs.
-    pub(crate) fn watch(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
-        let mut seats = self.seats();
-        let (number, sidecar) = seats.taken.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
+    pub(crate) fn by_ticket(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
+        let mut table = self.lock_table();
+        let (number, sidecar) = table.by_number.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
         let (dry_runs, asked) = mpsc::channel(1);
         sidecar.dry_runs = Some(dry_runs);
         let watched = Watched {
@@ -256,7 +256,8 @@ impl Attached {
     pub async fn dry_run(&self, workload: &WorkloadName, address: IpAddr, dry_run: DryRun) -> Option<DryRunResult> {
         let is_meant =
             |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
-        let dry_runs = self.seats().taken.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
+        let dry_runs =
+            self.lock_table().by_number.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
         let (answer, answered) = oneshot::channel();
         dry_runs.send((dry_run, answer)).await.ok()?;
         answered.await.ok()
@@ -264,9 +265,10 @@ impl Attached {
 
     /// Counts the sidecars of a service that send reports.
     #[must_use]
-    pub fn watchable(&self, view: &View, service: &ServiceName) -> u32 {
+    pub fn count_watchable(&self, view: &View, service: &ServiceName) -> u32 {
         let is_there = |sidecar: &&Sidecar| view.has_instance(service, sidecar.address);
-        let watchable = self.seats().taken.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
+        let watchable =
+            self.lock_table().by_number.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
         u32::try_from(watchable).unwrap_or(u32::MAX)
     }
 
@@ -282,8 +284,8 @@ impl Attached {
 
     /// Counts the sidecars that do not meet `wanted`.
     #[must_use]
-    pub fn lacking(&self, wanted: &Requirement) -> usize {
-        self.seats().taken.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
+    pub fn count_lacking(&self, wanted: &Requirement) -> usize {
+        self.lock_table().by_number.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
     }
 
     /// Detaches the sidecars that do not meet `wanted` and have been attached for `patience`. They reattach and start
@@ -293,7 +295,7 @@ impl Attached {
             !wanted.is_had_by(sidecar) && sidecar.since.elapsed() >= patience && !sidecar.detach.is_cancelled()
         };
         let stuck = |sidecar: &Sidecar| (sidecar.identity.clone(), sidecar.detach.clone());
-        let stuck: Vec<_> = self.seats().taken.values().filter(is_stuck).map(stuck).collect();
+        let stuck: Vec<_> = self.lock_table().by_number.values().filter(is_stuck).map(stuck).collect();
         for (identity, detach) in stuck {
             tracing::warn!(%identity, "a sidecar does not follow the new root; it is detached");
             detach.cancel();
@@ -302,7 +304,7 @@ impl Attached {
 }
 
 /// An attached sidecar's registration, which is removed on drop.
-pub(crate) struct Seat {
+pub(crate) struct Registration {
     number: u64,
     /// Shows whether the sidecar has closed its connection.
     proof: Proof,
@@ -311,62 +313,62 @@ pub(crate) struct Seat {
     attached: Attached,
 }
 
-impl Seat {
-    fn note(&self, note: impl FnOnce(&mut Sidecar)) {
-        self.attached.seats().taken.get_mut(&self.number).map(note);
+impl Registration {
+    fn update(&self, note: impl FnOnce(&mut Sidecar)) {
+        self.attached.lock_table().by_number.get_mut(&self.number).map(note);
     }
 
     /// Records that the sidecar acknowledged a view with these roots.
-    pub(crate) fn trusts(&self, roots: Arc<[Vec<u8>]>) {
-        self.note(|sidecar| sidecar.roots = roots);
+    pub(crate) fn record_roots(&self, roots: Arc<[Vec<u8>]>) {
+        self.update(|sidecar| sidecar.roots = roots);
     }
 
     /// Records that the sidecar was sent the view of this generation.
-    pub(crate) fn sent(&self, generation: u64) {
-        self.note(|sidecar| {
+    pub(crate) fn record_sent(&self, generation: u64) {
+        self.update(|sidecar| {
             sidecar.sent = generation;
             sidecar.behind_since.get_or_insert_with(Instant::now);
         });
     }
 
     /// Records that the sidecar acknowledged the view of this generation.
-    pub(crate) fn acknowledged(&self, generation: u64) {
-        self.note(|sidecar| sidecar.behind_since = (generation < sidecar.sent).then(Instant::now));
+    pub(crate) fn record_acknowledged(&self, generation: u64) {
+        self.update(|sidecar| sidecar.behind_since = (generation < sidecar.sent).then(Instant::now));
     }
 
     /// Records that the sidecar got a certificate from the authority with the key `issuer`.
-    pub(crate) fn certified(&self, issuer: Digest, ends: SystemTime) {
-        self.note(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
+    pub(crate) fn record_certificate(&self, issuer: Digest, ends: SystemTime) {
+        self.update(|sidecar| (sidecar.issuer, sidecar.certificate_ends) = (Some(issuer), Some(ends)));
     }
 
     /// Whether the sidecar must be asked to renew its certificate.
     pub(crate) fn has_to_renew(&mut self) -> bool {
         let wanted = self.issuer.borrow_and_update().map(Requirement::CertifiedBy);
         let lacks = |wanted: Requirement| {
-            let seats = self.attached.seats();
-            seats.taken.get(&self.number).is_some_and(|sidecar| !wanted.is_had_by(sidecar))
+            let table = self.attached.lock_table();
+            table.by_number.get(&self.number).is_some_and(|sidecar| !wanted.is_had_by(sidecar))
         };
         wanted.is_some_and(lacks)
     }
 
     /// Returns when the required issuer changes.
-    pub(crate) async fn asked(&mut self) {
+    pub(crate) async fn wait_for_issuer_change(&mut self) {
         if self.issuer.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
     /// Returns a token that is cancelled when the sidecar is to be detached.
-    pub(crate) fn detached(&self) -> CancellationToken {
+    pub(crate) fn detach_token(&self) -> CancellationToken {
         self.detach.clone()
     }
 }
 
-impl Drop for Seat {
+impl Drop for Registration {
     fn drop(&mut self) {
         // Cancelling also ends the sidecar's `Observe` stream.
         self.detach.cancel();
-        self.attached.seats().leave(self.number, &self.proof);
+        self.attached.lock_table().remove(self.number, &self.proof);
     }
 }
 
@@ -381,8 +383,8 @@ pub(crate) struct Watched {
 
 impl Watched {
     /// Records a report: the sidecar's clock and, in the first one, its version.
-    pub(crate) fn heard(&self, clock: UnixMillis, software: Option<String>) {
-        if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
+    pub(crate) fn record_report(&self, clock: UnixMillis, software: Option<String>) {
+        if let Some(sidecar) = self.attached.lock_table().by_number.get_mut(&self.number) {
             sidecar.heard = Some(Instant::now());
             let now = UnixMillis::from(SystemTime::now());
             let clocks = i64::try_from(clock.0).ok().zip(i64::try_from(now.0).ok());
@@ -396,13 +398,13 @@ impl Watched {
 
     /// Records the reported state of the sidecar's plug-ins.
     pub(crate) fn has_plugins(&self, plugins: Vec<PluginState>) {
-        if let Some(sidecar) = self.attached.seats().taken.get_mut(&self.number) {
+        if let Some(sidecar) = self.attached.lock_table().by_number.get_mut(&self.number) {
             sidecar.plugins = plugins;
         }
     }
 
     /// Returns when the sidecar is not attached any more.
-    pub(crate) async fn detached(&self) {
+    pub(crate) async fn wait_until_detached(&self) {
         self.detach.cancelled().await;
     }
 }
@@ -415,39 +417,41 @@ mod tests {
         "spiffe://us-east.acme.mesh/ns/shop/sa/reviews".parse().expect("valid")
     }
 
-    fn attach(attached: &Attached) -> Seat {
-        attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default()).expect("a seat")
+    fn attach(attached: &Attached) -> Registration {
+        attached
+            .register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default())
+            .expect("registered")
     }
 
     #[test]
-    fn one_workload_takes_no_more_seats_than_its_own() {
+    fn a_workload_has_a_limit_of_attached_sidecars() {
         let attached = Attached::default();
-        let mut seats: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
+        let mut table: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
         assert!(attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), Proof::default()).is_none());
         let other = "spiffe://us-east.acme.mesh/ns/shop/sa/details".parse().expect("valid");
         assert!(
             attached.register(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), Proof::default()).is_some(),
             "another workload has its own"
         );
-        seats.pop();
-        seats.push(attach(&attached));
-        drop(seats);
-        assert!(attached.seats().by_identity.is_empty());
+        table.pop();
+        table.push(attach(&attached));
+        drop(table);
+        assert!(attached.lock_table().by_identity.is_empty());
     }
 
     #[test]
     fn a_sidecar_lacks_a_root_until_it_acknowledges_it_and_nothing_once_it_is_gone() {
         let attached = Attached::default();
-        let seat = attach(&attached);
+        let registration = attach(&attached);
         let wanted = Requirement::Trust(vec![2]);
-        assert_eq!(attached.lacking(&wanted), 1);
-        seat.trusts(Arc::from([vec![1]]));
-        assert_eq!(attached.lacking(&wanted), 1);
-        seat.trusts(Arc::from([vec![1], vec![2]]));
-        assert_eq!(attached.lacking(&wanted), 0);
-        assert_eq!(attached.lacking(&Requirement::Trust(vec![3])), 1);
-        drop(seat);
-        assert_eq!(attached.lacking(&Requirement::Trust(vec![3])), 0);
+        assert_eq!(attached.count_lacking(&wanted), 1);
+        registration.record_roots(Arc::from([vec![1]]));
+        assert_eq!(attached.count_lacking(&wanted), 1);
+        registration.record_roots(Arc::from([vec![1], vec![2]]));
+        assert_eq!(attached.count_lacking(&wanted), 0);
+        assert_eq!(attached.count_lacking(&Requirement::Trust(vec![3])), 1);
+        drop(registration);
+        assert_eq!(attached.count_lacking(&Requirement::Trust(vec![3])), 0);
     }
 
     #[test]
@@ -457,11 +461,11 @@ mod tests {
         assert!(!early.has_to_renew());
         attached.ask_for(Some(Digest([2; 32])));
         let mut late = attach(&attached);
-        early.certified(Digest([1; 32]), SystemTime::now());
+        early.record_certificate(Digest([1; 32]), SystemTime::now());
         assert!(early.has_to_renew() && late.has_to_renew());
-        late.certified(Digest([2; 32]), SystemTime::now());
+        late.record_certificate(Digest([2; 32]), SystemTime::now());
         assert!(!late.has_to_renew());
-        assert_eq!(attached.lacking(&Requirement::CertifiedBy(Digest([2; 32]))), 1);
+        assert_eq!(attached.count_lacking(&Requirement::CertifiedBy(Digest([2; 32]))), 1);
         attached.ask_for(None);
         assert!(!early.has_to_renew());
     }
@@ -469,32 +473,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_sidecar_is_behind_until_it_acknowledges_the_latest_view() {
         let attached = Attached::default();
-        let seat = attach(&attached);
+        let registration = attach(&attached);
         let behind = || attached.list()[0].behind_for.map(|behind| behind.as_secs());
-        seat.sent(1);
+        registration.record_sent(1);
         tokio::time::advance(Duration::from_secs(2)).await;
-        seat.sent(2);
+        registration.record_sent(2);
         assert_eq!(behind(), Some(2));
-        seat.acknowledged(1);
+        registration.record_acknowledged(1);
         assert_eq!(behind(), Some(0), "an older acknowledgement restarts the time");
-        seat.acknowledged(2);
+        registration.record_acknowledged(2);
         assert_eq!(behind(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_sidecar_whose_second_stream_says_nothing_is_silent() {
         let attached = Attached::default();
-        let seat = attach(&attached);
+        let registration = attach(&attached);
         let silent = || attached.list()[0].silent_for.is_some();
         tokio::time::advance(SILENCE_MAX * 2).await;
-        assert!(!silent() && attached.watch(&[0; 32]).is_none(), "earlier versions give no sign of life");
-        let (watched, _asked) = attached.watch(&[7; 32]).expect("attached");
-        watched.heard(SystemTime::now().into(), Some("1.2.3".to_owned()));
+        assert!(!silent() && attached.by_ticket(&[0; 32]).is_none(), "earlier versions give no sign of life");
+        let (watched, _asked) = attached.by_ticket(&[7; 32]).expect("attached");
+        watched.record_report(SystemTime::now().into(), Some("1.2.3".to_owned()));
         assert!(!silent() && attached.list()[0].software.as_deref() == Some("1.2.3"));
         tokio::time::advance(SILENCE_MAX * 2).await;
         assert!(silent());
-        drop(seat);
-        watched.detached().await;
+        drop(registration);
+        watched.wait_until_detached().await;
         let lost = attached.list();
         assert!(lost.len() == 1 && lost[0].silent_for > Some(SILENCE_MAX), "it has not closed its connection");
         let _back = attach(&attached);
@@ -506,11 +510,11 @@ mod tests {
         let attached = Attached::default();
         let patience = Duration::from_secs(30);
         let (slow, fine) = (attach(&attached), attach(&attached));
-        fine.trusts(Arc::from([vec![2]]));
+        fine.record_roots(Arc::from([vec![2]]));
         tokio::time::advance(patience).await;
         let late = attach(&attached);
         attached.detach_lacking(&Requirement::Trust(vec![2]), patience);
-        let detached = [&slow, &fine, &late].map(|seat| seat.detached().is_cancelled());
+        let detached = [&slow, &fine, &late].map(|registration| registration.detach_token().is_cancelled());
         assert_eq!(detached, [true, false, false]);
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 use tokio::time::Instant;
 
 /// How long a report counts. Sidecars repeat theirs every ten minutes.
@@ -23,7 +23,7 @@ type Calls = BTreeMap<WorkloadName, BTreeMap<IpAddr, Instant>>;
 impl PlaintextCalls {
     /// Records a client of `workload`.
     pub(crate) fn record(&self, workload: &WorkloadName, client: IpAddr) {
-        let mut calls = self.recent();
+        let mut calls = self.lock_calls();
         if calls.len() >= WORKLOADS_MAX && !calls.contains_key(workload) {
             return;
         }
@@ -35,12 +35,12 @@ impl PlaintextCalls {
 
     /// Returns the clients of the last hour.
     #[must_use]
-    pub fn current(&self) -> BTreeMap<WorkloadName, Vec<IpAddr>> {
-        let recent = self.recent();
+    pub fn recent_clients(&self) -> BTreeMap<WorkloadName, Vec<IpAddr>> {
+        let recent = self.lock_calls();
         recent.iter().map(|(workload, clients)| (workload.clone(), clients.keys().copied().collect())).collect()
     }
 
-    fn recent(&self) -> MutexGuard<'_, Calls> {
+    fn lock_calls(&self) -> MutexGuard<'_, Calls> {
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         calls.retain(|_, clients| {
             clients.retain(|_, at| at.elapsed() <= REPORTED_FOR);
@@ -59,8 +59,8 @@ mod tests {
         let calls = PlaintextCalls::default();
         let workload = "shop/reviews".parse().expect("valid");
         (0..200).for_each(|last| calls.record(&workload, [10, 0, 0, last].into()));
-        assert_eq!(calls.current()[&workload].len(), CLIENTS_MAX);
+        assert_eq!(calls.recent_clients()[&workload].len(), CLIENTS_MAX);
         tokio::time::advance(REPORTED_FOR + Duration::from_secs(1)).await;
-        assert!(calls.current().is_empty());
+        assert!(calls.recent_clients().is_empty());
     }
 }

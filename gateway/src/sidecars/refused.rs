@@ -19,7 +19,7 @@ pub struct RefusedSidecars(Arc<Mutex<BTreeMap<IpAddr, (String, Instant)>>>);
 impl RefusedSidecars {
     /// Records why the sidecar of the workload at `address` was refused.
     pub(crate) fn record(&self, address: IpAddr, reason: &str) {
-        let mut entries = self.entries();
+        let mut entries = self.lock_entries();
         if entries.len() < ENTRIES_MAX || entries.contains_key(&address) {
             entries.insert(address, (reason.to_owned(), Instant::now()));
         }
@@ -27,16 +27,16 @@ impl RefusedSidecars {
 
     /// Removes the entry of a sidecar that was admitted.
     pub(crate) fn remove(&self, address: IpAddr) {
-        self.entries().remove(&address);
+        self.lock_entries().remove(&address);
     }
 
     /// The current reasons by workload address.
     #[must_use]
     pub fn reasons(&self) -> BTreeMap<IpAddr, String> {
-        self.entries().iter().map(|(address, (reason, _))| (*address, reason.clone())).collect()
+        self.lock_entries().iter().map(|(address, (reason, _))| (*address, reason.clone())).collect()
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<IpAddr, (String, Instant)>> {
+    fn lock_entries(&self) -> MutexGuard<'_, BTreeMap<IpAddr, (String, Instant)>> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|_, (_, at)| at.elapsed() <= REPORTED_FOR);
         entries

@@ -10,14 +10,17 @@ use isthmus_federation::replicas::{ReplicaView, Replicas};
 use isthmus_federation::status::Role;
 use isthmus_federation::{ProposeError, RegistryStatus};
 use isthmus_identity::{BearerToken, OpeningKey};
-use isthmus_model::catalog::{AppProtocol, Endpoint, LocalCatalog, LocalService, ServicePort};
-use isthmus_model::command::{Command, Entry, Introduction, Outcome, Refusal};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::{Agreement, Capacity, FailedEndpoints, PeerHealth, PeerTable, Reach};
+use isthmus_model::health::{Agreement, FailedEndpoints, PeerHealth, PeerTable, Reach};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::token::Digest;
-use isthmus_model::shared::OrdMap;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::node::Introduction;
+use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, LocalService, ServicePort};
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::map::OrdMap;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::Sources;
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_sources::{Problem, Severity, SourceState};
@@ -134,6 +137,7 @@ fn source() -> SourceState {
         object: None,
         severity: Severity::Error,
         reason: "broken".to_owned(),
+        cause: None,
     };
     SourceState {
         catalog: Arc::new(catalog()),
@@ -197,6 +201,7 @@ impl World {
             vip_range: config.vip_range,
             ingress: None,
             pod_networks: Arc::default(),
+            forwarders: Arc::default(),
             agreement: Agreement { leader: None, stale_since: None },
         };
         let snapshot = Arc::new(sources.build(7));
@@ -223,6 +228,7 @@ impl World {
             attached: Attached::default(),
             live: Live::default(),
             others: None,
+            replica: None,
             plaintext: PlaintextCalls::default(),
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),

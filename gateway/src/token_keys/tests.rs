@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
 use isthmus_identity::tls::web_client_config;
-use isthmus_model::authentication::TokenPlace;
-use isthmus_model::authorization::Selector;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::rules::authentication::TokenPlace;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::value::map::OrdMap;
 use tokio_rustls::TlsConnector;
 
 use super::*;

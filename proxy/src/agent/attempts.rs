@@ -68,7 +68,7 @@ impl Attempts {
 
     /// Replaces the learnt control ports of the local cluster's gateways. Does nothing with a control socket, which
     /// belongs to the only gateway of this machine.
-    pub fn learn(&mut self, ports: &[SocketAddr]) {
+    pub fn set_learnt_ports(&mut self, ports: &[SocketAddr]) {
         if matches!(self.gateways[0], ControlAddr::Socket(_)) {
             return;
         }
@@ -82,7 +82,7 @@ impl Attempts {
         self.next = self.gateways.iter().position(|gateway| *gateway == current).unwrap_or(0);
     }
 
-    /// Returns the gateway and method of the next attempt, which counts as failed until [`succeeded`](Self::succeeded).
+    /// Returns the gateway and method of the next attempt, which counts as failed until [`record_success`](Self::record_success).
     /// Without a certificate (`certified` is false), a control port always gets the token.
     pub fn next(&mut self, certified: bool) -> (ControlAddr, Proof) {
         let gateway = self.gateways[self.next].clone();
@@ -98,13 +98,13 @@ impl Attempts {
     }
 
     /// Records that the attempt succeeded, which resets the backoff.
-    pub fn succeeded(&mut self) {
+    pub fn record_success(&mut self) {
         self.failed = 0;
     }
 
     /// Returns the backoff before the next attempt: a random time between half of a bound and the bound, which doubles
     /// with each failure.
-    pub fn delay(&self, random: u64) -> Duration {
+    pub fn next_backoff(&self, random: u64) -> Duration {
         let doublings = self.failed.saturating_sub(1).min(16);
         let longest = DELAY_MIN.saturating_mul(1 << doublings).min(DELAY_MAX);
         let half = longest / 2;
@@ -129,7 +129,7 @@ mod tests {
             .into_iter()
             .flat_map(|proof| [(gateway(1), proof), (gateway(2), proof)]);
         assert_eq!(tried, expected.collect::<Vec<_>>());
-        attempts.succeeded();
+        attempts.record_success();
         assert_eq!(attempts.next(true), (gateway(1), Proof::Certificate));
         assert_eq!(attempts.next(false), (gateway(2), Proof::Token));
     }
@@ -139,18 +139,18 @@ mod tests {
         let port = |number: u16| SocketAddr::from(([127, 0, 0, 1], number));
         let mut attempts = Attempts::new(vec![gateway(1)]);
         attempts.next(true);
-        attempts.learn(&[port(1), port(2), port(3)]);
+        attempts.set_learnt_ports(&[port(1), port(2), port(3)]);
         let tried: Vec<_> = (0..4).map(|_| attempts.next(true).0).collect();
         assert_eq!(tried, [1, 2, 3, 1].map(gateway));
-        attempts.learn(&[port(3)]);
+        attempts.set_learnt_ports(&[port(3)]);
         assert_eq!((attempts.next(true).0, attempts.next(true).0), (gateway(1), gateway(3)));
-        attempts.learn(&(10..100).map(port).collect::<Vec<_>>());
+        attempts.set_learnt_ports(&(10..100).map(port).collect::<Vec<_>>());
         assert_eq!(attempts.gateways.len(), GATEWAYS_MAX);
-        attempts.learn(&[]);
+        attempts.set_learnt_ports(&[]);
         assert_eq!(attempts.next(true).0, gateway(1));
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
         let mut local = Attempts::new(vec![socket.clone()]);
-        local.learn(&[port(2)]);
+        local.set_learnt_ports(&[port(2)]);
         assert_eq!((local.next(true).0, local.next(true).0), (socket.clone(), socket));
     }
 
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn waits_double_from_100_ms_to_2_s_and_differ() {
         let mut attempts = Attempts::new(vec![gateway(1)]);
-        let millis = |attempts: &Attempts, random| attempts.delay(random).as_millis();
+        let millis = |attempts: &Attempts, random| attempts.next_backoff(random).as_millis();
         attempts.next(true);
         assert_eq!((millis(&attempts, 0), millis(&attempts, 100)), (100, 200));
         attempts.next(true);
@@ -175,7 +175,7 @@ mod tests {
             attempts.next(true);
         }
         assert_eq!((millis(&attempts, 0), millis(&attempts, 1000)), (1000, 2000));
-        attempts.succeeded();
+        attempts.record_success();
         assert_eq!(millis(&attempts, 0), 100);
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use isthmus_identity::{Expected, IdentityError, LiveIdentity, VerifyError, pinned_client_config};
 use isthmus_model::name::NameError;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_wire::WireError;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::view::UPDATE_BYTES_MAX;
@@ -50,7 +50,7 @@ pub(super) async fn connect(
     };
     match (gateway, port) {
         (_, Some(address)) => {
-            let tls = tls(config, identity, proof);
+            let tls = tls_config(config, identity, proof);
             let stream = match in_time(handshake(config.workload_address, address, tls.clone(), &authority)).await {
                 // The root may have been replaced while this sidecar was switched off.
                 Err(error) if shows_certificate(config, proof) && error.is_unknown_root() => {
@@ -93,7 +93,7 @@ async fn control_client(stream: Box<dyn Connection>, authority: &str) -> Result<
     Ok(ControlClient::new(grpc::channel(endpoint, stream).await?).max_decoding_message_size(UPDATE_BYTES_MAX))
 }
 
-fn tls(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Arc<ClientConfig> {
+fn tls_config(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Arc<ClientConfig> {
     const ALPN: &[&[u8]] = &[b"h2"];
     let own = config.trust_domain.clone();
     let expected: Expected = Arc::new(move |id| id.is_gateway() && id.trust_domain == own);

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use isthmus_identity::stored::StoredIdentity;
 use isthmus_identity::{IdentityError, LiveIdentity};
@@ -60,6 +60,12 @@ pub(super) async fn save_changes(identity: LiveIdentity, path: PathBuf, changed:
 /// The minimum time until a renewal, so that short-lived certificates are not renewed in a loop.
 pub const RENEWAL_MIN: Duration = Duration::from_secs(1);
 
+/// Returns how long a certificate is still valid. One that is not valid yet counts as expired, and is replaced at once:
+/// its gateway's clock was ahead, and may be right by now.
+pub fn remaining_validity((not_before, not_after): (SystemTime, SystemTime), now: SystemTime) -> Duration {
+    not_after.duration_since(now).ok().filter(|_| not_before <= now).unwrap_or_default()
+}
+
 /// Returns the time until a certificate that is valid for `remaining` is renewed: two thirds of `remaining`, minus up
 /// to 10% of jitter, so that sidecars that started together do not renew together. The last third covers gateway
 /// outages.
@@ -71,6 +77,13 @@ pub fn renew_after(remaining: Duration, random: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_certificate_from_the_future_has_no_time_left() {
+        let at = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(3_600 * hours);
+        let left = [0, 30, 53, 60].map(|now| remaining_validity((at(30), at(54)), at(now)).as_secs() / 3_600);
+        assert_eq!(left, [0, 24, 1, 0]);
+    }
 
     #[test]
     fn renewal_is_at_two_thirds_or_a_little_before() {

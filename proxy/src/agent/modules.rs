@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use isthmus_identity::sha256;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::control::ModuleRequest;
 use isthmus_wire::control::control_client::ControlClient;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::plugins::Modules;
+use crate::plugins::{ModuleError, Modules};
 
 /// The timeout for downloading a module.
 const FETCH_WITHIN: Duration = Duration::from_secs(60);
@@ -27,31 +27,31 @@ pub(super) type Attachment = Option<(ControlClient<Channel>, Vec<u8>)>;
 pub struct GatewayModules(pub(super) watch::Receiver<Attachment>);
 
 impl GatewayModules {
-    async fn program(&self, digest: Digest) -> Result<Bytes, String> {
+    async fn download_program(&self, digest: Digest) -> Result<Bytes, ModuleError> {
         let mut attachment = self.0.clone();
-        let attached = attachment.wait_for(Option::is_some).await.map_err(|_| "the sidecar is stopping")?.clone();
-        let (mut client, ticket) = attached.ok_or("no gateway is attached")?;
+        let attached = attachment.wait_for(Option::is_some).await.map_err(|_| ModuleError::Detached)?.clone();
+        let (mut client, ticket) = attached.ok_or(ModuleError::Detached)?;
         let request = ModuleRequest { ticket, digest: digest.0.to_vec() };
-        let mut parts = client.module(request).await.map_err(|status| status.message().to_owned())?.into_inner();
+        let mut parts = client.module(request).await?.into_inner();
         let mut program = BytesMut::new();
-        while let Some(part) = parts.message().await.map_err(|status| status.message().to_owned())? {
+        while let Some(part) = parts.message().await? {
             if program.len() + part.content.len() > PROGRAM_LEN_MAX {
-                return Err("the gateway sent more than a program may have".to_owned());
+                return Err(ModuleError::TooLarge(PROGRAM_LEN_MAX));
             }
             program.extend_from_slice(&part.content);
         }
         if sha256(&program) != digest {
-            return Err("the gateway sent another program".to_owned());
+            return Err(ModuleError::WrongDigest(digest));
         }
         Ok(program.freeze())
     }
 }
 
 impl Modules for GatewayModules {
-    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>> {
+    fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, ModuleError>> + Send + '_>> {
         Box::pin(async move {
-            let fetched = timeout(FETCH_WITHIN, self.program(digest)).await;
-            fetched.unwrap_or_else(|_| Err("the gateway does not send the program".to_owned()))
+            let fetched = timeout(FETCH_WITHIN, self.download_program(digest)).await;
+            fetched.unwrap_or(Err(ModuleError::Timeout(FETCH_WITHIN)))
         })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::NamespacedName;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
@@ -29,14 +29,14 @@ const PAUSE: Duration = Duration::from_secs(5);
 pub type DryRunRequest = Option<(DryRun, mpsc::Sender<DryRunResult>)>;
 
 /// Keeps an `Observe` stream open on the connection of `client`. Runs until the session aborts it.
-pub(super) async fn keep(
+pub(super) async fn keep_stream_open(
     client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: Arc<Metrics>,
     dry_runs: watch::Sender<DryRunRequest>,
 ) {
     loop {
-        if let Err(status) = report(client.clone(), ticket.clone(), &metrics, &dry_runs).await {
+        if let Err(status) = send_reports(client.clone(), ticket.clone(), &metrics, &dry_runs).await {
             tracing::debug!(%status, "the gateway takes no reports at present");
         }
         // Stop the taps of the ended stream; the next stream brings its own.
@@ -45,7 +45,7 @@ pub(super) async fn keep(
     }
 }
 
-fn clock() -> u64 {
+fn unix_millis() -> u64 {
     UnixMillis::from(SystemTime::now()).0
 }
 
@@ -59,14 +59,15 @@ fn encode_plugin(name: NamespacedName, state: PluginState) -> PluginMessage {
     }
 }
 
-async fn report(
+async fn send_reports(
     mut client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: &Metrics,
     dry_runs: &watch::Sender<DryRunRequest>,
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
-    let first = Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: clock(), ..Report::default() };
+    let first =
+        Report { ticket, software: env!("CARGO_PKG_VERSION").to_owned(), clock: unix_millis(), ..Report::default() };
     // This does not block: the channel has room for one message.
     let _ = outbox.send(first).await;
     let mut instructions = client.observe(ReceiverStream::new(reports)).await?.into_inner();
@@ -110,7 +111,7 @@ async fn report(
                 let calls = calls.iter().map(|(edge, tally)| encode_calls(edge, tally)).collect();
                 reported = Instant::now();
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
-                let report = Report { calls, covers, clock: clock(), tapped: taps.take(), plugins, ..Report::default() };
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

@@ -29,7 +29,7 @@ impl PlaintextClients {
     }
 
     /// Reports a client, unless it was reported within [`REPORT_INTERVAL`].
-    pub(crate) fn note(&self, client: IpAddr) {
+    pub(crate) fn report_client(&self, client: IpAddr) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if reported.get(&client).is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
             return;
@@ -52,13 +52,13 @@ mod tests {
         let (clients, mut waiting) = PlaintextClients::new();
         let client = |number: usize| IpAddr::from([10, 0, 0, u8::try_from(number).expect("small")]);
         for number in 0..=WAITING_MAX {
-            clients.note(client(number));
-            clients.note(client(number));
+            clients.report_client(client(number));
+            clients.report_client(client(number));
         }
         let mut reported = || std::iter::from_fn(|| waiting.try_recv().ok()).collect::<Vec<_>>();
         assert_eq!(reported(), (0..WAITING_MAX).map(client).collect::<Vec<_>>());
-        clients.note(client(0));
-        clients.note(client(WAITING_MAX));
+        clients.report_client(client(0));
+        clients.report_client(client(WAITING_MAX));
         assert_eq!(reported(), [client(WAITING_MAX)]);
     }
 }

@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::{CLOCK_SKEW, PrivateKey, clock};
-use isthmus_model::locality::plan::LookupKey;
+use isthmus_model::decision::plan::LookupKey;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Epoch;
 use isthmus_model::rules;
-use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::Site;
 use isthmus_wire::control::{self, Ask, FromGateway, FromSidecar, from_gateway, from_sidecar};
 use isthmus_wire::quota;
@@ -24,7 +24,7 @@ use tonic::Streaming;
 
 use super::attempts::{ControlAddr, Proof};
 use super::connect::{SessionError, connect};
-use super::views::{QUESTIONS_PER_ASK, ask};
+use super::views::{QUESTIONS_PER_ASK, encode_subscriptions};
 use super::{Agent, Introduction, observe, plaintext};
 
 /// The timeout for the gateway's `Welcome`. The gateway may have to look up the token in its registry, but asks no
@@ -71,21 +71,21 @@ enum Event {
 pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) -> Result<Infallible, SessionError> {
     let mut client = connect(&agent.config, &agent.identity, gateway, proof).await?;
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN);
-    let hello = from_sidecar::Message::Hello(hello(agent, proof)?);
+    let hello = from_sidecar::Message::Hello(build_hello(agent, proof)?);
     outbox.send(FromSidecar { message: Some(hello) }).await.map_err(|_| SessionError::Closed)?;
     let greeting = async {
         let mut incoming = client.attach(ReceiverStream::new(messages)).await?.into_inner();
-        match receive(&mut incoming).await?.message {
+        match next_message(&mut incoming).await?.message {
             Some(from_gateway::Message::Welcome(welcome)) => Ok((incoming, welcome)),
-            _ => Err(SessionError::Unexpected("something before its greeting")),
+            _ => Err(SessionError::Unexpected("a message before its greeting")),
         }
     };
     let timeout = SessionError::Timeout { what: "greeting", after: GREETING_WITHIN };
     let (mut incoming, welcome) = tokio::time::timeout(GREETING_WITHIN, greeting).await.map_err(|_| timeout)??;
-    let site = greeted(agent, &welcome)?;
-    agent.attached(gateway);
-    agent.views.begin(site);
-    let waiting = agent.questions.asks().into_iter().map(from_sidecar::Message::Ask).collect();
+    let site = check_welcome(agent, &welcome)?;
+    agent.on_attached(gateway);
+    agent.views.reset_for_stream(site);
+    let waiting = agent.questions.encode_all().into_iter().map(from_sidecar::Message::Ask).collect();
     let hold_back = Instant::now() + HOLD_BACK_MAX;
     let mut session = Session {
         agent,
@@ -100,16 +100,16 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) 
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
     let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
         let (metrics, dry_runs) = (session.agent.metrics.clone(), session.agent.dry_runs.clone());
-        let observing = observe::keep(client, welcome.observe_ticket, metrics, dry_runs);
+        let observing = observe::keep_stream_open(client, welcome.observe_ticket, metrics, dry_runs);
         AbortOnDropHandle::new(tokio::spawn(observing))
     });
     loop {
         let event = session.next(&mut incoming).await?;
-        session.handle(event)?;
+        session.handle_event(event)?;
     }
 }
 
-fn hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
+fn build_hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
     let (token_id, token_secret) = match (proof, &agent.config.introduction) {
         (Proof::Token, Introduction::Token { token, .. }) => (token.id.to_string(), token.secret.as_bytes().to_vec()),
         _ => (String::new(), Vec::new()),
@@ -119,7 +119,7 @@ fn hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
             .map_err(|source| SessionError::ServiceAccount { path: token_file.clone(), source })?,
         _ => String::new(),
     };
-    let Epoch { restored_at, revision } = agent.views.known();
+    let Epoch { restored_at, revision } = agent.views.trust_epoch();
     Ok(control::Hello {
         token_id,
         token_secret,
@@ -133,7 +133,7 @@ fn hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
 }
 
 /// Checks that the gateway serves the local cluster, and supports the policies that protect the workload.
-fn greeted(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionError> {
+fn check_welcome(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionError> {
     let identity: SpiffeId = welcome.identity.parse()?;
     let own = agent.config.trust_domain.clone();
     let federation: FederationDomain = welcome.federation.parse()?;
@@ -147,7 +147,7 @@ fn greeted(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionErr
     Ok(Site { federation, cluster, locality: welcome.locality.parse()? })
 }
 
-async fn receive(incoming: &mut Streaming<FromGateway>) -> Result<FromGateway, SessionError> {
+async fn next_message(incoming: &mut Streaming<FromGateway>) -> Result<FromGateway, SessionError> {
     incoming.message().await?.ok_or(SessionError::Closed)
 }
 
@@ -158,7 +158,7 @@ impl Session<'_> {
         let (mut questions, mut clients) = (Vec::new(), Vec::new());
         let has_room = self.waiting.len() < WAITING_LEN_MAX;
         Ok(tokio::select! {
-            message = receive(incoming) => Event::Gateway(Box::new(message?)),
+            message = next_message(incoming) => Event::Gateway(Box::new(message?)),
             room = self.outbox.clone().reserve_owned(), if !self.waiting.is_empty() => {
                 Event::Room(room.map_err(|_| SessionError::Closed)?)
             }
@@ -179,14 +179,14 @@ impl Session<'_> {
         })
     }
 
-    fn handle(&mut self, event: Event) -> Result<(), SessionError> {
+    fn handle_event(&mut self, event: Event) -> Result<(), SessionError> {
         match event {
-            Event::Gateway(message) => self.heard(*message)?,
+            Event::Gateway(message) => self.handle_message(*message)?,
             Event::Room(room) => {
                 let message = self.waiting.pop_front();
                 drop(room.send(FromSidecar { message }));
             }
-            Event::Questions(questions) => self.ask(questions),
+            Event::Questions(questions) => self.send_subscriptions(questions),
             Event::PlaintextClients(clients) => {
                 let addresses = clients.iter().map(ToString::to_string).collect();
                 self.waiting
@@ -203,19 +203,19 @@ impl Session<'_> {
                 return Err(SessionError::Timeout { what: "certificate", after: CERTIFICATE_WITHIN });
             }
             Event::HoldBackOver => {
-                self.agent.publish(true);
+                self.agent.publish_view(true);
                 self.hold_back = Instant::now() + HOLD_BACK_MAX;
             }
         }
         Ok(())
     }
 
-    fn heard(&mut self, message: FromGateway) -> Result<(), SessionError> {
+    fn handle_message(&mut self, message: FromGateway) -> Result<(), SessionError> {
         match message.message {
             Some(from_gateway::Message::Update(update)) => self.update(update)?,
-            Some(from_gateway::Message::Certificate(certificate)) => self.certified(certificate)?,
+            Some(from_gateway::Message::Certificate(certificate)) => self.install_certificate(certificate)?,
             Some(from_gateway::Message::LimitParts(parts)) => {
-                self.agent.limits.follow(&quota::decode_parts(&parts.limits));
+                self.agent.limits.follow(&quota::decode_shares(&parts.limits));
             }
             // A pending certificate request makes a new one unnecessary: the current authority will sign it.
             Some(from_gateway::Message::Renew(_)) if self.requested.is_none() => self.request_certificate()?,
@@ -223,13 +223,13 @@ impl Session<'_> {
             Some(from_gateway::Message::Welcome(_)) => return Err(SessionError::Unexpected("a second greeting")),
             None => return Err(SessionError::Unexpected("a message of an unknown kind")),
         }
-        self.agent.heard();
+        self.agent.on_message();
         Ok(())
     }
 
     fn update(&mut self, update: control::Update) -> Result<(), SessionError> {
         let update_generation = update.generation;
-        if let Some(trust) = self.agent.views.take(update)? {
+        if let Some(trust) = self.agent.views.apply_update(update)? {
             self.agent.identity.set_trust(trust);
             self.agent.changed.notify_one();
             if !self.agent.identity.is_valid() {
@@ -237,9 +237,9 @@ impl Session<'_> {
                 self.agent.renew_at = SystemTime::UNIX_EPOCH;
             }
         }
-        self.agent.attempts.succeeded();
-        self.agent.attempts.learn(&self.agent.views.control_ports());
-        self.agent.publish(false);
+        self.agent.attempts.record_success();
+        self.agent.attempts.set_learnt_ports(&self.agent.views.control_ports());
+        self.agent.publish_view(false);
         // The latest acknowledgement includes the earlier ones.
         if matches!(self.waiting.back(), Some(from_sidecar::Message::Acknowledged(_))) {
             self.waiting.pop_back();
@@ -248,10 +248,10 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn ask(&mut self, questions: Vec<LookupKey>) {
+    fn send_subscriptions(&mut self, questions: Vec<LookupKey>) {
         let new: Vec<LookupKey> =
-            questions.into_iter().filter(|question| self.agent.questions.add(question.clone())).collect();
-        let message: Ask = ask(new.iter());
+            questions.into_iter().filter(|question| self.agent.questions.subscribe(question.clone())).collect();
+        let message: Ask = encode_subscriptions(new.iter());
         if message != Ask::default() {
             self.waiting.push_back(from_sidecar::Message::Ask(message));
         }
@@ -265,10 +265,10 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn certified(&mut self, certificate: control::Certificate) -> Result<(), SessionError> {
+    fn install_certificate(&mut self, certificate: control::Certificate) -> Result<(), SessionError> {
         let (key, _) = self.requested.take().ok_or(SessionError::Unexpected("a certificate without a request"))?;
         self.agent.identity.set_credentials(certificate.chain, key)?;
-        self.agent.certified(SystemTime::now());
+        self.agent.on_certificate(SystemTime::now());
         Ok(())
     }
 }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use gateway::{FakeGateway, Federation, LIFETIME, Seen};
-use isthmus_model::authorization::{AccessRules, Action, AuthorizationPolicy, Selector};
-use isthmus_model::catalog::{AppProtocol, ServicePort};
-use isthmus_model::locality::plan::Lookup;
+use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::{NamespacedName, ServiceName};
+use isthmus_model::rules::authorization::{AccessRules, Action, AuthorizationPolicy};
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Service;
 use tokio::sync::watch;
 
@@ -88,7 +89,7 @@ async fn plaintext_clients_are_reported() {
     let (_facts, known) = watch::channel(full(&federation, &[]));
     let gateway = FakeGateway::start(&federation, known, LIFETIME).await;
     let sidecar = sidecar(federation.token(), vec![gateway.address]);
-    sidecar.handle.plaintext.note([10, 0, 0, 9].into());
+    sidecar.handle.plaintext.report_client([10, 0, 0, 9].into());
     let seen = eventually(&gateway.seen, |seen| !seen.plaintext.is_empty()).await;
     assert_eq!(seen.plaintext, ["10.0.0.9"]);
 }

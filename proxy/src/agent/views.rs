@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use isthmus_identity::TrustBundle;
-use isthmus_model::locality::plan::LookupKey;
+use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::registry::Epoch;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_wire::control::{self, Ask};
 use isthmus_wire::view::{self, QUESTIONS_PER_SIDECAR_MAX};
@@ -38,24 +38,24 @@ struct Trusted {
 }
 
 /// An empty view.
-pub(super) fn blank(site: Site) -> View {
+pub(super) fn empty_view(site: Site) -> View {
     let coverage = Coverage::Partial { absent: HashSet::new(), absent_addresses: HashSet::new() };
     View::empty(site, coverage)
 }
 
 impl Views {
     pub(super) fn new(site: Site) -> Self {
-        Self { current: Arc::new(blank(site)), generation: 0, holding: true, trusted: None }
+        Self { current: Arc::new(empty_view(site)), generation: 0, holding: true, trusted: None }
     }
 
     /// Resets the view for a new stream.
-    pub(super) fn begin(&mut self, site: Site) {
-        self.current = Arc::new(blank(site));
+    pub(super) fn reset_for_stream(&mut self, site: Site) {
+        self.current = Arc::new(empty_view(site));
         self.holding = true;
     }
 
     /// The registry epoch of the latest roots and revocations.
-    pub(super) fn known(&self) -> Epoch {
+    pub(super) fn trust_epoch(&self) -> Epoch {
         self.trusted.as_ref().map(|trusted| trusted.epoch).unwrap_or_default()
     }
 
@@ -66,17 +66,17 @@ impl Views {
 
     /// Applies an update. Returns the trust bundle to install, if the update has roots that are not older than the
     /// known ones.
-    pub(super) fn take(&mut self, update: control::Update) -> Result<Option<TrustBundle>, SessionError> {
+    pub(super) fn apply_update(&mut self, update: control::Update) -> Result<Option<TrustBundle>, SessionError> {
         let has_roots = update.roots.is_some();
         let mut next = view::apply(&self.current, update)?;
-        let news = if has_roots { self.judge(&mut next)? } else { None };
+        let news = if has_roots { self.validate_trust(&mut next)? } else { None };
         self.current = Arc::new(next);
         Ok(news)
     }
 
     /// Validates the trust data of `next`. A lagging gateway does not know the latest revocations, so `next` gets the
     /// newer known data until that gateway has caught up.
-    fn judge(&mut self, next: &mut View) -> Result<Option<TrustBundle>, SessionError> {
+    fn validate_trust(&mut self, next: &mut View) -> Result<Option<TrustBundle>, SessionError> {
         let bundle = TrustBundle::new(next.site.federation.clone(), next.roots.to_vec())?;
         match &self.trusted {
             Some(known) if next.epoch < known.epoch => {
@@ -102,7 +102,7 @@ impl Views {
 
     /// Returns the view to publish, if any. A stream's first view is held back until it covers all `questions`, unless
     /// `impatient`. A view without roots is never published.
-    pub(super) fn publish(&mut self, questions: &Questions, impatient: bool) -> Option<Arc<View>> {
+    pub(super) fn view_to_publish(&mut self, questions: &Questions, impatient: bool) -> Option<Arc<View>> {
         if self.current.roots.is_empty() {
             return None;
         }
@@ -131,7 +131,7 @@ pub struct Questions {
 impl Questions {
     /// Adds a subscription, or makes it the newest, and evicts the oldest if there are too many. Returns whether it is
     /// new.
-    pub fn add(&mut self, question: LookupKey) -> bool {
+    pub fn subscribe(&mut self, question: LookupKey) -> bool {
         let known = self.by_question.insert(question.clone(), self.next);
         if let Some(age) = known {
             self.by_age.remove(&age);
@@ -147,9 +147,9 @@ impl Questions {
     }
 
     /// Encodes all subscriptions as messages, newest first, because those are likely to be needed next.
-    pub fn asks(&self) -> Vec<Ask> {
+    pub fn encode_all(&self) -> Vec<Ask> {
         let newest_first: Vec<&LookupKey> = self.by_age.values().rev().collect();
-        newest_first.chunks(QUESTIONS_PER_ASK).map(|chunk| ask(chunk.iter().copied())).collect()
+        newest_first.chunks(QUESTIONS_PER_ASK).map(|chunk| encode_subscriptions(chunk.iter().copied())).collect()
     }
 
     /// Whether `view` has each subscribed service or address, or lists it as absent.
@@ -163,7 +163,7 @@ impl Questions {
 }
 
 /// Encodes subscriptions as one message.
-pub fn ask<'a>(questions: impl Iterator<Item = &'a LookupKey>) -> Ask {
+pub fn encode_subscriptions<'a>(questions: impl Iterator<Item = &'a LookupKey>) -> Ask {
     let mut ask = Ask::default();
     for question in questions {
         match question {
@@ -180,7 +180,7 @@ mod tests {
     use std::time::SystemTime;
 
     use isthmus_identity::RootAuthority;
-    use isthmus_model::locality::plan::LookupKey;
+    use isthmus_model::decision::plan::LookupKey;
 
     use super::*;
 
@@ -214,34 +214,34 @@ mod tests {
         let (mut views, questions) = (Views::new(site()), Questions::default());
         let mut published = Vec::new();
         for generation in [90, 2, 2] {
-            views.begin(site());
-            views.take(roots(generation)).expect("valid");
-            published.extend(views.publish(&questions, false).map(|view| view.generation));
+            views.reset_for_stream(site());
+            views.apply_update(roots(generation)).expect("valid");
+            published.extend(views.view_to_publish(&questions, false).map(|view| view.generation));
         }
         assert_eq!(published, [1, 2, 3]);
     }
 
     #[test]
-    fn a_new_stream_is_held_back_until_it_answers_what_was_known() {
+    fn a_new_streams_view_is_held_back_until_it_covers_the_subscriptions() {
         let (mut views, mut questions) = (Views::new(site()), Questions::default());
-        questions.add(LookupKey::Service("shop/reviews".parse().expect("valid")));
-        assert_eq!(views.publish(&questions, true), None, "nothing without roots");
-        views.take(roots(1)).expect("valid");
-        assert_eq!(views.publish(&questions, false), None);
+        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
+        assert_eq!(views.view_to_publish(&questions, true), None, "nothing without roots");
+        views.apply_update(roots(1)).expect("valid");
+        assert_eq!(views.view_to_publish(&questions, false), None);
         assert!(views.holding());
-        views.take(absent("shop/reviews")).expect("valid");
-        assert!(views.publish(&questions, false).is_some());
-        questions.add(LookupKey::Service("shop/ratings".parse().expect("valid")));
-        views.take(roots(3)).expect("valid");
-        assert!(views.publish(&questions, false).is_some(), "new questions hold nothing back");
+        views.apply_update(absent("shop/reviews")).expect("valid");
+        assert!(views.view_to_publish(&questions, false).is_some());
+        questions.subscribe(LookupKey::Service("shop/ratings".parse().expect("valid")));
+        views.apply_update(roots(3)).expect("valid");
+        assert!(views.view_to_publish(&questions, false).is_some(), "new questions hold nothing back");
     }
 
     #[test]
     fn an_incomplete_view_is_published_after_the_time_limit() {
         let (mut views, mut questions) = (Views::new(site()), Questions::default());
-        questions.add(LookupKey::Service("shop/reviews".parse().expect("valid")));
-        views.take(roots(1)).expect("valid");
-        assert!(views.publish(&questions, true).is_some());
+        questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
+        views.apply_update(roots(1)).expect("valid");
+        assert!(views.view_to_publish(&questions, true).is_some());
         assert!(!views.holding());
     }
 
@@ -255,24 +255,24 @@ mod tests {
     #[test]
     fn a_lagging_gateway_does_not_restore_denied_keys() {
         let (mut views, questions) = (Views::new(site()), Questions::default());
-        assert!(views.take(denials(2, 0, 9)).expect("valid").is_some());
+        assert!(views.apply_update(denials(2, 0, 9)).expect("valid").is_some());
         // The next gateway does not know of the second revocation.
-        views.begin(site());
-        assert!(views.take(denials(1, 0, 8)).expect("valid").is_none());
-        let view = views.publish(&questions, false).expect("with the roots that are known");
+        views.reset_for_stream(site());
+        assert!(views.apply_update(denials(1, 0, 8)).expect("valid").is_none());
+        let view = views.view_to_publish(&questions, false).expect("with the roots that are known");
         assert_eq!((view.denied.len(), view.roots.to_vec()), (2, vec![root()]));
-        assert_eq!(views.known(), Epoch { revision: 9, ..Epoch::default() }, "it tells the gateway so");
+        assert_eq!(views.trust_epoch(), Epoch { revision: 9, ..Epoch::default() }, "it tells the gateway so");
         // The gateway catches up; a key may be trusted again then.
-        assert!(views.take(denials(1, 0, 10)).expect("valid").is_some());
+        assert!(views.apply_update(denials(1, 0, 10)).expect("valid").is_some());
         // A restored registry is later than the lost one, whatever its revision.
-        views.begin(site());
-        assert!(views.take(denials(0, 1, 3)).expect("valid").is_some());
-        assert!(views.take(denials(1, 0, 11)).expect("valid").is_none());
+        views.reset_for_stream(site());
+        assert!(views.apply_update(denials(0, 1, 3)).expect("valid").is_some());
+        assert!(views.apply_update(denials(1, 0, 11)).expect("valid").is_none());
         // Malformed data is refused, even with a newer epoch.
         let mut malformed = denials(0, 2, 0);
         malformed.roots.as_mut().expect("told").der = vec![vec![0; 16]];
-        views.take(malformed).expect_err("no certificate");
-        assert!(views.take(denials(1, 1, 4)).expect("valid").is_some());
+        views.apply_update(malformed).expect_err("no certificate");
+        assert!(views.apply_update(denials(1, 1, 4)).expect("valid").is_some());
     }
 
     fn question(number: usize) -> LookupKey {
@@ -282,13 +282,13 @@ mod tests {
     #[test]
     fn only_the_newest_are_kept_and_each_once() {
         let mut questions = Questions::default();
-        assert!(questions.add(question(0)));
-        assert!(questions.add(LookupKey::Address([10, 0, 0, 1].into())));
-        assert!(!questions.add(question(0)), "known");
+        assert!(questions.subscribe(question(0)));
+        assert!(questions.subscribe(LookupKey::Address([10, 0, 0, 1].into())));
+        assert!(!questions.subscribe(question(0)), "known");
         for number in 1..QUESTIONS_PER_SIDECAR_MAX {
-            assert!(questions.add(question(number)));
+            assert!(questions.subscribe(question(number)));
         }
-        let asks = questions.asks();
+        let asks = questions.encode_all();
         let asked: usize = asks.iter().map(|ask| ask.services.len() + ask.addresses.len()).sum();
         assert_eq!(asked, QUESTIONS_PER_SIDECAR_MAX);
         assert_eq!(asks[0].services[0], format!("shop/s{}", QUESTIONS_PER_SIDECAR_MAX - 1), "the newest first");

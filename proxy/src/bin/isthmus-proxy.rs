@@ -2,11 +2,13 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use isthmus_proxy::app::{Args, run};
+use isthmus_proxy::help::with_unwrapped_examples;
 
 fn main() -> ExitCode {
-    match run(Args::parse()) {
+    let matches = with_unwrapped_examples(Args::command()).get_matches();
+    match run(Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isthmus-proxy: {error:#}");

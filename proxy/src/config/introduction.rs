@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use isthmus_identity::BearerToken;
 use isthmus_model::name::TrustDomain;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 
 use super::Quoted;
 use super::section::{Section, read_text, text};

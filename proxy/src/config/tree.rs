@@ -1,4 +1,7 @@
 //! A YAML file as a tree of values with their line numbers.
+//!
+//! The gateway reads manifests with serde-saphyr. This tree uses only the parser below it, which keeps the sidecar's
+//! binary 0.8 MB smaller: a stripped program that reads a file has 0.6 MB with this tree, and 1.4 MB with serde-saphyr.
 
 use std::collections::{HashMap, HashSet};
 

@@ -29,7 +29,7 @@ pub enum BodyError {
     #[error(transparent)]
     Broken(Box<dyn Error + Send + Sync>),
     /// The idle timeout or the route's timeout expired.
-    #[error("nothing more came of it in time")]
+    #[error("the rest of the body did not arrive in time")]
     Idle,
 }
 

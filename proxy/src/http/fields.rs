@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, uri};
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::spiffe::SpiffeId;
 use smallvec::SmallVec;
 
 use super::head::{BadRequest, check_authority};
@@ -31,6 +31,7 @@ const ATTEMPTS: HeaderName = HeaderName::from_static("x-isthmus-attempts");
 const SCHEME: HeaderName = HeaderName::from_static("x-isthmus-scheme");
 const CONTENT: HeaderName = HeaderName::from_static("x-isthmus-content");
 const TLS: HeaderValue = HeaderValue::from_static("tls");
+const INSPECTED: HeaderValue = HeaderValue::from_static("inspected");
 const PRIVATE: HeaderValue = HeaderValue::from_static("private");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 /// Fields that only data planes write.
@@ -106,6 +107,8 @@ pub struct PeerFields {
     pub scheme: Option<uri::Scheme>,
     /// Whether a tunnel's client began with a ClientHello, on a port that declares HTTP.
     pub is_tls: bool,
+    /// Whether routes or plug-ins on the caller's side would miss the requests within a CONNECT for the application.
+    pub is_inspected: bool,
     /// Whether the client speaks HTTP/2, if the port's protocol does not decide alone.
     pub is_http2: Option<bool>,
     /// Whether the session carries the requests of one client connection only, so that the client may authenticate per
@@ -147,6 +150,8 @@ impl PeerFields {
         }
         if self.is_tls {
             headers.insert(CONTENT, TLS);
+        } else if self.is_inspected {
+            headers.insert(CONTENT, INSPECTED);
         }
         if let Some(is_http2) = self.is_http2 {
             headers.insert(VERSION, HeaderValue::from_static(if is_http2 { "2" } else { "1" }));
@@ -193,6 +198,7 @@ impl PeerFields {
         let client = take(&CLIENT_ADDRESS)?;
         let client =
             client.map(|client| client.to_str().ok().and_then(|text| text.parse().ok()).ok_or(BadRequest::Malformed));
+        let content = take(&CONTENT)?;
         Ok(Self {
             authority,
             method: method.map_err(|_| BadRequest::Malformed)?,
@@ -200,7 +206,8 @@ impl PeerFields {
                 .map(|scheme| scheme.as_bytes().try_into())
                 .transpose()
                 .map_err(|_| BadRequest::Malformed)?,
-            is_tls: take(&CONTENT)?.is_some_and(|content| content == TLS),
+            is_tls: content == Some(TLS),
+            is_inspected: content == Some(INSPECTED),
             is_http2: take(&VERSION)?.map(|version| version == "2"),
             is_private: take(&CONNECTION_SCOPE)?.is_some_and(|scope| scope == PRIVATE),
             is_counted: take(&ATTEMPTS)?.is_some(),
@@ -291,7 +298,7 @@ pub fn reads_alike(text: &str, other: &str) -> bool {
 
 /// Replaces the client's `X-Forwarded-*` fields with the observed origin, as Envoy does at the edge. The fields of a
 /// trusted proxy are kept (`keeps`), and that proxy's address is appended.
-pub fn enter_at_edge(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keeps: bool) {
+pub fn set_forwarded_fields(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keeps: bool) {
     let Ok(address) = HeaderValue::try_from(from.to_string()) else { return };
     if keeps {
         headers.append(FORWARDED_FOR, address);
@@ -408,13 +415,13 @@ mod tests {
         ] {
             headers.append(name, HeaderValue::from_static(value));
         }
-        enter_at_edge(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, false);
+        set_forwarded_fields(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, false);
         assert_eq!(headers.get_all(FORWARDED_FOR).iter().collect::<Vec<_>>(), ["192.0.2.7"]);
         assert_eq!(headers[FORWARDED_PROTO], "http");
         assert!(headers.contains_key(TRACE_PARENT) && headers.contains_key(TRACE_STATE) && headers.len() == 4);
         headers
             .append(TRACE_PARENT, HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"));
-        enter_at_edge(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, false);
+        set_forwarded_fields(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, false);
         assert!(!headers.contains_key(TRACE_PARENT) && !headers.contains_key(TRACE_STATE), "two are none");
     }
 
@@ -440,7 +447,7 @@ mod tests {
         let forwarding = [(FORWARDED_FOR, "203.0.113.9"), (FORWARDED_PROTO, "https"), (FORWARDED_HOST, "shop.example")];
         let mut headers: HeaderMap =
             forwarding.map(|(name, value)| (name, HeaderValue::from_static(value))).into_iter().collect();
-        enter_at_edge(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, true);
+        set_forwarded_fields(&mut headers, [192, 0, 2, 7].into(), Scheme::Http, true);
         set_called(&mut headers, "inside.example", 80);
         assert_eq!(headers.get_all(FORWARDED_FOR).iter().collect::<Vec<_>>(), ["203.0.113.9", "192.0.2.7"]);
         assert!(headers[FORWARDED_PROTO] == "https" && headers[FORWARDED_HOST] == "shop.example");
@@ -453,6 +460,7 @@ mod tests {
             method: Some(Method::POST),
             scheme: Some(uri::Scheme::HTTPS),
             is_tls: true,
+            is_inspected: false,
             is_http2: Some(true),
             is_private: true,
             is_counted: true,

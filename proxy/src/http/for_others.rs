@@ -17,6 +17,10 @@ use super::upgrade::{OriginalMethod, is_connect, original_method};
 #[derive(Clone, Debug)]
 pub(crate) struct AbsoluteForm(pub(crate) Scheme);
 
+/// Marks a CONNECT from a client whose requests pass routes or plug-ins on the caller's side.
+#[derive(Clone, Debug)]
+pub(crate) struct Inspected;
+
 /// Marks a request whose target has an authority as meant for another host.
 ///
 /// # Errors

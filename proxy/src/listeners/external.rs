@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use isthmus_model::catalog::OPAQUE_PORTS;
+use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_model::view::{Service, View};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
@@ -53,7 +53,7 @@ struct Opening {
 
 impl Listener {
     /// Serves a connection that was redirected from `original`.
-    pub(super) async fn leaving(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
+    pub(super) async fn serve_egress(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
         let Accepted { stream, peer, life, permit } = accepted;
         let (view, flow) = (plane.view(), Flow::new(peer, original));
         let (is_restricted, rules) = (self.is_restricted(&view), view.outside.rules_at(original.port()));
@@ -66,7 +66,8 @@ impl Listener {
         let (is_listed, is_free) = (view.outside.has_port(original.port()), !is_restricted && rules.is_none());
         let may_pass = (is_restricted && self.is_instance(&plane, &view, original))
             || (is_free && (!is_listed || OPAQUE_PORTS.contains(&original.port())));
-        let at_address = (may_pass && is_listed).then(|| ExternalCall::at(&view.outside, original)).flatten();
+        let at_address =
+            (may_pass && is_listed).then(|| ExternalCall::by_original_address(&view.outside, original)).flatten();
         // A long connection must not keep this view in memory.
         drop(view);
         if may_pass {
@@ -74,15 +75,16 @@ impl Listener {
             return drop(permit);
         }
         let scope = Scope::Redirected(original);
-        let connection = self.clone().connection(plane.clone(), Peer::OwnWorkload, scope, life, Arc::new(permit));
+        let connection = self.clone().new_connection(plane.clone(), Peer::OwnWorkload, scope, life, Arc::new(permit));
         let opening = open(&plane, stream, original, is_restricted, rules);
         let Some(Ok(opening)) = connection.while_detecting(opening).await else { return };
         let Opening { protocol, is_tls, named, found, stream } = opening;
         let (is_for_proxy, is_nameless) =
             (named.is_none() && protocol == Protocol::Http1, named.is_none() && protocol == Protocol::Bytes);
-        let mut call = found.map_or_else(|| resolve::redirected(&plane.view(), named, original, is_restricted), Ok);
+        let mut call =
+            found.map_or_else(|| resolve::resolve_redirected(&plane.view(), named, original, is_restricted), Ok);
         if call.is_err() && is_nameless && !is_free {
-            match search(&plane, original).await {
+            match find_external_host(&plane, original).await {
                 Ok(found) => call = found.map_or(call, Ok),
                 Err(error) if !is_tls => return self.log_refusal(&error),
                 Err(_) => {}
@@ -130,15 +132,16 @@ impl Listener {
         let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
         self.check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
         if let Some(rule) = entry.routes.find_connection(port, is_tls.then_some(call.host.as_str())) {
-            let backend = route::choose(plane, rule)?;
+            let backend = route::pick_backend(plane, rule)?;
             if backend.external.is_none() {
                 return tunnel::to_backend(connection, backend, port, stream).await;
             }
-            call = route::external(plane, backend, port, Some(&call))?.narrowed(backend.subset.as_ref())?;
+            call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
         }
         // A client that speaks TLS itself gets no second layer.
-        let tls = if is_tls { None } else { call.tls(plane)? };
-        let server = Server { called: Called::External(call.name()), addresses: &call.addresses(plane).await?, tls };
+        let tls = if is_tls { None } else { call.tls_connector(plane)? };
+        let server =
+            Server { called: Called::External(call.name()), addresses: &call.resolve_addresses(plane).await?, tls };
         self.passthrough.forward(plane.observer(), flow, server, stream).await;
         Ok(())
     }
@@ -174,7 +177,7 @@ async fn open(
     detector.client_first(&mut stream).await?;
     let mut found = None;
     if detector.is_silent() && needs_host {
-        found = search(plane, original)
+        found = find_external_host(plane, original)
             .await
             .ok()
             .flatten()
@@ -187,7 +190,7 @@ async fn open(
     if needs_host && !may_speak_first {
         detector.client_only(&mut stream).await?;
     }
-    let Detected { protocol, read, .. } = detector.detected();
+    let Detected { protocol, read, .. } = detector.into_detected();
     let (is_tls, port) = (is_tls(&read), original.port());
     if protocol == Protocol::Http1 {
         let (read, named) = timeout(HEAD_WITHIN, first_host(read, &mut stream)).await??;
@@ -222,15 +225,18 @@ async fn first_host(read: Bytes, stream: &mut TcpStream) -> io::Result<(Bytes, O
 ///
 /// # Errors
 /// If the connection may be for a host that gets TLS, whose name cannot be resolved.
-async fn search(plane: &DataPlane, original: SocketAddr) -> Result<Option<ExternalCall>, Error> {
+async fn find_external_host(plane: &DataPlane, original: SocketAddr) -> Result<Option<ExternalCall>, Error> {
     let hosts = plane.view().outside.clone();
-    if let Some(call) = ExternalCall::at(&hosts, original) {
+    if let Some(call) = ExternalCall::by_original_address(&hosts, original) {
         return Ok(Some(call));
     }
     let entries = hosts.entries().filter_map(|(_, entry)| Some((entry, entry.port(original.port())?)));
     let calls = entries.flat_map(|(entry, port)| {
         let call = ExternalCall::by_address(entry, port, original.ip());
-        entry.hosts.iter().filter_map(move |host| Some(ExternalCall { host: host.exact()?.to_owned(), ..call.clone() }))
+        entry
+            .hosts
+            .iter()
+            .filter_map(move |host| Some(ExternalCall { host: host.exact_name()?.to_owned(), ..call.clone() }))
     });
     let (with_tls, others): (Vec<_>, Vec<_>) = calls.partition(|call| call.port.tls.is_some());
     let mut unresolved = None;

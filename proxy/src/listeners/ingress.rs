@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use isthmus_identity::IngressTls;
-use isthmus_model::catalog::ListenerProtocol;
 use isthmus_model::rules::http::{Routes, Scheme};
+use isthmus_model::rules::ingress::ListenerProtocol;
 use isthmus_model::view::View;
 use tokio_rustls::TlsAcceptor;
 
@@ -18,8 +18,8 @@ use crate::net::accept::Accepted;
 use crate::net::handshake::{EXTERNAL_HANDSHAKE_WITHIN, accept_new};
 use crate::net::preface::{OpeningError, Preface, usable};
 use crate::net::socket::Prefixed;
-use crate::pipeline::arrival::{Arrival, Security};
 use crate::pipeline::identify::Peer;
+use crate::pipeline::ingress_port::{IngressHandshake, Security};
 use crate::pipeline::listener::{Listener, Role};
 use crate::pipeline::{Scope, tunnel};
 
@@ -33,42 +33,44 @@ struct Way {
     tls: Option<IngressTls>,
     /// The routes, if its bytes are passed on and not read as requests.
     bytes: Option<Routes>,
-    arrival: Arrival,
+    ingress: IngressHandshake,
 }
 
 impl Listener {
     /// Chooses the way of a client that asks for `server_name`. `None` if there is none.
-    fn way(&self, view: &View, client: IpAddr, server_name: Option<String>) -> Option<Way> {
+    fn choose_way(&self, view: &View, client: IpAddr, server_name: Option<String>) -> Option<Way> {
         let passes =
             |routes: &Routes| server_name.as_deref().is_some_and(|name| routes.find_connection(name).is_some());
         let (tls, bytes, chain) = match self.role.security()? {
             Security::None => (None, None, None),
             Security::Tls { .. } if passes(&view.routes) => (None, Some(view.routes.clone()), None),
             Security::Tls { tls, for_proxies } => {
-                (Some(if self.trusts(client) { for_proxies } else { tls }.clone()), None, None)
+                (Some(if self.trusts_proxy(client) { for_proxies } else { tls }.clone()), None, None)
             }
             Security::Gateway { port: name, is_tls, shared } => {
                 let port = view.ingress_ports.get(name).filter(|port| port.is_tls == *is_tls)?;
-                let Some(chain) = port.chain(server_name.as_deref().unwrap_or_default()) else {
+                let Some(chain) = port.chain_for_host(server_name.as_deref().unwrap_or_default()) else {
                     // Requests name their hosts one by one.
-                    return (!is_tls).then(|| Way { tls: None, bytes: None, arrival: Arrival::default() });
+                    return (!is_tls).then(|| Way { tls: None, bytes: None, ingress: IngressHandshake::default() });
                 };
                 let (bytes, chosen) = (Some(chain.routes.clone()), Some((chain.name.clone(), chain.tls.clone())));
                 match chain.protocol {
                     ListenerProtocol::Http => (None, None, None),
-                    ListenerProtocol::Https if !passes(&chain.routes) => (Some(shared.tls(name, chain)?), None, chosen),
-                    ListenerProtocol::Tls => (Some(shared.tls(name, chain)?), bytes, chosen),
+                    ListenerProtocol::Https if !passes(&chain.routes) => {
+                        (Some(shared.tls_for(name, chain)?), None, chosen)
+                    }
+                    ListenerProtocol::Tls => (Some(shared.tls_for(name, chain)?), bytes, chosen),
                     ListenerProtocol::Https | ListenerProtocol::Passthrough | ListenerProtocol::Tcp => {
                         (None, bytes, None)
                     }
                 }
             }
         };
-        Some(Way { tls, bytes, arrival: Arrival { server_name, chain, certificate: None } })
+        Some(Way { tls, bytes, ingress: IngressHandshake { server_name, chain, certificate: None } })
     }
 
     /// Serves an external client's connection.
-    pub(super) async fn public(self: Arc<Self>, plane: DataPlane, accepted: Accepted) {
+    pub(super) async fn serve_ingress(self: Arc<Self>, plane: DataPlane, accepted: Accepted) {
         let Role::Ingress { load_balancers, security, .. } = &self.role else { return };
         let Accepted { mut stream, peer, life, mut permit } = accepted;
         let (drain, metrics) = (life.drain.clone(), plane.metrics().clone());
@@ -79,43 +81,45 @@ impl Listener {
         let is_gateway = matches!(security, Security::Gateway { .. });
         let mut server_name = None;
         if security.scheme() == Scheme::Https && (is_gateway || plane.view().routes.pass_connections()) {
-            let Some(named) = permit.pend().unless_cut(preface.server_name(), &drain, &metrics).await else { return };
+            let Some(named) = permit.mark_pending().unless_cut(preface.server_name(), &drain, &metrics).await else {
+                return;
+            };
             let named = named
                 .map(Some)
                 .or_else(|error| if matches!(error, OpeningError::NoSni) { Ok(None) } else { Err(error) });
             let Some(named) = usable(named, Reason::Tls, peer, &metrics) else { return };
             server_name = named;
         }
-        let Some(Way { tls, bytes, mut arrival }) = self.way(&plane.view(), client, server_name) else {
+        let Some(Way { tls, bytes, mut ingress }) = self.choose_way(&plane.view(), client, server_name) else {
             return tracing::debug!(%client, port = self.port(), "no listener with a certificate takes a connection: closed");
         };
         let (stream, permit) = (Prefixed::new(preface.rest(), stream), Arc::new(permit));
-        let connection = |arrival: Arrival| {
-            let scope = Scope::Routes(Arc::new(arrival));
-            self.clone().connection(plane.clone(), Peer::Address(client), scope, life, permit.clone())
+        let connection = |ingress: IngressHandshake| {
+            let scope = Scope::Routes(Arc::new(ingress));
+            self.clone().new_connection(plane.clone(), Peer::Address(client), scope, life, permit.clone())
         };
         let Some(tls) = tls else {
             return match bytes {
-                Some(routes) => Box::pin(tunnel::pass_on(connection(arrival), routes, Box::new(stream))).await,
-                None => connection(arrival).serve_http(Box::new(stream)).await,
+                Some(routes) => Box::pin(tunnel::pass_on(connection(ingress), routes, Box::new(stream))).await,
+                None => connection(ingress).serve_http(Box::new(stream)).await,
             };
         };
         let acceptor = TlsAcceptor::from(tls.config.clone());
         let handshake = tokio::select! {
-            handshake = accept_new(&acceptor, stream, EXTERNAL_HANDSHAKE_WITHIN, permit.pend(), &metrics) => handshake,
+            handshake = accept_new(&acceptor, stream, EXTERNAL_HANDSHAKE_WITHIN, permit.mark_pending(), &metrics) => handshake,
             () = drain.cancelled() => return,
         };
         let Some(stream) = handshake.map(Box::new) else { return };
         let negotiated = stream.get_ref().1;
         let protocol =
             negotiated.alpn_protocol().map(|name| if name == b"h2" { Protocol::Http2 } else { Protocol::Http1 });
-        arrival.server_name = negotiated.server_name().map(str::to_ascii_lowercase);
+        ingress.server_name = negotiated.server_name().map(str::to_ascii_lowercase);
         let certificate =
             tls.describe_client(negotiated.peer_certificates().unwrap_or_default(), &plane.view().site.federation);
-        arrival.certificate = certificate.and_then(|certificate| HeaderValue::try_from(certificate).ok());
+        ingress.certificate = certificate.and_then(|certificate| HeaderValue::try_from(certificate).ok());
         match bytes {
-            Some(routes) => Box::pin(tunnel::pass_on(connection(arrival), routes, stream)).await,
-            None => connection(arrival).serve_negotiated(protocol, stream).await,
+            Some(routes) => Box::pin(tunnel::pass_on(connection(ingress), routes, stream)).await,
+            None => connection(ingress).serve_negotiated(protocol, stream).await,
         }
     }
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -75,7 +75,7 @@ async fn accept(istiod: &Istiod, connection: &mut Connection, stream: Prefixed<T
         metrics.handshake_failed(Reason::Identity);
     };
     let credentials = istiod.credentials().inspect_err(|error| refuse(error)).ok()?;
-    let (tls, pending) = (TlsAcceptor::from(credentials.server_config()), connection.permit.as_ref()?.pend());
+    let (tls, pending) = (TlsAcceptor::from(credentials.server_config()), connection.permit.as_ref()?.mark_pending());
     let stream = handshake::accept(&tls, stream, pending, metrics).await?;
     let workload = credentials.client(stream.get_ref().1).inspect_err(|error| refuse(error)).ok()?;
     let id = SpiffeId::workload(connection.plane.view().site.trust_domain(), workload);

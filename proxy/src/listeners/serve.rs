@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, StatusCode};
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::locality::plan::Lookup;
-use isthmus_model::membership::services_at;
+use isthmus_model::decision::membership::services_at;
+use isthmus_model::decision::plan::Lookup;
+use isthmus_model::service::AppProtocol;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
@@ -23,10 +23,10 @@ use crate::net::limits::ConnectionPermit;
 use crate::net::socket::{cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::LastPair;
 use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
-use crate::pipeline::departures::belongs_elsewhere;
+use crate::pipeline::drain::belongs_elsewhere;
 use crate::pipeline::identify::{Peer, PeerSession};
 use crate::pipeline::listener::{Listener, Role, UNREAD_PEER_MAX};
-use crate::pipeline::resolve::{LastDestination, ServiceDestination, service};
+use crate::pipeline::resolve::{LastDestination, ServiceDestination, destination_from_lookup};
 use crate::pipeline::tunnel::{self, Serving};
 use crate::pipeline::{Connection, Scope, plaintext, run};
 use crate::upstream::private::PrivateUpstream;
@@ -36,7 +36,7 @@ use crate::upstream::private::PrivateUpstream;
 const LAST_HANDSHAKE_WITHIN: Duration = Duration::from_secs(1);
 
 impl Listener {
-    pub(super) fn connection(
+    pub(super) fn new_connection(
         self: Arc<Self>,
         plane: DataPlane,
         peer: Peer,
@@ -61,35 +61,35 @@ impl Listener {
 
     /// Serves a connection. Each branch is boxed separately, so that a connection allocates only for its own: idle
     /// connections are most of a data plane's memory.
-    pub(super) fn handle(self: Arc<Self>, plane: DataPlane, is_ready: bool, accepted: Accepted) -> Serving {
+    pub(super) fn serve_connection(self: Arc<Self>, plane: DataPlane, is_ready: bool, accepted: Accepted) -> Serving {
         set_user_timeout(&accepted.stream, self.role.unread_max());
         let client = Peer::Address(accepted.peer.ip().to_canonical());
         if let Role::Outbound { sources, .. } | Role::ForwardProxy { sources, .. } = &self.role
-            && !sources.admit(accepted.peer, &accepted.stream)
+            && !sources.admits_peer(accepted.peer, &accepted.stream)
         {
             plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Unlisted }).inc();
             return Box::pin(std::future::ready(()));
         }
         match &self.role {
             Role::Outbound { .. } => match original_destination(&accepted.stream) {
-                Some(original) => Box::pin(self.redirected(plane, original, accepted)),
+                Some(original) => Box::pin(self.serve_redirected(plane, original, accepted)),
                 None => {
                     let Accepted { stream, life, permit, .. } = accepted;
                     let connection =
-                        self.connection(plane, Peer::OwnWorkload, Scope::Authority, life, Arc::new(permit));
+                        self.new_connection(plane, Peer::OwnWorkload, Scope::Authority, life, Arc::new(permit));
                     connection.serve_http(Box::new(stream))
                 }
             },
             Role::ForwardProxy { .. } => {
                 let Accepted { stream, life, permit, .. } = accepted;
-                let connection = self.connection(plane, client, Scope::Authority, life, Arc::new(permit));
+                let connection = self.new_connection(plane, client, Scope::Authority, life, Arc::new(permit));
                 connection.serve_http(Box::new(stream))
             }
             Role::Service { name, port } => {
                 let (name, port) = (name.clone(), *port);
                 Box::pin(async move {
                     let found = plane.find_service(&name, port).await;
-                    match service(&plane, found, &|| name.host(), port) {
+                    match destination_from_lookup(&plane, found, &|| name.host(), port) {
                         Ok(destination) => self.for_service(plane, client, destination, accepted).await,
                         Err(error) => tracing::debug!(%error, peer = %accepted.peer, "connection closed"),
                     }
@@ -105,22 +105,27 @@ impl Listener {
                         tracing::debug!(peer = %accepted.peer, "the policies are not known yet: connection closed");
                         return Box::pin(std::future::ready(()));
                     }
-                    return self.plaintext(plane, workload, original, accepted);
+                    return self.serve_plaintext(plane, workload, original, accepted);
                 }
                 // Until the sidecar is ready, the connection is closed: the peer's handshake fails, and it retries
                 // elsewhere.
-                if is_ready { Box::pin(self.peer(plane, workload, accepted)) } else { Box::pin(std::future::ready(())) }
+                if is_ready {
+                    Box::pin(self.serve_peer(plane, workload, accepted))
+                } else {
+                    Box::pin(std::future::ready(()))
+                }
             }
-            Role::Ingress { .. } => Box::pin(self.public(plane, accepted)),
+            Role::Ingress { .. } => Box::pin(self.serve_ingress(plane, accepted)),
         }
     }
 
     /// Serves an outbound connection that was redirected here from `original`.
-    async fn redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
+    async fn serve_redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
         match plane.find_address(original, self.role.answer_within(original.ip())).await {
             Lookup::Service(service, port) => {
                 let extent = service.extent_of(original.ip());
-                let destination = ServiceDestination { service: service.within(extent), port, extent, external: None };
+                let destination =
+                    ServiceDestination { service: service.for_extent(extent), port, extent, external: None };
                 self.for_service(plane, Peer::OwnWorkload, destination, accepted).await;
             }
             Lookup::NotRequested(_) if self.role.has_services_at(original.ip()) => {
@@ -128,7 +133,7 @@ impl Listener {
             }
             // A gateway that does not answer must not cut a workload off from everything else.
             Lookup::NotFound | Lookup::NotOurs | Lookup::NotRequested(_) => {
-                Box::pin(self.leaving(plane, original, accepted)).await;
+                Box::pin(self.serve_egress(plane, original, accepted)).await;
             }
             Lookup::NoSuchPort(service) => {
                 tracing::debug!(service = %service.name, port = original.port(), "no such port: connection closed");
@@ -146,13 +151,13 @@ impl Listener {
     ) -> Serving {
         let Accepted { stream, life, permit, .. } = accepted;
         let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
-        let connection = self.connection(plane, peer, scope, life, Arc::new(permit));
+        let connection = self.new_connection(plane, peer, scope, life, Arc::new(permit));
         tunnel::serve(connection, destination, Box::new(stream))
     }
 
     /// Serves a plaintext connection redirected from `original`, where the application listens. It can reach the ports
     /// that it could reach without the sidecar, and none of the sidecar's own.
-    fn plaintext(
+    fn serve_plaintext(
         self: Arc<Self>,
         plane: DataPlane,
         workload: Workload,
@@ -166,11 +171,14 @@ impl Listener {
             return Box::pin(std::future::ready(()));
         }
         let (services, protocol) = known.unwrap_or((Vec::new(), AppProtocol::Detect));
-        let application = SocketAddr::new(workload.application, original.port());
+        // A sidecar's view has no other namespace's claim to its address.
+        let promised = plane.view().promised_http(SocketAddr::new(workload.address, original.port()), None);
+        let (application, protocol) =
+            (SocketAddr::new(workload.application, original.port()), promised.unwrap_or(protocol));
         let target = Arc::new(ApplicationPort { services, address: workload.address, application, protocol });
         let peer = Peer::Address(peer.ip().to_canonical());
         let scope = Scope::Application(target.clone());
-        let connection = self.connection(plane, peer, scope, life, Arc::new(permit));
+        let connection = self.new_connection(plane, peer, scope, life, Arc::new(permit));
         match connection.plane.istiod().cloned() {
             Some(istiod) => Box::pin(istio::serve(istiod, connection, target, stream)),
             None => Box::pin(plaintext::serve(connection, target, Box::new(stream))),
@@ -178,7 +186,7 @@ impl Listener {
     }
 
     /// Serves another data plane's connection: the TLS handshake, then the session.
-    async fn peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: Accepted) {
+    async fn serve_peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: Accepted) {
         let Some(tls) = self.tls.clone() else { return };
         let Accepted { stream, peer, life, permit } = accepted;
         let late = async {
@@ -186,17 +194,17 @@ impl Listener {
             tokio::time::sleep(LAST_HANDSHAKE_WITHIN).await;
         };
         let handshake = tokio::select! {
-            handshake = handshake::accept_new(&tls, stream, handshake::HANDSHAKE_WITHIN, permit.pend(), plane.metrics()) => handshake,
+            handshake = handshake::accept_new(&tls, stream, handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
             () = late => return,
         };
         let Some(tls) = handshake else { return };
         let (site, permit) = (LandingSite::Workload(workload), Some(Arc::new(permit)));
         // Boxed, so that an unauthenticated connection costs no more than its handshake.
-        Box::pin(self.session(tls, plane, site, life, permit, peer)).await;
+        Box::pin(self.serve_session(tls, plane, site, life, permit, peer)).await;
     }
 
     /// Serves a peer's HTTP/2 session after the TLS handshake.
-    async fn session<S>(
+    async fn serve_session<S>(
         self: Arc<Self>,
         mut tls: TlsStream<S>,
         plane: DataPlane,
@@ -231,7 +239,7 @@ impl Listener {
                     LandingSite::Workload(workload) if is_elsewhere => {
                         let (service, selection) = (&ending.service, ending.selection.as_ref());
                         tokio::select! {
-                            () = listener.departures.ended(service, selection, source) => {}
+                            () = listener.drain.wait_for_drain(service, selection, source) => {}
                             () = belongs_elsewhere(&view_of, service, selection, workload.address) => {}
                         }
                     }
@@ -240,15 +248,15 @@ impl Listener {
             };
             tokio::select! {
                 () = drain.cancelled() => {}
-                () = ending.ends() => {}
+                () = ending.trust_ended() => {}
                 () = leaving => {}
             }
         };
         let (listener, peer) = (self.clone(), session.clone());
         let connection =
-            Arc::new(self.connection(plane, Peer::Mesh(source), Scope::Session(session, site), life, permit));
+            Arc::new(self.new_connection(plane, Peer::Mesh(source), Scope::Session(session, site), life, permit));
         let handle = move |request: Request<Received>| -> Answering {
-            if listener.departures.take_notice(&request, peer.peer.id(), own.as_ref(), source) {
+            if listener.drain.take_notice(&request, peer.peer.id(), own.as_ref(), source) {
                 return Box::pin(std::future::ready(reply::empty(StatusCode::OK)));
             }
             Box::pin(run(connection.clone(), request))
@@ -264,12 +272,12 @@ pub async fn serve_terminated<S>(tls: TlsStream<S>, plane: DataPlane, peer: Sock
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let role = Role::Inbound(Workload::at(peer.ip()));
+    let role = Role::Inbound(Workload::at_address(peer.ip()));
     let listener = Arc::new(Listener::new(&plane, role, Vec::new(), 0));
     let tasks = Tasks::new(shutdown);
-    listener.session(tls, plane, LandingSite::Gateway, tasks.life().clone(), None, peer).await;
+    listener.serve_session(tls, plane, LandingSite::Gateway, tasks.life().clone(), None, peer).await;
     // Tunnels outlive the session.
-    tasks.finish().await;
+    tasks.wait_for_tasks().await;
 }
 
 /// Serves an accepted plaintext connection that was redirected from `original`, where the application of `workload`
@@ -277,5 +285,5 @@ where
 pub async fn serve_plaintext(plane: DataPlane, workload: Workload, original: SocketAddr, accepted: Accepted) {
     let listener = Arc::new(Listener::new(&plane, Role::Inbound(workload), Vec::new(), original.port()));
     set_user_timeout(&accepted.stream, UNREAD_PEER_MAX);
-    listener.plaintext(plane, workload, original, accepted).await;
+    listener.serve_plaintext(plane, workload, original, accepted).await;
 }

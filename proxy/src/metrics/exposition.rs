@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use http::{HeaderMap, header};
-use isthmus_model::telemetry::{DURATION_BOUNDS, MetricRule, PASSTHROUGH, Settings};
+use isthmus_model::rules::telemetry::{DURATION_BOUNDS, MetricRule, PASSTHROUGH, Settings};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::registry::Registry;
 
@@ -346,7 +346,7 @@ mod tests {
         let metrics = metrics();
         let pairs = &metrics.1.pairs;
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
-        let id: isthmus_model::spiffe::SpiffeId = id.parse().expect("valid");
+        let id: isthmus_model::name::spiffe::SpiffeId = id.parse().expect("valid");
         let source =
             End { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: "r-v1/r/v1".parse().ok() };
         let service = Called::Service("shop/ratings".parse().expect("valid"));

@@ -157,7 +157,7 @@ impl Tasks {
     }
 
     /// Waits until all tasks have ended, without a time limit: the caller sets one by dropping this.
-    pub(crate) async fn finish(self) {
+    pub(crate) async fn wait_for_tasks(self) {
         self.life.tasks.close();
         self.life.tasks.wait().await;
     }
@@ -189,7 +189,7 @@ impl Accepting {
 
     /// Counts its connections at `gate`, together with those of other listeners.
     #[must_use]
-    pub fn sharing(self, gate: ConnectionLimit) -> Self {
+    pub fn with_gate(self, gate: ConnectionLimit) -> Self {
         Self { gate: Some(gate), ..self }
     }
 
@@ -205,12 +205,11 @@ impl Accepting {
         F: Future<Output = ()> + Send + 'static,
     {
         let tasks = Tasks::new(shutdown.clone());
-        let gate = self
-            .gate
-            .take()
-            .unwrap_or_else(|| ConnectionLimit::shown(Limits::of(self.direction), self.direction, metrics));
+        let gate = self.gate.take().unwrap_or_else(|| {
+            ConnectionLimit::with_gauge(Limits::for_direction(self.direction), self.direction, metrics)
+        });
         accept_each(&mut self.listener, &shutdown, |stream, peer| {
-            match gate.enter(peer.ip()) {
+            match gate.try_admit(peer.ip()) {
                 Ok(permit) => {
                     let accepted = Accepted { stream, peer, life: tasks.life().clone(), permit };
                     tasks.life().spawn(handle(accepted));
@@ -223,7 +222,7 @@ impl Accepting {
         })
         .await;
         drop(self.listener);
-        tasks.finish().await;
+        tasks.wait_for_tasks().await;
     }
 }
 
@@ -349,14 +348,14 @@ impl Listener for GatedListener {
             };
             tokio::select! {
                 accepted = next => if let Some(accepted) = accepted { return accepted },
-                () = changed(&mut self.open) => {}
+                () = wait_for_change(&mut self.open) => {}
             }
         }
     }
 }
 
 /// Returns when the value changes.
-async fn changed(open: &mut Option<watch::Receiver<bool>>) {
+async fn wait_for_change(open: &mut Option<watch::Receiver<bool>>) {
     let has_changed = match open {
         Some(open) => open.changed().await.is_ok(),
         None => false,

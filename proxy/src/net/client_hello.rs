@@ -36,7 +36,7 @@ pub enum Malformed {
     #[error("the ClientHello is longer than {CLIENT_HELLO_MAX} bytes")]
     TooLong,
     /// A length exceeds the field around it.
-    #[error("the ClientHello's lengths do not add up")]
+    #[error("a length in the ClientHello exceeds the field that contains it")]
     Length,
     /// Two names, or none in the list.
     #[error("the ClientHello does not name exactly one server")]

@@ -16,7 +16,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 pub(crate) async fn channel(endpoint: Endpoint, connection: Box<dyn Connection>) -> Result<Channel, Error> {
     let mut connection = Some(TokioIo::new(connection));
     let once = service_fn(move |_| {
-        let connection = connection.take().ok_or_else(|| io::Error::other("the connection is used up"));
+        let connection =
+            connection.take().ok_or_else(|| io::Error::other("the gRPC channel's only connection has ended"));
         std::future::ready(connection)
     });
     endpoint.connect_with_connector(once).await

@@ -74,7 +74,7 @@ async fn within<T>(
 ) -> Option<T> {
     let handshake = tokio::select! {
         handshake = timeout(limit, handshake) => handshake,
-        () = pending.displaced() => {
+        () = pending.evicted() => {
             metrics.handshake_failed(Reason::Displaced);
             return None;
         }
@@ -126,9 +126,9 @@ mod tests {
                 reset(&peer).expect("set");
             }
             drop(peer);
-            let gate = ConnectionLimit::new(Limits::of(Direction::Control), Gauge::default());
-            let entry = gate.enter(address.ip()).expect("the first");
-            let pending = entry.pend();
+            let gate = ConnectionLimit::new(Limits::for_direction(Direction::Control), Gauge::default());
+            let entry = gate.try_admit(address.ip()).expect("the first");
+            let pending = entry.mark_pending();
             assert!(accept_new(&tls, stream, HANDSHAKE_WITHIN, pending, &metrics).await.is_none(), "{what}");
             let labels = crate::metrics::ReasonLabels { reason: Reason::Tls };
             assert_eq!(metrics.handshakes_failed.get_or_create(&labels).get(), failed, "{what}");

@@ -2,16 +2,19 @@
 //! not yet authenticated.
 //!
 //! A connection is *pending* until its TLS handshake is complete or its first data arrives. Above the limit, the oldest
-//! pending connection of the source with the most of them is closed. So ten thousand silent connections displace each
+//! pending connection of the source with the most of them is closed. So ten thousand silent connections evict each
 //! other, and a prompt handshake still completes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::tenancy::ElasticLimit;
 use prometheus_client::metrics::gauge::Gauge;
 use serde::Serialize;
 use tokio::sync::Notify;
@@ -21,6 +24,11 @@ use crate::metrics::{Direction, DirectionLabels, Metrics, Reason, ReasonLabels};
 
 /// Pause between two log lines about one limit.
 const LOG_EVERY: Duration = Duration::from_secs(10);
+
+/// The connections, and likewise the requests, of a Gateway. The rest is a reserve for the others while it is flooded.
+const OF_GATEWAY: ElasticLimit = ElasticLimit { each: 16_384, all: 20_480 };
+/// The limit for all Gateways of a namespace, which would otherwise use up the reserve by having many.
+const OF_NAMESPACE: ElasticLimit = ElasticLimit { each: 18_432, ..OF_GATEWAY };
 
 /// Bounds of one listener.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +49,7 @@ impl Limits {
     /// translated address: a handshake takes two round trips.
     pub const PUBLIC: Self = Self { total: 16_384, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
     /// A sidecar's only source is the workload beside it, which may open thousands of connections before it sends on the
-    /// first. Silent ones displace each other only when they leave little room for others.
+    /// first. Silent ones evict each other only when they leave little room for others.
     const OF_WORKLOAD: Self = {
         let pending = Self::PUBLIC.per_source - Self::PUBLIC.pending;
         Self { pending, pending_per_source: pending, ..Self::PUBLIC }
@@ -49,7 +57,7 @@ impl Limits {
 
     /// Connections of clients from outside.
     #[must_use]
-    pub const fn ingress(clients: ClientLimits) -> Self {
+    pub const fn for_ingress(clients: ClientLimits) -> Self {
         Self { per_source: clients.connections, pending_per_source: 128, ..Self::PUBLIC }
     }
 
@@ -59,13 +67,19 @@ impl Limits {
         Self { total: 16_384, per_source: clients.requests, pending: 0, pending_per_source: 0 }
     }
 
+    /// Returns the limits for all Gateways together, each of which has [a share](ConnectionLimit::for_gateway).
+    #[must_use]
+    pub const fn for_all_gateways(self) -> Self {
+        Self { total: OF_GATEWAY.all, ..self }
+    }
+
     /// TCP connections of clients without a sidecar to one service, which may have `connections` in total.
     #[must_use]
     pub const fn of_service(connections: usize, clients: ClientLimits) -> Self {
         Self { total: connections, per_source: clients.connections, pending: 0, pending_per_source: 0 }
     }
 
-    /// For a port whose connections are pending as long as they last: above `connections`, the newest displaces the oldest, which
+    /// For a port whose connections are pending as long as they last: above `connections`, the newest evicts the oldest, which
     /// takes a moment to close. [`ConnectionLimit::wait_for_permit`] waits for that.
     #[must_use]
     pub const fn by_age(connections: usize) -> Self {
@@ -75,10 +89,10 @@ impl Limits {
 
     /// For a listener of the data plane.
     #[must_use]
-    pub const fn of(direction: Direction) -> Self {
+    pub const fn for_direction(direction: Direction) -> Self {
         match direction {
             Direction::EastWest | Direction::Control | Direction::Inbound => Self::PUBLIC,
-            Direction::Ingress => Self::ingress(ClientLimits::DEFAULT),
+            Direction::Ingress => Self::for_ingress(ClientLimits::DEFAULT),
             Direction::Outbound => Self::OF_WORKLOAD,
         }
     }
@@ -106,7 +120,7 @@ struct Source(IpAddr);
 
 impl Source {
     /// `::ffff:a.b.c.d` and `a.b.c.d` are one source.
-    fn of(address: IpAddr) -> Self {
+    fn from_address(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address @ IpAddr::V4(_) => address,
@@ -116,7 +130,14 @@ impl Source {
 
 /// Counts the connections of one listener, or of several that share it.
 #[derive(Clone, Debug)]
-pub struct ConnectionLimit(Arc<State>);
+pub struct ConnectionLimit {
+    state: Arc<State>,
+    /// The shares that its connections count against.
+    shares: Option<Arc<[Share; 2]>>,
+}
+
+/// The name of a Gateway or a namespace, and its limit.
+type Share = (Arc<str>, ElasticLimit);
 
 #[derive(Debug)]
 struct State {
@@ -137,6 +158,8 @@ struct Counts {
     total: usize,
     /// At most `total` entries: sources without connections are removed.
     by_source: HashMap<Source, usize>,
+    /// Likewise, by the name of a [`Share`].
+    by_share: HashMap<Arc<str>, usize>,
 }
 
 impl ConnectionLimit {
@@ -144,12 +167,22 @@ impl ConnectionLimit {
     #[must_use]
     pub fn new(limits: Limits, open: Gauge) -> Self {
         let (counts, queues, next) = (Mutex::default(), Mutex::default(), AtomicU64::new(0));
-        Self(Arc::new(State { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() }))
+        let state = State { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() };
+        Self { state: Arc::new(state), shares: None }
+    }
+
+    /// Returns the same limit for the connections of a Gateway. `None` is the address that Gateways share.
+    #[must_use]
+    pub fn for_gateway(&self, gateway: Option<&NamespacedName>) -> Self {
+        let (name, namespace) = gateway.map_or(("the shared address".into(), "".into()), |gateway| {
+            (gateway.to_string().into(), gateway.namespace.as_str().into())
+        });
+        Self { state: self.state.clone(), shares: Some(Arc::new([(name, OF_GATEWAY), (namespace, OF_NAMESPACE)])) }
     }
 
     /// As [`new`](Self::new), with the connection gauge of `direction`.
     #[must_use]
-    pub fn shown(limits: Limits, direction: Direction, metrics: &Metrics) -> Self {
+    pub fn with_gauge(limits: Limits, direction: Direction, metrics: &Metrics) -> Self {
         Self::new(limits, metrics.connections.get_or_create_owned(&DirectionLabels { direction }))
     }
 
@@ -157,25 +190,52 @@ impl ConnectionLimit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn enter(&self, source: IpAddr) -> Result<ConnectionPermit, Reason> {
-        self.enter_within(source, &self.0.limits)
+    pub fn try_admit(&self, source: IpAddr) -> Result<ConnectionPermit, Reason> {
+        self.try_admit_within(source, &self.state.limits)
     }
 
-    /// As [`enter`](Self::enter), with other limits. Existing connections count too.
+    /// As [`try_admit`](Self::try_admit), with other limits. Existing connections count too.
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn enter_within(&self, source: IpAddr, limits: &Limits) -> Result<ConnectionPermit, Reason> {
-        let source = Source::of(source);
-        enter(&self.0, source, limits).inspect_err(|reason| self.0.log_refusal(source, *reason, limits))
+    pub fn try_admit_within(&self, source: IpAddr, limits: &Limits) -> Result<ConnectionPermit, Reason> {
+        self.admit(Source::from_address(source), limits)
     }
 
-    /// As [`enter`](Self::enter), but waits at a limit until a connection closes, as displaced ones do.
+    fn admit(&self, source: Source, limits: &Limits) -> Result<ConnectionPermit, Reason> {
+        let mut counts = self.state.lock_counts();
+        let own = |name| counts.by_share.get(name).copied().unwrap_or(0);
+        if let Some((name, limit)) = self.shares().find(|(name, limit)| !limit.has_room(own(name), counts.total)) {
+            if self.state.is_log_due() {
+                let ElasticLimit { each, all } = limit;
+                tracing::warn!(
+                    of = &**name,
+                    limit = each,
+                    limit_for_all = all,
+                    "a Gateway has used its share: more is refused"
+                );
+            }
+            return Err(Reason::Total);
+        }
+        let counted =
+            if counts.total < limits.total { counts.try_count(source, limits.per_source) } else { Err(Reason::Total) };
+        counted.inspect_err(|reason| self.state.log_refusal(source, *reason, limits))?;
+        counts.total += 1;
+        self.shares().for_each(|(name, _)| *counts.by_share.entry(name.clone()).or_default() += 1);
+        self.state.open.inc();
+        Ok(ConnectionPermit { gate: self.clone(), source })
+    }
+
+    fn shares(&self) -> impl Iterator<Item = &Share> {
+        self.shares.iter().flat_map(|shares| shares.iter())
+    }
+
+    /// As [`try_admit`](Self::try_admit), but waits at a limit until a connection closes, as evicted ones do.
     pub async fn wait_for_permit(&self, source: IpAddr) -> ConnectionPermit {
         loop {
             // Registered before the check, so that no close in between is missed.
-            let left = self.0.left.notified();
-            match self.enter(source) {
+            let left = self.state.left.notified();
+            match self.try_admit(source) {
                 Ok(entry) => return entry,
                 Err(_) => left.await,
             }
@@ -183,19 +243,8 @@ impl ConnectionLimit {
     }
 }
 
-fn enter(gate: &Arc<State>, source: Source, limits: &Limits) -> Result<ConnectionPermit, Reason> {
-    let mut counts = gate.counts();
-    if counts.total >= limits.total {
-        return Err(Reason::Total);
-    }
-    counts.enter(source, limits.per_source)?;
-    counts.total += 1;
-    gate.open.inc();
-    Ok(ConnectionPermit { gate: gate.clone(), source })
-}
-
 impl Counts {
-    fn enter(&mut self, source: Source, per_source: usize) -> Result<(), Reason> {
+    fn try_count(&mut self, source: Source, per_source: usize) -> Result<(), Reason> {
         let of_source = self.by_source.get(&source).copied().unwrap_or(0);
         if of_source >= per_source {
             return Err(Reason::Source);
@@ -203,25 +252,33 @@ impl Counts {
         self.by_source.insert(source, of_source + 1);
         Ok(())
     }
+}
 
-    fn leave(&mut self, source: Source) {
-        if let Some(of_source) = self.by_source.get_mut(&source) {
-            *of_source -= 1;
-            if *of_source == 0 {
-                self.by_source.remove(&source);
-            }
+/// Counts one connection less, and removes a key that has none left.
+fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
+    if let Some(count) = counts.get_mut(key) {
+        *count -= 1;
+        if *count == 0 {
+            counts.remove(key);
         }
     }
 }
 
 impl State {
-    /// Logs a reached limit, once per [`LOG_EVERY`].
-    fn log_refusal(&self, source: Source, reason: Reason, limits: &Limits) {
+    /// Whether a reached limit is to be logged, which it is once per [`LOG_EVERY`].
+    fn is_log_due(&self) -> bool {
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-        if logged.is_some_and(|before| before.elapsed() < LOG_EVERY) {
+        let is_due = logged.is_none_or(|before| before.elapsed() >= LOG_EVERY);
+        if is_due {
+            *logged = Some(Instant::now());
+        }
+        is_due
+    }
+
+    fn log_refusal(&self, source: Source, reason: Reason, limits: &Limits) {
+        if !self.is_log_due() {
             return;
         }
-        *logged = Some(Instant::now());
         let Limits { total, per_source, .. } = *limits;
         match reason {
             Reason::Source => {
@@ -233,11 +290,11 @@ impl State {
         }
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
+    fn lock_counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn queues(&self) -> MutexGuard<'_, Queues> {
+    fn lock_queues(&self) -> MutexGuard<'_, Queues> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -245,7 +302,7 @@ impl State {
 /// Counts an admitted connection until it is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    gate: Arc<State>,
+    gate: ConnectionLimit,
     source: Source,
 }
 
@@ -255,12 +312,12 @@ impl ConnectionPermit {
     /// # Errors
     /// The limit that the other source has reached. The connection then keeps its former source.
     pub fn move_to(&mut self, source: IpAddr) -> Result<(), Reason> {
-        let source = Source::of(source);
-        let mut counts = self.gate.counts();
+        let source = Source::from_address(source);
+        let mut counts = self.gate.state.lock_counts();
         if source != self.source {
-            let entered = counts.enter(source, self.gate.limits.per_source);
-            entered.inspect_err(|reason| self.gate.log_refusal(source, *reason, &self.gate.limits))?;
-            counts.leave(self.source);
+            let entered = counts.try_count(source, self.gate.state.limits.per_source);
+            entered.inspect_err(|reason| self.gate.state.log_refusal(source, *reason, &self.gate.state.limits))?;
+            release(&mut counts.by_source, &self.source);
             self.source = source;
         }
         Ok(())
@@ -270,58 +327,59 @@ impl ConnectionPermit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn another(&self) -> Result<Self, Reason> {
-        let gate = &self.gate;
-        enter(gate, self.source, &gate.limits)
-            .inspect_err(|reason| gate.log_refusal(self.source, *reason, &gate.limits))
+    pub fn admit_another(&self) -> Result<Self, Reason> {
+        self.gate.admit(self.source, &self.gate.state.limits)
     }
 
-    /// Counts the connection as pending. Above a limit, the oldest pending connection is displaced: the source's own if the
+    /// Counts the connection as pending. Above a limit, the oldest pending connection is evicted: the source's own if the
     /// source is at its limit, else that of the source with the most.
     #[must_use]
-    pub fn pend(&self) -> PendingConnection {
-        self.pend_within(self.gate.limits.pending_per_source)
+    pub fn mark_pending(&self) -> PendingConnection {
+        self.pend_within(self.gate.state.limits.pending_per_source)
     }
 
-    /// As [`pend`](Self::pend), until a load balancer has named its client: the load balancer may take all pending
-    /// slots, but is displaced first. At most half of its connections may be pending, so that new ones can still enter.
+    /// As [`mark_pending`](Self::mark_pending), until a load balancer has named its client: the load balancer may take all pending
+    /// slots, but is evicted first. At most half of its connections may be pending, so that new ones can still enter.
     #[must_use]
     pub fn pend_for_many(&self) -> PendingConnection {
-        let limits = &self.gate.limits;
+        let limits = &self.gate.state.limits;
         self.pend_within(limits.pending.min(limits.per_source / 2))
     }
 
     fn pend_within(&self, per_source: usize) -> PendingConnection {
-        let id = self.gate.next.fetch_add(1, Ordering::Relaxed);
+        let id = self.gate.state.next.fetch_add(1, Ordering::Relaxed);
         let displaced = CancellationToken::new();
-        let mut queues = self.gate.queues();
-        if queues.of(self.source) >= per_source {
-            queues.displace(self.source);
-        } else if queues.total >= self.gate.limits.pending
-            && let Some(fullest) = queues.fullest()
+        let mut queues = self.gate.state.lock_queues();
+        if queues.count_of(self.source) >= per_source {
+            queues.evict_oldest(self.source);
+        } else if queues.total >= self.gate.state.limits.pending
+            && let Some(fullest) = queues.fullest_source()
         {
-            queues.displace(fullest);
+            queues.evict_oldest(fullest);
         }
-        queues.change(self.source, |queue| queue.push_back((id, displaced.clone())));
-        PendingConnection { gate: self.gate.clone(), source: self.source, id, displaced }
+        queues.update_queue(self.source, |queue| queue.push_back((id, displaced.clone())));
+        PendingConnection { gate: self.gate.state.clone(), source: self.source, id, displaced }
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.gate.counts();
+        let mut counts = self.gate.state.lock_counts();
         counts.total = counts.total.saturating_sub(1);
-        self.gate.open.dec();
-        counts.leave(self.source);
+        self.gate.state.open.dec();
+        release(&mut counts.by_source, &self.source);
+        for (name, _) in self.gate.shares() {
+            release(&mut counts.by_share, name);
+        }
         drop(counts);
-        self.gate.left.notify_waiters();
+        self.gate.state.left.notify_waiters();
     }
 }
 
 /// Pending connections of one source, the oldest first, by ascending id.
 type Queue = VecDeque<(u64, CancellationToken)>;
 
-/// Order in which sources are displaced: by the number of pending connections, then by the age of the oldest.
+/// Order in which sources are evicted: by the number of pending connections, then by the age of the oldest.
 type Rank = (usize, Reverse<u64>);
 
 /// The pending connections of all sources.
@@ -335,24 +393,24 @@ struct Queues {
 }
 
 impl Queues {
-    fn of(&self, source: Source) -> usize {
+    fn count_of(&self, source: Source) -> usize {
         self.by_source.get(&source).map_or(0, Queue::len)
     }
 
-    fn fullest(&self) -> Option<Source> {
+    fn fullest_source(&self) -> Option<Source> {
         self.by_rank.last_key_value().map(|(_, source)| *source)
     }
 
-    /// Displaces the oldest connection of a source.
-    fn displace(&mut self, source: Source) {
-        self.change(source, |queue| {
+    /// Evicts the oldest connection of a source.
+    fn evict_oldest(&mut self, source: Source) {
+        self.update_queue(source, |queue| {
             if let Some((_, oldest)) = queue.pop_front() {
                 oldest.cancel();
             }
         });
     }
 
-    fn change(&mut self, source: Source, change: impl FnOnce(&mut Queue)) {
+    fn update_queue(&mut self, source: Source, change: impl FnOnce(&mut Queue)) {
         let rank = |queue: &Queue| queue.front().map(|(oldest, _)| (queue.len(), Reverse(*oldest)));
         let queue = self.by_source.entry(source).or_default();
         if let Some(rank) = rank(queue) {
@@ -378,24 +436,24 @@ pub struct PendingConnection {
 }
 
 impl PendingConnection {
-    /// Resolves when the connection is displaced.
-    pub async fn displaced(&self) {
+    /// Resolves when the connection is evicted.
+    pub async fn evicted(&self) {
         self.displaced.cancelled().await;
     }
 
-    /// The result of `reading`, or `None` if the connection is displaced first, counted as a failed handshake, or its listener stops.
+    /// The result of `reading`, or `None` if the connection is evicted first, counted as a failed handshake, or its listener stops.
     pub async fn unless_cut<T>(
         &self,
         reading: impl Future<Output = T>,
         stop: &CancellationToken,
         metrics: &Metrics,
     ) -> Option<T> {
-        self.unless(reading, stop, || metrics.handshake_failed(Reason::Displaced)).await
+        self.wait_or_evict(reading, stop, || metrics.handshake_failed(Reason::Displaced)).await
     }
 
-    /// The result of `waiting`; the connection then stops being pending. `None` if it is displaced, which is counted, or if its listener
+    /// The result of `waiting`; the connection then stops being pending. `None` if it is evicted, which is counted, or if its listener
     /// drains.
-    pub(crate) async fn wait<T>(
+    pub(crate) async fn wait_pending<T>(
         self,
         waiting: impl Future<Output = T>,
         drain: &CancellationToken,
@@ -404,10 +462,10 @@ impl PendingConnection {
         let count = || {
             metrics.refused.get_or_create(&ReasonLabels { reason: Reason::Displaced }).inc();
         };
-        self.unless(waiting, drain, count).await
+        self.wait_or_evict(waiting, drain, count).await
     }
 
-    async fn unless<T>(
+    async fn wait_or_evict<T>(
         &self,
         waiting: impl Future<Output = T>,
         stop: &CancellationToken,
@@ -415,7 +473,7 @@ impl PendingConnection {
     ) -> Option<T> {
         tokio::select! {
             came = waiting => Some(came),
-            () = self.displaced() => {
+            () = self.evicted() => {
                 count();
                 None
             }
@@ -426,7 +484,7 @@ impl PendingConnection {
 
 impl Drop for PendingConnection {
     fn drop(&mut self) {
-        self.gate.queues().change(self.source, |queue| {
+        self.gate.lock_queues().update_queue(self.source, |queue| {
             if let Ok(index) = queue.binary_search_by_key(&self.id, |(id, _)| *id) {
                 queue.remove(index);
             }
@@ -451,34 +509,34 @@ mod tests {
 
     /// The number of connections of each source.
     fn counted(gate: &ConnectionLimit) -> BTreeMap<IpAddr, usize> {
-        gate.0.counts().by_source.iter().map(|(source, count)| (source.0, *count)).collect()
+        gate.state.lock_counts().by_source.iter().map(|(source, count)| (source.0, *count)).collect()
     }
 
     #[test]
     fn connections_are_counted_by_source_and_in_all() {
         let (gate, open) = gate();
         let mapped = "::ffff:10.0.0.1".parse().expect("valid");
-        let first = gate.enter(ip(1)).expect("room");
-        let _rest = [gate.enter(mapped).expect("room"), gate.enter(ip(1)).expect("room")];
-        assert_eq!(gate.enter(ip(1)).err(), Some(Reason::Source));
-        let _others = [gate.enter(ip(2)).expect("room"), gate.enter(ip(3)).expect("room")];
-        assert_eq!(gate.enter(ip(4)).err(), Some(Reason::Total));
+        let first = gate.try_admit(ip(1)).expect("room");
+        let _rest = [gate.try_admit(mapped).expect("room"), gate.try_admit(ip(1)).expect("room")];
+        assert_eq!(gate.try_admit(ip(1)).err(), Some(Reason::Source));
+        let _others = [gate.try_admit(ip(2)).expect("room"), gate.try_admit(ip(3)).expect("room")];
+        assert_eq!(gate.try_admit(ip(4)).err(), Some(Reason::Total));
         drop(first);
         assert_eq!(open.get(), 4);
-        assert!(gate.enter(ip(1)).is_ok());
+        assert!(gate.try_admit(ip(1)).is_ok());
         assert_eq!(counted(&gate).len(), 3, "sources without connections are forgotten");
     }
 
     #[test]
     fn silent_connections_of_a_load_balancer_displace_each_other_and_shut_nobody_out() {
         for direction in [Direction::Ingress, Direction::EastWest] {
-            let limits = Limits::of(direction);
+            let limits = Limits::for_direction(direction);
             let gate = ConnectionLimit::new(limits, Gauge::default());
             let mut held: VecDeque<(ConnectionPermit, PendingConnection)> = VecDeque::new();
             for _ in 0..2 * limits.pending {
-                // Displaced connections close.
+                // Evicted connections close.
                 held.retain(|(_, pending)| !pending.displaced.is_cancelled());
-                let entry = gate.enter(ip(9)).expect("room for the newest");
+                let entry = gate.try_admit(ip(9)).expect("room for the newest");
                 let pending = entry.pend_for_many();
                 held.push_back((entry, pending));
             }
@@ -489,9 +547,9 @@ mod tests {
     #[test]
     fn nested_connections_count_for_the_same_source() {
         let (gate, open) = gate();
-        let outer = gate.enter(ip(1)).expect("room");
-        let within = [outer.another().expect("room"), outer.another().expect("room")];
-        assert_eq!((outer.another().err(), open.get()), (Some(Reason::Source), 3));
+        let outer = gate.try_admit(ip(1)).expect("room");
+        let within = [outer.admit_another().expect("room"), outer.admit_another().expect("room")];
+        assert_eq!((outer.admit_another().err(), open.get()), (Some(Reason::Source), 3));
         drop(outer);
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 2)]));
         drop(within);
@@ -501,7 +559,7 @@ mod tests {
     #[test]
     fn addresses_of_one_ipv6_network_are_one_source() {
         let (gate, _) = gate();
-        let enter = |address: &str| gate.enter(address.parse().expect("valid"));
+        let enter = |address: &str| gate.try_admit(address.parse().expect("valid"));
         let _held = ["2001:db8::1", "2001:db8::2", "2001:db8::ffff:1:2:3"].map(|address| enter(address).expect("room"));
         assert_eq!(enter("2001:db8::4").err(), Some(Reason::Source));
         assert!(enter("2001:db8:0:1::1").is_ok());
@@ -513,12 +571,12 @@ mod tests {
         let balancer = ip(9);
         let mut moved: Vec<ConnectionPermit> = Vec::new();
         for _ in 0..3 {
-            let mut entry = gate.enter(balancer).expect("those before are counted elsewhere");
+            let mut entry = gate.try_admit(balancer).expect("those before are counted elsewhere");
             entry.move_to(ip(1)).expect("room");
             moved.push(entry);
         }
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 3)]));
-        let mut refused = gate.enter(balancer).expect("room");
+        let mut refused = gate.try_admit(balancer).expect("room");
         assert_eq!(refused.move_to(ip(1)), Err(Reason::Source), "its own limit, not the load balancer's");
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 3), (balancer, 1)]));
         moved[0].move_to(ip(1)).expect("it is there already");
@@ -529,16 +587,16 @@ mod tests {
     #[test]
     fn the_oldest_pending_of_a_source_that_has_too_many_makes_room() {
         let (gate, _) = gate();
-        let (one, other) = (gate.enter(ip(1)).expect("room"), gate.enter(ip(2)).expect("room"));
-        let (first, second, neighbour) = (one.pend(), one.pend(), other.pend());
-        let third = one.pend();
+        let (one, other) = (gate.try_admit(ip(1)).expect("room"), gate.try_admit(ip(2)).expect("room"));
+        let (first, second, neighbour) = (one.mark_pending(), one.mark_pending(), other.mark_pending());
+        let third = one.mark_pending();
         assert!(first.displaced.is_cancelled());
         assert!(!second.displaced.is_cancelled() && !neighbour.displaced.is_cancelled());
         drop(second);
-        let fourth = one.pend();
+        let fourth = one.mark_pending();
         assert!(!third.displaced.is_cancelled(), "the second had left");
         drop((first, third, fourth, neighbour));
-        let queues = gate.0.queues();
+        let queues = gate.state.lock_queues();
         assert!(queues.total == 0 && queues.by_source.is_empty() && queues.by_rank.is_empty(), "{queues:?}");
     }
 
@@ -548,9 +606,9 @@ mod tests {
         let mut served = Vec::new();
         for _ in 0..100 {
             let entry = gate.wait_for_permit(ip(1)).await;
-            let pending = entry.pend();
+            let pending = entry.mark_pending();
             served.push(tokio::spawn(async move {
-                pending.displaced().await;
+                pending.evicted().await;
                 drop(entry);
             }));
         }
@@ -565,12 +623,12 @@ mod tests {
     #[test]
     fn when_all_together_are_too_many_the_source_with_the_most_makes_room() {
         let (gate, _) = gate();
-        let [one, other, newcomer] = [1, 2, 3].map(|host| gate.enter(ip(host)).expect("room"));
-        let (single, first, second) = (other.pend(), one.pend(), one.pend());
-        let third = newcomer.pend();
+        let [one, other, newcomer] = [1, 2, 3].map(|host| gate.try_admit(ip(host)).expect("room"));
+        let (single, first, second) = (other.mark_pending(), one.mark_pending(), one.mark_pending());
+        let third = newcomer.mark_pending();
         assert!(first.displaced.is_cancelled(), "not the oldest of all, which is somebody else's only one");
-        // Each source has one, so the oldest is displaced.
-        let fourth = newcomer.pend();
+        // Each source has one, so the oldest is evicted.
+        let fourth = newcomer.mark_pending();
         assert!(single.displaced.is_cancelled());
         assert!(![&second, &third, &fourth].iter().any(|pending| pending.displaced.is_cancelled()));
     }
@@ -578,18 +636,32 @@ mod tests {
     #[test]
     fn pending_connections_that_leave_in_any_order_are_counted_right() {
         let (gate, _) = gate();
-        let entries: Vec<ConnectionPermit> = (1..=5).map(|host| gate.enter(ip(host % 3)).expect("room")).collect();
+        let entries: Vec<ConnectionPermit> = (1..=5).map(|host| gate.try_admit(ip(host % 3)).expect("room")).collect();
         let mut held: VecDeque<PendingConnection> = VecDeque::new();
         for step in 0..1_000_usize {
-            held.push_back(entries[step * 7 % 5].pend());
+            held.push_back(entries[step * 7 % 5].mark_pending());
             if step % 3 != 0 {
                 drop(held.remove(step * 5 % held.len()));
             }
-            let queues = gate.0.queues();
+            let queues = gate.state.lock_queues();
             assert!(queues.total <= SMALL.pending);
             assert_eq!(queues.total, queues.by_source.values().map(Queue::len).sum::<usize>());
             assert_eq!(queues.by_rank.len(), queues.by_source.len());
             assert!(queues.by_source.values().all(|queue| queue.len() <= SMALL.pending_per_source));
         }
+    }
+
+    #[test]
+    fn a_flooded_gateway_leaves_room_for_its_namespace_and_for_others() {
+        let limits = Limits { per_source: usize::MAX, ..Limits::PUBLIC }.for_all_gateways();
+        let all = ConnectionLimit::new(limits, Gauge::default());
+        let flood = |name: &str| -> Vec<_> {
+            let own = all.for_gateway(Some(&name.to_owned().try_into().expect("valid")));
+            std::iter::from_fn(|| own.try_admit([192, 0, 2, 1].into()).ok()).collect()
+        };
+        let held = ["a/1", "a/2", "a/3", "b/1"].map(flood);
+        assert_eq!(held.each_ref().map(Vec::len), [16_384, 2_048, 0, 1_639]);
+        drop(held);
+        assert_eq!(flood("a/3").len(), 16_384);
     }
 }

@@ -34,13 +34,13 @@ pub struct ClientHello {
 #[derive(Debug, thiserror::Error)]
 pub enum OpeningError {
     /// Not complete in time.
-    #[error("what it opens with is not complete in time")]
+    #[error("the client did not complete its PROXY header or ClientHello in time")]
     Timeout,
     /// Closed before the first byte, as TCP health checks do.
     #[error("the connection closed before its first byte")]
     Nothing,
     /// Closed too early.
-    #[error("the connection closed before what it opens with was complete")]
+    #[error("the connection closed within its PROXY header or ClientHello")]
     Closed,
     /// The ClientHello is complete, but has no server name.
     #[error("the ClientHello names no server")]

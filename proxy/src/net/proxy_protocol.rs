@@ -55,14 +55,17 @@ pub enum Malformed {
     /// Version 1: unknown words, or too many.
     #[error("the PROXY line is not `PROXY TCP4|TCP6 source destination port port`")]
     Line,
-    /// A line above its bound, or more than 4 KiB after the fixed part of version 2.
-    #[error("the PROXY header is longer than it may be")]
-    TooLong,
+    /// Version 1: a line above its bound.
+    #[error("the PROXY line does not end within {LINE_LEN_MAX} bytes")]
+    LineTooLong,
+    /// Version 2: the announced length after the fixed part, which is above its bound.
+    #[error("the PROXY header announces {0} bytes of addresses and fields, and the limit is {BLOCK_LEN_MAX}")]
+    BlockTooLong(usize),
     /// Version 2: another version, command, family or transport.
     #[error("the PROXY header is not of version 2, for a TCP connection")]
     Kind,
     /// Version 2: a length exceeds the field around it.
-    #[error("the PROXY header's lengths do not add up")]
+    #[error("a length in the PROXY header exceeds the field that contains it")]
     Length,
     /// Version 2: the checksum does not match.
     #[error("the PROXY header's checksum is wrong")]
@@ -98,7 +101,7 @@ fn line(bytes: &[u8]) -> Result<Progress, Malformed> {
         let missing = if within.ends_with(b"\r") { 1 } else { LINE_END.len() };
         let least = within.len() + missing;
         return if least > LINE_LEN_MAX {
-            Err(Malformed::TooLong)
+            Err(Malformed::LineTooLong)
         } else {
             Ok(Progress::NeedMore(least.max(LINE_LEN_MIN)))
         };
@@ -156,7 +159,7 @@ fn binary(bytes: &[u8]) -> Result<Progress, Malformed> {
         _ => return Err(Malformed::Kind),
     };
     if block_len > BLOCK_LEN_MAX {
-        return Err(Malformed::TooLong);
+        return Err(Malformed::BlockTooLong(block_len));
     }
     let len = FIXED_LEN + block_len;
     let Some(block) = rest.get(..block_len) else { return Ok(Progress::NeedMore(len)) };

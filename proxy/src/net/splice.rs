@@ -93,7 +93,7 @@ struct Pipe {
     into: OwnedFd,
 }
 
-fn pipe() -> rustix::io::Result<Pipe> {
+fn new_pipe() -> rustix::io::Result<Pipe> {
     let (out, into) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
     Ok(Pipe { out, into })
 }
@@ -116,7 +116,7 @@ impl OneWay<'_> {
         let (copied, mut is_over) = self.copy(COPIED_FIRST).await?;
         let mut total = copied;
         if !is_over {
-            match pipe() {
+            match new_pipe() {
                 Ok(pipe) => total += self.splice(&pipe).await?,
                 Err(_) => {
                     while !is_over {
@@ -149,13 +149,13 @@ impl OneWay<'_> {
             // Reads from the kernel, which may have data unknown to the runtime.
             let Ok(read @ 1..) = (&*from).read(&mut buffer) else { return };
             match self.to.try_write(&buffer[..read]) {
-                Ok(written) if written == read => self.note(written as u64),
+                Ok(written) if written == read => self.count_bytes(written as u64),
                 _ => return,
             }
         }
     }
 
-    fn note(&self, count: u64) {
+    fn count_bytes(&self, count: u64) {
         self.moved.note();
         self.metrics.passthrough.inc_by(count);
     }
@@ -165,14 +165,14 @@ impl OneWay<'_> {
     async fn copy(&mut self, most: u64) -> io::Result<(u64, bool)> {
         let mut total = 0;
         while total < most {
-            let (read, left) = poll_fn(|cx| self.piece(cx)).await?;
+            let (read, left) = poll_fn(|cx| self.poll_copy_once(cx)).await?;
             if read == 0 {
                 return Ok((total, true));
             }
             self.lags.store(!left.is_empty(), Ordering::Relaxed);
             self.to.write_all(&left).await?;
             self.lags.store(false, Ordering::Relaxed);
-            self.note(read);
+            self.count_bytes(read);
             total += read;
         }
         Ok((total, false))
@@ -180,7 +180,7 @@ impl OneWay<'_> {
 
     /// Reads once and writes what the sink takes at once. Returns the bytes read, and the unwritten rest. A read that does not
     /// fill the buffer shows, without another one, that the source is empty.
-    fn piece(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(u64, Vec<u8>)>> {
+    fn poll_copy_once(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(u64, Vec<u8>)>> {
         let mut space = [MaybeUninit::uninit(); PIECE];
         let mut buffer = ReadBuf::uninit(&mut space);
         ready!(Pin::new(&mut self.from).poll_read(cx, &mut buffer))?;
@@ -203,7 +203,7 @@ impl OneWay<'_> {
         let (from, to): (&TcpStream, &TcpStream) = (self.from.as_ref(), self.to.as_ref());
         let mut total = 0;
         loop {
-            let fill = || retried(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
+            let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
             let filled = from.async_io(Interest::READABLE, fill).await?;
             if filled == 0 {
                 return Ok(total);
@@ -211,7 +211,7 @@ impl OneWay<'_> {
             let mut left = filled;
             self.lags.store(true, Ordering::Relaxed);
             while left > 0 {
-                let drain = || retried(|| splice(&pipe.out, None, to, None, left, FLAGS));
+                let drain = || retry_interrupted(|| splice(&pipe.out, None, to, None, left, FLAGS));
                 left -= to.async_io(Interest::WRITABLE, drain).await?;
                 self.moved.note();
             }
@@ -222,7 +222,7 @@ impl OneWay<'_> {
     }
 }
 
-fn retried(call: impl Fn() -> rustix::io::Result<usize>) -> io::Result<usize> {
+fn retry_interrupted(call: impl Fn() -> rustix::io::Result<usize>) -> io::Result<usize> {
     loop {
         match call() {
             Err(Errno::INTR) => {}

@@ -12,15 +12,15 @@ const READ_EVERY: Duration = Duration::from_secs(60);
 /// The certificates of authorities.
 pub type Roots = Arc<[CertificateDer<'static>]>;
 
-struct Reading {
+struct LoadedRoots {
     roots: Roots,
     errors: Vec<String>,
     at: Instant,
 }
 
-static LAST: Mutex<Option<Reading>> = Mutex::new(None);
+static LAST: Mutex<Option<LoadedRoots>> = Mutex::new(None);
 
-fn last() -> MutexGuard<'static, Option<Reading>> {
+fn last() -> MutexGuard<'static, Option<LoadedRoots>> {
     LAST.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -40,7 +40,8 @@ fn read() -> Roots {
     let found = load_native_certs();
     let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
     let mut last = last();
-    let last = last.get_or_insert_with(|| Reading { roots: Roots::default(), errors: Vec::new(), at: Instant::now() });
+    let last =
+        last.get_or_insert_with(|| LoadedRoots { roots: Roots::default(), errors: Vec::new(), at: Instant::now() });
     for error in errors.iter().filter(|error| !last.errors.contains(error)) {
         tracing::warn!(error, "cannot read the certificate authorities of this machine");
     }

@@ -48,7 +48,7 @@ pub fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
     }
     // The path may be an operator's mistake, which must not delete a file.
     if std::fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is something that is not a socket"));
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a file that is not a socket exists at this path"));
     }
     let staging_dir = staging_dir(path);
     match std::fs::remove_dir_all(&staging_dir) {
@@ -254,7 +254,7 @@ impl UnixServer {
                 Err(error) => return debug!(%error, socket = %path.display(), "a caller's user is not known"),
             };
             let caller = Caller { uid, admitted: callers.admit(uid) };
-            let Some(slot) = slots.enter(caller) else {
+            let Some(slot) = slots.try_admit(caller) else {
                 // Logged once, and not at all for unlisted users, who could fill the log.
                 if caller.admitted && !full.swap(true, Ordering::Relaxed) {
                     warn!(uid, socket = %path.display(), "too many connections: further ones are closed");
@@ -296,7 +296,7 @@ impl Slots {
     }
 
     /// Takes a slot, if one is free.
-    fn enter(&self, caller: Caller) -> Option<Slot> {
+    fn try_admit(&self, caller: Caller) -> Option<Slot> {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if caller.admitted {
             let all: usize = taken.by_user.values().sum();
@@ -412,8 +412,8 @@ mod tests {
     #[test]
     fn listed_and_unlisted_users_have_separate_limits() {
         let slots = Slots::new(Bounds { connections: 3, per_user: 2, streams: 1, stream_window: 1 });
-        let listed = |uid| slots.enter(Caller { uid, admitted: true });
-        let stranger = || slots.enter(Caller { uid: 1, admitted: false });
+        let listed = |uid| slots.try_admit(Caller { uid, admitted: true });
+        let stranger = || slots.try_admit(Caller { uid: 1, admitted: false });
         let strangers: Vec<_> = (0..STRANGERS_MAX).map(|_| stranger().expect("room")).collect();
         assert!(stranger().is_none());
         let mut ones = vec![listed(1).expect("room"), listed(1).expect("room")];

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use isthmus_model::telemetry::{LogFilter, LogFormat, Settings};
+use isthmus_model::rules::telemetry::{LogFilter, LogFormat, Settings};
 use line::request_of;
 use prometheus_client::metrics::counter::Counter;
 
@@ -33,10 +33,10 @@ const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
 /// The log. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AccessLog(Arc<Shared>);
+pub(super) struct AccessLog(Arc<LogBuffer>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct LogBuffer {
     lines: Mutex<Lines>,
     /// Notified when the thread has something to do at once, and when it has written.
     changed: Condvar,
@@ -69,7 +69,7 @@ thread_local! {
 impl AccessLog {
     /// Creates a log that counts its dropped lines in `dropped`.
     pub(super) fn new(dropped: Counter) -> Self {
-        Self(Arc::new(Shared { dropped, ..Shared::default() }))
+        Self(Arc::new(LogBuffer { dropped, ..LogBuffer::default() }))
     }
 
     /// Queues a line, if the settings select the request or an `AUDIT` policy matches it.
@@ -184,7 +184,7 @@ impl Lines {
 mod tests {
     use http::{HeaderName, Method, Version};
     use isthmus_model::name::NamespacedName;
-    use isthmus_model::telemetry::PerSide;
+    use isthmus_model::rules::telemetry::PerSide;
 
     use super::super::flow::NONE;
     use super::super::pairs::{Called, End, Outcome, Pair, PairKey, Pairs, Protocol};
@@ -239,7 +239,7 @@ mod tests {
     fn a_line_is_json_with_the_keys_of_istio_and_no_query() {
         let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
         let policy = NamespacedName { namespace: "shop".parse().expect("valid"), name: "watch".to_owned() };
-        let audited = Some(isthmus_model::authorization::Audited { policy, would_deny: false });
+        let audited = Some(isthmus_model::rules::authorization::Audited { policy, would_deny: false });
         note(&log, &settings, &Details { audited, ..details() }, 200, NONE);
         let lines = taken(&log);
         let line: serde_json::Value = serde_json::from_str(&lines[0]).expect("JSON");

@@ -11,9 +11,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
+use isthmus_model::rules::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
 use prometheus_client::metrics::counter::Counter;
 
 use super::peer::WorkloadNames;

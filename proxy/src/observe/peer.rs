@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::HeaderValue;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 
 use super::Observer;
 use super::pairs::{Pair, Protocol};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use isthmus_model::telemetry::{Edge, PASSTHROUGH, Tally};
+use isthmus_model::rules::telemetry::{Edge, PASSTHROUGH, Tally};
 
 use super::flow::{CLIENT_LEFT, NONE};
 use super::pairs::{Called, Counts, End, Outcome, Pair, Pairs, Protocol, Reporter};

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use http::HeaderName;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::telemetry::LogFilter;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::telemetry::LogFilter;
 use isthmus_wire::observe::{self, Tapped};
 
 use super::access_log::line::{json_line, request_of};

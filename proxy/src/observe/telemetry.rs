@@ -7,8 +7,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, Method, Uri, Version};
-use isthmus_model::authorization::Audited;
-use isthmus_model::telemetry::{LogFilter, PerSide, Settings, Tracing};
+use isthmus_model::rules::authorization::Audited;
+use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings, Tracing};
 use prometheus_client::metrics::counter::Counter;
 
 use super::access_log::AccessLog;
@@ -19,10 +19,10 @@ use super::trace::{Finished, Position, Spans, Trace};
 
 /// Access log and spans. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Telemetry(Arc<Shared>);
+pub struct Telemetry(Arc<TelemetryState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct TelemetryState {
     settings: RwLock<Arc<Settings>>,
     /// Whether tracing is on, copied from the settings so that most requests need no lock.
     is_tracing: AtomicBool,
@@ -109,7 +109,7 @@ impl Telemetry {
     /// Starts with the default settings. The counters count dropped lines and spans.
     pub(crate) fn new(lines_dropped: Counter, spans_dropped: Counter) -> Self {
         let (log, spans) = (AccessLog::new(lines_dropped), Spans::new(spans_dropped));
-        let telemetry = Self(Arc::new(Shared { log, spans, ..Shared::default() }));
+        let telemetry = Self(Arc::new(TelemetryState { log, spans, ..TelemetryState::default() }));
         telemetry.follow(Arc::default());
         telemetry
     }

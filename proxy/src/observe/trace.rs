@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use context::{Context, Formats};
 use http::{HeaderMap, HeaderName};
-use isthmus_model::telemetry::{PerSide, SHARE_MAX, Tracing};
+use isthmus_model::rules::telemetry::{PerSide, SHARE_MAX, Tracing};
 use prometheus_client::metrics::counter::Counter;
 pub(crate) use span::{Finished, text_of};
 use tokio::sync::Notify;
@@ -165,7 +165,7 @@ impl Spans {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use isthmus_model::telemetry::Collector;
+    use isthmus_model::rules::telemetry::Collector;
 
     use super::*;
 

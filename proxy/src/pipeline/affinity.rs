@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use http::header::SET_COOKIE;
 use http::{HeaderValue, Request, Response};
-use isthmus_model::traffic::Affinity;
+use isthmus_model::rules::traffic::Affinity;
 
-use super::authenticate::{cookies, parameters};
+use super::authenticate::{cookie_values, parameter_values};
 use crate::http::{Body, Received};
 
 /// The client of a request.
@@ -21,19 +21,19 @@ pub(super) struct Client {
 impl Client {
     /// Returns `None` if the request lacks the value that identifies clients. `address` is the client's, or a number
     /// for the local workload. `random` becomes the value of a new cookie.
-    pub(super) fn of(
+    pub(super) fn from_request(
         affinity: &Affinity,
         request: &Request<Received>,
         address: Result<IpAddr, u64>,
         random: impl FnOnce() -> u64,
     ) -> Option<Self> {
-        let known = |value: &[u8]| Self { key: key(value), cookie: None };
+        let known = |value: &[u8]| Self { key: hash_key(value), cookie: None };
         match affinity {
             Affinity::Header(name) => request.headers().get(name).map(|value| known(value.as_bytes())),
-            Affinity::Query(name) => parameters(request.uri(), name).next().map(|value| known(value.as_bytes())),
-            Affinity::Address => Some(Self { key: key(address), cookie: None }),
+            Affinity::Query(name) => parameter_values(request.uri(), name).next().map(|value| known(value.as_bytes())),
+            Affinity::Address => Some(Self { key: hash_key(address), cookie: None }),
             Affinity::Cookie { name, given } => {
-                if let Some(value) = cookies(request.headers(), name).next() {
+                if let Some(value) = cookie_values(request.headers(), name).next() {
                     return Some(known(value.as_bytes()));
                 }
                 let (path, time) = given.as_ref()?;
@@ -41,7 +41,7 @@ impl Client {
                 let age = if time.is_zero() { String::new() } else { format!("; Max-Age={}", time.as_secs()) };
                 let path = if path.is_empty() { String::new() } else { format!("; Path={path}") };
                 let cookie = HeaderValue::try_from(format!("{name}={value}{age}{path}; HttpOnly")).ok();
-                Some(Self { key: key(value.as_bytes()), cookie: cookie.map(Box::new) })
+                Some(Self { key: hash_key(value.as_bytes()), cookie: cookie.map(Box::new) })
             }
         }
     }
@@ -55,7 +55,7 @@ impl Client {
 }
 
 /// Hashes a value, with the same result in all data planes of a release.
-fn key(value: impl Hash) -> u64 {
+fn hash_key(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()

@@ -6,7 +6,7 @@
 use http::header::COOKIE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
-use isthmus_model::authentication::{Claim, ClaimHeader, Jwk, JwtRule, Keys, PublicKey, Token, TokenPlace};
+use isthmus_model::rules::authentication::{Claim, ClaimHeader, Jwk, JwtRule, Keys, PublicKey, Token, TokenPlace};
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 
@@ -37,7 +37,7 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
         }
     }
     let mut valid: Vec<(Found<'_>, &JwtRule, Token)> = Vec::new();
-    for found in tokens(rules, request)? {
+    for found in find_tokens(rules, request)? {
         let (rule, token) = verify(rules, &found.text)?;
         valid.push((found, rule, token));
     }
@@ -51,20 +51,20 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
     Ok(valid.into_iter().next().map(|(.., token)| token))
 }
 
-fn refused(reason: impl std::fmt::Display) -> Error {
+fn token_error(reason: impl std::fmt::Display) -> Error {
     Error::new(StatusCode::UNAUTHORIZED, format!("the request's token is not valid: {reason}"))
 }
 
 /// Collects the tokens at the locations that the rules name, without duplicates.
-fn tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<Found<'a>>, Error> {
+fn find_tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<Found<'a>>, Error> {
     let mut all: Vec<Found<'a>> = Vec::new();
     for place in rules.iter().flat_map(|rule| &rule.places) {
-        for text in at(place, request) {
+        for text in tokens_at(place, request) {
             if all.iter().any(|known| known.text == text && known.place == place) {
                 continue;
             }
             if all.len() == TOKENS_MAX {
-                return Err(refused(format_args!("the request has more than {TOKENS_MAX}")));
+                return Err(token_error(format_args!("the request has more than {TOKENS_MAX}")));
             }
             all.push(Found { text, place });
         }
@@ -72,7 +72,7 @@ fn tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<Foun
     Ok(all)
 }
 
-fn at<T>(place: &TokenPlace, request: &Request<T>) -> Vec<String> {
+fn tokens_at<T>(place: &TokenPlace, request: &Request<T>) -> Vec<String> {
     let fields = |name: &str| request.headers().get_all(name).into_iter().filter_map(|field| field.to_str().ok());
     match place {
         TokenPlace::Header(name, prefix) => {
@@ -83,15 +83,15 @@ fn at<T>(place: &TokenPlace, request: &Request<T>) -> Vec<String> {
             };
             fields(name).filter_map(after_prefix).filter(|token| !token.is_empty()).collect()
         }
-        TokenPlace::Parameter(name) => parameters(request.uri(), name).map(str::to_owned).collect(),
+        TokenPlace::Parameter(name) => parameter_values(request.uri(), name).map(str::to_owned).collect(),
         TokenPlace::Cookie(name) => {
-            cookies(request.headers(), name).map(|token| token.trim_matches('"').to_owned()).collect()
+            cookie_values(request.headers(), name).map(|token| token.trim_matches('"').to_owned()).collect()
         }
     }
 }
 
 /// The values of the cookies with this name.
-pub(super) fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn cookie_values<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
     let fields = headers.get_all(COOKIE).into_iter().filter_map(|field| field.to_str().ok());
     let cookies = fields.flat_map(|field| field.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
     cookies.filter(move |(known, _)| *known == name).map(|(_, value)| value)
@@ -117,16 +117,16 @@ fn is_named(written: &str, name: &str) -> bool {
 }
 
 /// The values of the query's parameters with this name. Empty ones are left out.
-pub(super) fn parameters<'a>(target: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub(super) fn parameter_values<'a>(target: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = target.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(move |(known, value)| is_named(known, name) && !value.is_empty()).map(|(_, value)| value)
 }
 
 /// Returns the rule that accepts a token, and the token's claims.
 fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token), Error> {
-    let header = decode_header(text).map_err(refused)?;
+    let header = decode_header(text).map_err(token_error)?;
     // The issuer is read unverified, to select the keys that can have signed the token.
-    let issuer = insecure_decode_claims::<Claim>(text).map(Token::from).map_err(refused)?;
+    let issuer = insecure_decode_claims::<Claim>(text).map(Token::from).map_err(token_error)?;
     let issuer = issuer.texts(&["iss".to_owned()]);
     let mut last = "no RequestAuthentication names its issuer".to_owned();
     for rule in rules.iter().filter(|rule| *issuer == [rule.issuer.as_str()]) {
@@ -135,16 +135,16 @@ fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token),
         let is_meant =
             |key: &&Jwk| header.kid.as_ref().zip(key.id.as_ref()).is_none_or(|(asked, known)| asked == known);
         for key in keys.iter().filter(is_meant) {
-            match check(text, rule, key, header.alg) {
+            match verify_token(text, rule, key, header.alg) {
                 Ok(claims) => return Ok((rule, claims.into())),
                 Err(error) => last = error.to_string(),
             }
         }
     }
-    Err(refused(last))
+    Err(token_error(last))
 }
 
-fn check(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonwebtoken::errors::Result<Claim> {
+fn verify_token(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonwebtoken::errors::Result<Claim> {
     let decoding = match &key.key {
         PublicKey::Rsa(modulus, exponent) => DecodingKey::from_rsa_components(modulus, exponent),
         PublicKey::P256(x, y) | PublicKey::P384(x, y) => DecodingKey::from_ec_components(x, y),

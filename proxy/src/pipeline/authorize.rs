@@ -7,6 +7,8 @@ pub(super) mod ext_authz;
 pub(super) mod ingress;
 mod istio;
 mod judged_request;
+mod tokens;
+pub(super) mod unread;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,21 +18,20 @@ use std::time::Duration;
 
 pub(crate) use application_port::ApplicationPort;
 use http::{HeaderMap, Request, StatusCode};
-use isthmus_model::authentication::JwtRule;
-use isthmus_model::authorization::{self, AccessRequest, HttpRequest, IngressCaller, Permitted, judge};
-use isthmus_model::catalog::{AppProtocol, Endpoint};
-use isthmus_model::locality::affinity::score;
-use isthmus_model::membership::{self, may_call, may_call_at};
+use isthmus_model::decision::affinity::score;
+use isthmus_model::decision::membership::{self, may_call, may_call_at};
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::rules::authorization::{self, AccessRequest, Caller, HttpRequest, Permitted, evaluate_policies};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::selection::Selection;
-use isthmus_model::server_tls::ServerTls;
-use isthmus_model::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::service::selection::Selection;
+use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::{PolicyTarget, Service, View};
 pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
+pub(super) use tokens::{check_tokens, checks_tokens};
 
-use super::authenticate::authenticate;
 use super::identify::PeerSession;
 use super::read::Exchange;
 use super::respond::Error;
@@ -68,7 +69,7 @@ pub struct Workload {
 impl Workload {
     /// A workload that is known by `address`, listens there, and admits only peers of the federation.
     #[must_use]
-    pub fn at(address: IpAddr) -> Self {
+    pub fn at_address(address: IpAddr) -> Self {
         Self { address, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
     }
 
@@ -129,114 +130,30 @@ impl From<authorization::Denial> for Error {
     }
 }
 
-/// A caller's attributes other than its identity.
-#[derive(Clone, Copy, Default)]
-struct Caller<'a> {
-    ingress: Option<IngressCaller<'a>>,
-    region: Option<&'a str>,
-    address: Option<IpAddr>,
-    client_address: Option<IpAddr>,
-}
-
-impl<'a> Caller<'a> {
-    /// The caller of a session. Callers in other clusters come through gateways, which hide their addresses. A gateway
-    /// reports the client that it calls for.
-    fn of_session(view: &'a View, connection: &Connection, peer: &SpiffeId, exchange: &'a Exchange) -> Self {
-        if view.authorizations.is_empty() {
-            return Self::default();
-        }
-        let cluster = &peer.trust_domain.cluster;
-        let other_end = connection.peer.other_end();
-        let address = other_end.filter(|_| *cluster == view.site.cluster);
-        let client_address = if peer.is_gateway() { exchange.client_address } else { address };
-        let gateways = exchange.ingress.as_ref().filter(|_| peer.is_gateway()).and_then(|names| names.to_str().ok());
-        let ingress = gateways.map(|gateways| IngressCaller { gateways, is_own: *cluster == view.site.cluster });
-        Self { ingress, region: view.region(cluster), address, client_address }
-    }
-}
-
 /// Returns a function that finds the application's port for an inbound request; by default the called port.
 pub(super) fn application_port<'a>(
     connection: &'a Connection,
     request: &Request<Received>,
 ) -> impl Fn() -> u16 + use<'a> {
     let called = request.uri().port_u16().unwrap_or(HTTP_PORT);
-    move || match &connection.scope {
+    move || application_port_in(&connection.plane.view(), connection, called)
+}
+
+fn application_port_in(view: &View, connection: &Connection, called: u16) -> u16 {
+    match &connection.scope {
         Scope::Session(session, LandingSite::Workload(workload)) => {
-            let view = connection.plane.view();
-            let service = view.services.get(&session.service);
-            let own = service.and_then(|service| service.endpoints.iter().find(|own| own.address == workload.address));
-            own.and_then(|own| own.ports.get(&called).copied()).unwrap_or(called)
+            let mut own =
+                view.services.get(&session.service).into_iter().flat_map(|one| one.endpoints_at(workload.address));
+            own.find_map(|own| own.ports.get(&called)).copied().unwrap_or(called)
         }
         Scope::Application(target) => target.application.port(),
         _ => called,
     }
 }
 
-/// Validates the JWTs of an inbound request, before access policies evaluate their claims.
-pub(super) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> Result<(), Error> {
-    if exchange.is_connect {
-        return Ok(());
-    }
-    let token = with_token_rules(connection, |rules| authenticate(rules, &mut exchange.request));
-    exchange.token = token.transpose()?.flatten().map(Box::new);
-    Ok(())
-}
-
-/// Whether JWT rules apply to a connection's requests.
-pub(super) fn checks_tokens(connection: &Connection) -> bool {
-    with_token_rules(connection, |_| ()).is_some()
-}
-
-/// Calls `apply` with the JWT rules for a connection's requests, if there are any.
-fn with_token_rules<T>(connection: &Connection, apply: impl FnOnce(&[&JwtRule]) -> T) -> Option<T> {
-    let view = connection.plane.view();
-    // The rules of a service that the workload has just left still apply for a moment.
-    let last = match &connection.scope {
-        Scope::Session(session, LandingSite::Workload(_)) => connection.listener.departures.last_view(&session.service),
-        _ => None,
-    };
-    let has_none = |view: &Arc<View>| view.authentications.is_empty();
-    if has_none(&view) && last.as_ref().is_none_or(has_none) {
-        return None;
-    }
-    let own = connection.plane.identity().id();
-    let own = own.as_ref().and_then(SpiffeId::as_workload);
-    let forwarding: Vec<JwtRule>;
-    let mut rules: Vec<&JwtRule> = Vec::new();
-    let mut add = |target| rules.extend(view.jwt_rules_for(target).flat_map(|(_, rules)| rules.iter()));
-    match &connection.scope {
-        Scope::Session(_, LandingSite::Workload(workload)) => {
-            let target = PolicyTarget::Workload(own, workload.address);
-            add(target);
-            rules.extend(last.iter().flat_map(|last| last.jwt_rules_for(target)).flat_map(|(_, rules)| rules.iter()));
-        }
-        Scope::Session(session, LandingSite::Gateway) => {
-            // Any of the instances may get the request.
-            let service = view.services.get(&session.service);
-            for endpoint in service.iter().flat_map(|service| service.endpoints.iter()) {
-                let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
-                for rule in view.jwt_rules_for(target).flat_map(|(_, rules)| rules.iter()) {
-                    if !rules.contains(&rule) {
-                        rules.push(rule);
-                    }
-                }
-            }
-            // A sidecar of Istio checks the tokens again, and removes them itself.
-            if service.is_some_and(|service| service.endpoints.iter().any(|one| !one.istio_ports.is_empty())) {
-                forwarding = rules.iter().map(|rule| JwtRule { forwards: true, ..JwtRule::clone(rule) }).collect();
-                rules = forwarding.iter().collect();
-            }
-        }
-        Scope::Application(target) => add(PolicyTarget::Workload(own, target.address)),
-        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {}
-    }
-    (!rules.is_empty()).then(|| apply(&rules))
-}
-
 /// The address of an unauthenticated client, also behind trusted proxies.
 pub(super) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
-    let trusts = |proxy| connection.listener.trusts(proxy);
+    let trusts = |proxy| connection.listener.trusts_proxy(proxy);
     connection.peer.address().map(|peer| client_address(headers, peer, trusts))
 }
 
@@ -263,14 +180,14 @@ pub(super) fn of_session(
     let own = own.as_ref().and_then(SpiffeId::as_workload);
     let (peer, service) = (session.peer.id(), &session.service);
     let selection = session.selection.as_ref();
-    let caller = Caller::of_session(&view, connection, peer, exchange);
+    let caller = connection.identify_caller(&view, Some(exchange));
     let judged = JudgedRequest { exchange, scheme: Scheme::Http };
     // A tunnel's content is authorized as opaque bytes.
     let http = (!exchange.is_connect).then_some(&judged as &dyn HttpRequest);
     let call = Call { peer, caller, service, selection, port: called.port, http, own, random };
     let mut endpoints = match (call.authorize(&view, site), site) {
         (Err(error), LandingSite::Workload(workload)) if !is_at(&view, service, workload.address) => {
-            match connection.listener.departures.last_view(service) {
+            match connection.listener.drain.last_view(service) {
                 Some(last) => call.authorize_late(&last, &view, workload)?,
                 // A caller in another cluster needs a new session; one in this cluster picks another instance.
                 None if peer.trust_domain.cluster != view.site.cluster => {
@@ -284,14 +201,9 @@ pub(super) fn of_session(
     if peer.is_gateway() && !plane.vouches_to_istio(exchange.ingress.as_ref()) {
         endpoints.istio.clear();
     }
-    if exchange.is_connect && endpoints.protocol.is_http() && exchange.is_tls && endpoints.tls.is_none() {
-        endpoints.addresses.iter().try_for_each(|address| connection.may_pass_tls(address.port()))?;
-    } else if exchange.is_connect && endpoints.protocol.is_http() {
-        // Bytes in a tunnel could forge the caller headers, which the application trusts.
-        let reason = format!("port {} of {service} speaks HTTP: it takes requests, and no CONNECT", called.port);
-        return Err(Error::denied(reason));
-    }
+    unread::check_connect(connection, std::slice::from_ref(service), &endpoints, exchange)?;
     if exchange.is_connect {
+        unread::check_bytes(connection, (service, called.port), &endpoints, exchange.is_tls)?;
         only_requests(&endpoints.permitted)?;
         plane.metrics().count_dry_run(&endpoints.permitted);
     }
@@ -306,7 +218,7 @@ fn is_at(view: &View, service: &ServiceName, address: IpAddr) -> bool {
 /// Returns the instances of a service's `port` that have a sidecar of Istio.
 fn istio_servers(service: &Service, port: u16) -> BTreeMap<SocketAddr, IstioServer> {
     let server = |endpoint: &Endpoint| {
-        let server = IstioServer::of(service, port, endpoint)?;
+        let server = IstioServer::for_endpoint(service, port, endpoint)?;
         Some((SocketAddr::new(endpoint.address, *endpoint.ports.get(&port)?), server))
     };
     service.endpoints.iter().filter_map(server).collect()
@@ -339,15 +251,15 @@ impl Call<'_> {
         let (addresses, permitted) = match site {
             LandingSite::Workload(workload) => {
                 let found = may_call_at(view, peer, service, port, workload.address)?;
-                let permitted = call.judge(view, call.own, workload.address, found.port())?;
+                let permitted = call.evaluate_policies(view, call.own, workload.address, found.port())?;
                 (vec![SocketAddr::new(workload.application, found.port())], permitted)
             }
-            LandingSite::Gateway => call.instances(view)?,
+            LandingSite::Gateway => call.permitted_instances(view)?,
         };
         let known = known.ok_or_else(|| membership::Denial::NoSuchPort(service.clone(), port))?;
         let at_gateway = called.filter(|_| site == LandingSite::Gateway);
-        let tls = at_gateway.and_then(|service| service.policy(port).tls.clone());
-        let idle_timeout = called.and_then(|service| service.policy(port).idle_timeout);
+        let tls = at_gateway.and_then(|service| service.traffic_policy(port).tls.clone());
+        let idle_timeout = called.and_then(|service| service.traffic_policy(port).idle_timeout);
         let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
         Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, idle_timeout, istio, permitted })
     }
@@ -360,12 +272,12 @@ impl Call<'_> {
             return Err(membership::Denial::NotHere(self.service.clone()).into());
         }
         let found = self.authorize(last, LandingSite::Workload(workload))?;
-        let now = self.judge(view, self.own, workload.address, found.addresses[0].port())?;
-        Ok(LocalEndpoints { permitted: found.permitted.and(now), ..found })
+        let now = self.evaluate_policies(view, self.own, workload.address, found.addresses[0].port())?;
+        Ok(LocalEndpoints { permitted: found.permitted.merge(now), ..found })
     }
 
     /// Evaluates the access policies of the workload at `address`, whose application listens on `app_port`.
-    fn judge(
+    fn evaluate_policies(
         &self,
         view: &View,
         workload: Option<&WorkloadName>,
@@ -373,27 +285,23 @@ impl Call<'_> {
         app_port: u16,
     ) -> Result<Permitted, authorization::Denial> {
         let request = AccessRequest {
-            peer: Some(self.peer),
-            ingress: self.caller.ingress,
-            region: self.caller.region,
-            address: self.caller.address,
-            client_address: self.caller.client_address,
+            caller: self.caller,
             destination: Some(address),
             server_name: None,
             services: std::slice::from_ref(self.service),
             port: app_port,
             http: self.http,
         };
-        judge(view.access_rules_for(PolicyTarget::Workload(workload, address)), &request)
+        evaluate_policies(view.access_rules_for(PolicyTarget::Workload(workload, address), app_port), &request)
     }
 
     /// Returns the instances without a sidecar that the caller may use. Policies may apply to only some of them: if one
     /// normalizes the path, all instances get the normalized path.
-    fn instances(&self, view: &View) -> Result<(Vec<SocketAddr>, Permitted), Error> {
+    fn permitted_instances(&self, view: &View) -> Result<(Vec<SocketAddr>, Permitted), Error> {
         let Self { peer, service, port, random, .. } = *self;
         let found = may_call(view, peer, service)?;
         // Widened, because the gateway may have terminated the session when its selected sidecar was not ready.
-        let selected = self.selection.map(|selection| found.selected(&view.site.cluster, &selection.widened()));
+        let selected = self.selection.map(|selection| found.for_selection(&view.site.cluster, &selection.widened()));
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
         let is_bare = |endpoint: &Endpoint| endpoint.accepts_traffic() && endpoint.sidecar_port.is_none();
         let bare = || endpoints.iter().filter(|endpoint| is_bare(endpoint));
@@ -403,11 +311,11 @@ impl Call<'_> {
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
         for endpoint in bare {
             let Some(app_port) = endpoint.ports.get(&port) else { continue };
-            match self.judge(view, Some(&endpoint.workload), endpoint.address, *app_port) {
+            match self.evaluate_policies(view, Some(&endpoint.workload), endpoint.address, *app_port) {
                 Ok(may) => {
                     addresses.push(SocketAddr::new(endpoint.address, *app_port));
                     permitted = Some(match permitted {
-                        Some(before) => before.and(may),
+                        Some(before) => before.merge(may),
                         None => may,
                     });
                 }
@@ -433,5 +341,5 @@ fn only_requests(permitted: &Permitted) -> Result<(), Error> {
     if permitted.checks().is_empty() {
         return Ok(());
     }
-    Err(Error::denied("a CUSTOM authorization policy there is about requests, and these bytes are none"))
+    Err(Error::denied("a CUSTOM authorization policy there needs HTTP requests, and this connection is not HTTP"))
 }

@@ -21,12 +21,12 @@ pub(super) enum Change {
 
 impl Changes {
     /// Applies the same `change` to each of `headers`.
-    pub(super) fn listed(change: Change, headers: Vec<(HeaderName, HeaderValue)>) -> Self {
+    pub(super) fn for_each_header(change: Change, headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let put = headers.into_iter().map(|(name, value)| (change, name, value)).collect();
         Self { remove: Vec::new(), put }
     }
 
-    pub(super) fn of(options: Vec<HeaderValueOption>) -> Self {
+    pub(super) fn from_options(options: Vec<HeaderValueOption>) -> Self {
         let put = options.into_iter().filter_map(|option| {
             let (action, header) = (option.append_action(), option.header?);
             let change = match action {
@@ -36,7 +36,7 @@ impl Changes {
                 AppendAction::OverwriteIfExists => Change::SetIfPresent,
             };
             let value = if header.raw_value.is_empty() { header.value.into_bytes() } else { header.raw_value };
-            Some((change, writable(&header.key)?, HeaderValue::from_bytes(&value).ok()?))
+            Some((change, writable_name(&header.key)?, HeaderValue::from_bytes(&value).ok()?))
         });
         let mut put: Vec<_> = put.collect();
         // Appends are applied last, as in Envoy's `ext_authz`.
@@ -60,8 +60,8 @@ impl Changes {
     }
 
     /// Also removes these headers, before the other changes.
-    pub(super) fn without(self, removed: &[String]) -> Self {
-        Self { remove: removed.iter().filter_map(|name| writable(name)).collect(), ..self }
+    pub(super) fn with_removed(self, removed: &[String]) -> Self {
+        Self { remove: removed.iter().filter_map(|name| writable_name(name)).collect(), ..self }
     }
 
     pub(super) fn apply(self, headers: &mut HeaderMap) {
@@ -79,7 +79,7 @@ impl Changes {
 }
 
 /// Parses a header name, if external services may write that header.
-pub(super) fn writable(name: &str) -> Option<HeaderName> {
+pub(super) fn writable_name(name: &str) -> Option<HeaderName> {
     valid::writable(name).ok()?.parse().ok()
 }
 
@@ -105,7 +105,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert("x-there", HeaderValue::from_static("old"));
-            Changes::of(vec![option("x-there", append, action), option("x-absent", append, action)])
+            Changes::from_options(vec![option("x-there", append, action), option("x-absent", append, action)])
                 .apply(&mut headers);
             let all = |name: &str| -> Vec<&str> {
                 headers.get_all(name).iter().map(|value| value.to_str().expect("text")).collect()

@@ -13,7 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub(super) use guard::{guarded, only_tls};
+pub(super) use guard::{guard_stream, no_bytes, only_tls};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -39,7 +39,7 @@ const READ_BYTES: usize = 1_024;
 
 /// Detects the protocol that begins with `read`. `None` if more bytes are needed.
 #[must_use]
-pub fn protocol(read: &[u8]) -> Option<Protocol> {
+pub fn detect_protocol(read: &[u8]) -> Option<Protocol> {
     FirstLine::default().scan(read)
 }
 
@@ -165,7 +165,7 @@ impl Detector {
     /// # Errors
     /// When reading from the client fails.
     pub(crate) async fn client_first<C: AsyncRead + Unpin>(&mut self, client: &mut C) -> io::Result<()> {
-        self.client(client, CLIENT_FIRST_WITHIN).await
+        self.read_client(client, CLIENT_FIRST_WITHIN).await
     }
 
     /// Reads from the client alone, for at most [`DETECT_WITHIN`]. Used where no connection to the server may be opened
@@ -174,10 +174,10 @@ impl Detector {
     /// # Errors
     /// When reading from the client fails.
     pub(crate) async fn client_only<C: AsyncRead + Unpin>(&mut self, client: &mut C) -> io::Result<()> {
-        self.client(client, DETECT_WITHIN).await
+        self.read_client(client, DETECT_WITHIN).await
     }
 
-    async fn client<C: AsyncRead + Unpin>(&mut self, client: &mut C, within: Duration) -> io::Result<()> {
+    async fn read_client<C: AsyncRead + Unpin>(&mut self, client: &mut C, within: Duration) -> io::Result<()> {
         let until = Instant::now() + within;
         while self.protocol.is_none() {
             self.read.reserve(READ_BYTES);
@@ -193,7 +193,11 @@ impl Detector {
     ///
     /// # Errors
     /// When reading fails, the connection ends, or `within` passes.
-    pub(crate) async fn http<C: AsyncRead + Unpin>(&mut self, client: &mut C, within: Duration) -> io::Result<()> {
+    pub(crate) async fn read_http_version<C: AsyncRead + Unpin>(
+        &mut self,
+        client: &mut C,
+        within: Duration,
+    ) -> io::Result<()> {
         let reading = async {
             loop {
                 self.read.reserve(READ_BYTES);
@@ -214,7 +218,7 @@ impl Detector {
     ///
     /// # Errors
     /// When reading from the client fails.
-    pub(crate) async fn both<C, S>(&mut self, client: &mut C, server: &mut S) -> io::Result<()>
+    pub(crate) async fn read_both<C, S>(&mut self, client: &mut C, server: &mut S) -> io::Result<()>
     where
         C: AsyncRead + Unpin,
         S: AsyncRead + Unpin,
@@ -255,7 +259,7 @@ impl Detector {
     }
 
     /// Returns the result. An undetected protocol counts as opaque bytes.
-    pub(crate) fn detected(self) -> Detected {
+    pub(crate) fn into_detected(self) -> Detected {
         let protocol = self.protocol.unwrap_or(Protocol::Bytes);
         Detected { protocol, read: self.read.freeze(), said: self.said.freeze() }
     }
@@ -294,10 +298,10 @@ mod tests {
             (&"A".repeat(METHOD_BYTES_MAX + 1), Bytes),
             (&format!("GET /{}", "a".repeat(HEAD_BYTES_MAX)), Bytes),
         ] {
-            assert_eq!(protocol(text.as_bytes()), Some(expected), "{text:?}");
+            assert_eq!(detect_protocol(text.as_bytes()), Some(expected), "{text:?}");
         }
         for text in ["", "\r\n", "GET", "GET / HTTP/1.1", "PRI * HTTP/2.0\r\n\r\n", "PING"] {
-            assert_eq!(protocol(text.as_bytes()), None, "{text:?}");
+            assert_eq!(detect_protocol(text.as_bytes()), None, "{text:?}");
         }
     }
 
@@ -306,8 +310,8 @@ mod tests {
         #[test]
         fn more_bytes_change_nothing(text in "(\r\n)?(GET|PRI|\\*|[a-z]{0,3}) ?[ -~\r\n]{0,30}(HTTP/[12]\\.[01])?\r?\n?", more in "[ -~\r\n]{0,9}") {
             let whole = [text.as_bytes(), more.as_bytes()].concat();
-            if let Some(clear) = protocol(text.as_bytes()) {
-                prop_assert_eq!(protocol(&whole), Some(clear));
+            if let Some(clear) = detect_protocol(text.as_bytes()) {
+                prop_assert_eq!(detect_protocol(&whole), Some(clear));
             }
         }
     }
@@ -343,9 +347,9 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 client.write_all(client_says).await.expect("written");
             };
-            let (read, ()) = tokio::join!(detector.both(&mut near, &mut far), speak);
+            let (read, ()) = tokio::join!(detector.read_both(&mut near, &mut far), speak);
             read.expect("no error");
-            let detected = detector.detected();
+            let detected = detector.into_detected();
             assert_eq!(detected.protocol, expected, "{client_says:?} {server_says:?}");
             assert!(start.elapsed() <= DETECT_WITHIN, "{client_says:?} {server_says:?}");
             assert_eq!(detected.said, server_says, "nothing is lost");
@@ -361,9 +365,9 @@ mod tests {
                 tokio::time::sleep(silence).await;
                 client.write_all(b"GET / HTTP/1.1\r\n").await.expect("written");
             };
-            let (read, ()) = tokio::join!(detector.both(&mut near, &mut far), speak);
+            let (read, ()) = tokio::join!(detector.read_both(&mut near, &mut far), speak);
             read.expect("no error");
-            assert_eq!(detector.detected().protocol, expected);
+            assert_eq!(detector.into_detected().protocol, expected);
         }
     }
 }

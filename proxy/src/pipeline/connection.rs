@@ -6,23 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
+use isthmus_model::decision::caller::{Credential, Statement, identify};
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::view::Extent;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::authorization::Caller;
+use isthmus_model::view::{Extent, View};
 use tokio::time::timeout;
 
-use super::arrival::Arrival;
 use super::authorize::{self, ApplicationPort, LandingSite};
 use super::classify::{DETECT_WITHIN, Detected, Detector};
 use super::identify::{Peer, PeerSession};
+use super::ingress_port::IngressHandshake;
 use super::listener::Listener;
+use super::read::Exchange;
 use super::resolve::LastDestination;
-use super::respond::Error;
 use super::tunnel::Serving;
 use super::{extend, run};
 use crate::data_plane::DataPlane;
 use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
-use crate::metrics::{LastCount, Reason, ReasonLabels};
+use crate::metrics::LastCount;
 use crate::net::accept::Lifetime;
 use crate::net::limits::ConnectionPermit;
 use crate::net::socket::{Prefixed, Stream};
@@ -43,7 +45,7 @@ pub(crate) enum Scope {
     /// External hosts by the authority of each request, on a connection that was redirected from this address.
     Redirected(SocketAddr),
     /// The ingress routes, with the result of the client's handshake.
-    Routes(Arc<Arrival>),
+    Routes(Arc<IngressHandshake>),
     /// The service for which a data plane opened the session.
     Session(Arc<PeerSession>, LandingSite),
     /// The application beside this sidecar, called at its own port.
@@ -70,7 +72,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Creates the inner connection of a CONNECT tunnel on this one.
-    pub(super) fn within(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
+    pub(super) fn inner_connection(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
         Self {
             plane: self.plane.clone(),
             listener: self.listener.clone(),
@@ -88,7 +90,7 @@ impl Connection {
 
     /// Returns the verified certificate of a client from outside.
     pub(super) fn client_certificate(&self) -> Option<&HeaderValue> {
-        if let Scope::Routes(arrival) = &self.scope { arrival.certificate.as_ref() } else { None }
+        if let Scope::Routes(ingress) = &self.scope { ingress.certificate.as_ref() } else { None }
     }
 
     /// Returns the verified identity of the caller, on the landing side.
@@ -98,6 +100,20 @@ impl Connection {
             (_, Peer::Istio(_, id)) => Some(id),
             _ => None,
         }
+    }
+
+    /// Returns the caller of `exchange`, or of opaque bytes, as policies see it.
+    pub(super) fn identify_caller<'a>(&'a self, view: &'a View, exchange: Option<&'a Exchange>) -> Caller<'a> {
+        let credential = match (&self.scope, &self.peer) {
+            (Scope::Session(session, _), _) => Credential::Federation(session.peer.id()),
+            (_, Peer::Istio(_, id)) => Credential::Istio(id),
+            _ => Credential::None,
+        };
+        let statement = exchange.map(|exchange| Statement {
+            client: exchange.client_address.or_else(|| authorize::client_of(self, exchange.request.headers())),
+            ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
+        });
+        identify(view, credential, self.peer.other_end(), statement.unwrap_or_default())
     }
 
     /// Whether this is the caller's side.
@@ -116,7 +132,7 @@ impl Connection {
     /// listener drains.
     pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         match &self.permit {
-            Some(permit) => permit.pend().wait(waiting, &self.life.drain, self.plane.metrics()).await,
+            Some(permit) => permit.mark_pending().wait_pending(waiting, &self.life.drain, self.plane.metrics()).await,
             None => Some(waiting.await),
         }
     }
@@ -134,14 +150,14 @@ impl Connection {
     /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`. That is the service's port
     /// on the caller's side, and the application's on the landing side. Access policies are left out, because they also
     /// apply to opaque bytes.
-    pub(super) fn judges(&self, port: u16) -> bool {
+    pub(super) fn inspects_requests(&self, port: u16) -> bool {
         let has_rules = match &self.scope {
             Scope::Port(name, ..) => {
                 self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
             }
-            _ => authorize::checks_tokens(self),
+            _ => authorize::checks_tokens(self, port),
         };
-        has_rules || extend::sees(self, port)
+        has_rules || extend::has_plugins_for(self, port)
     }
 
     /// Serves a client that speaks HTTP, in whichever version.
@@ -164,20 +180,9 @@ impl Connection {
     /// Reads from a client that is expected to speak HTTP, until its version is known. `None` if it sends nothing in time.
     pub(super) async fn first_bytes(&self, stream: &mut Stream) -> Option<Detected> {
         let mut detector = Detector::default();
-        let read = self.while_pending(detector.http(stream, HEAD_WITHIN)).await?;
+        let read = self.while_pending(detector.read_http_version(stream, HEAD_WITHIN)).await?;
         read.inspect_err(|error| tracing::debug!(%error, "a connection closed before its first request")).ok()?;
-        Some(detector.detected())
-    }
-
-    /// Refuses a client's own TLS to a `port` that declares HTTP, if rules for its requests could not be applied.
-    pub(super) fn may_pass_tls(&self, port: u16) -> Result<(), Error> {
-        if !self.judges(port) {
-            return Ok(());
-        }
-        self.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
-        Err(Error::denied(format!(
-            "the client speaks TLS, and routes, token rules or plug-ins apply to the requests of port {port}"
-        )))
+        Some(detector.into_detected())
     }
 
     /// Serves the requests of a client that speaks `protocol`.

@@ -13,7 +13,7 @@ use crate::http::{Body, reply};
 
 /// Writes whether a page of `origin` may use the response, replacing the application's CORS headers. If the rule has no
 /// CORS policy, those stay.
-pub(super) fn permit(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+pub(super) fn write_cors_headers(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(cors) = cors else { return };
     for name in [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_EXPOSE_HEADERS] {
         headers.remove(name);
@@ -28,7 +28,7 @@ pub(super) fn permit(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers:
 }
 
 /// Returns the response to a CORS preflight; `None` if the request is not one.
-pub(super) fn preflight<T>(cors: &Cors, request: &Request<T>) -> Option<Response<Body>> {
+pub(super) fn preflight_response<T>(cors: &Cors, request: &Request<T>) -> Option<Response<Body>> {
     let asked = request.headers();
     let method = asked.get(ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
     let origin = asked.get(ORIGIN)?;

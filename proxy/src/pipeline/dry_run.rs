@@ -11,10 +11,10 @@ use bytes::Bytes;
 use http::header::HOST;
 use http::uri::{self, PathAndQuery, Uri};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::{Action, Matched};
-use isthmus_model::selection::Selection;
+use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Extent, Service};
 use isthmus_wire::observe::{Cause, DryRun, DryRunResult, KnownDestination, KnownService};
 use tokio::net::lookup_host;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::authorize::LocalEndpoints;
 use super::forward::OwnRequest;
 use super::observe::OtherEnd;
-use super::resolve::{Destination, ServiceDestination, service};
+use super::resolve::{Destination, ServiceDestination, destination_from_lookup};
 use super::respond::{DENIED, Error};
 use super::route::{self, CalledPort, MatchedHead, RouteMatch};
 use super::{Scope, filter};
@@ -58,7 +58,8 @@ impl DataPlane {
             let request = requests.borrow_and_update().clone();
             if let Some((dry_run, answers)) = request {
                 let resolves = needs_names && !dry_run.is_local && !dry_run.wants_view;
-                let resolving = async { if resolves { unresolved(&dry_run.service).await } else { String::new() } };
+                let resolving =
+                    async { if resolves { resolver_failure(&dry_run.service).await } else { String::new() } };
                 let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run)), resolving);
                 // The control stream that asked for the dry run may have ended.
                 let _ = answers.try_send(DryRunResult { unresolved, ..dry_run_result });
@@ -133,11 +134,11 @@ impl DataPlane {
     ) -> Result<StatusCode, Error> {
         let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
-        let mut head = head(&name, port, dry_run)?;
-        let found = service(self, self.find_service(&name, port).await, &|| name.host(), port)?;
+        let mut head = build_request(&name, port, dry_run)?;
+        let found = destination_from_lookup(self, self.find_service(&name, port).await, &|| name.host(), port)?;
         // A cluster-local name reaches only local instances.
         let is_local = dry_run.is_local || !found.service.federated;
-        let found = if is_local { found.within(Extent::Cluster) } else { found };
+        let found = if is_local { found.for_extent(Extent::Cluster) } else { found };
         let Some((destination, depends)) = self.follow_route(&found, &mut head).await? else {
             return Ok(StatusCode::OK);
         };
@@ -165,8 +166,8 @@ impl DataPlane {
         };
         let (rule, target) = {
             let matched_head = MatchedHead::new(head, [port; 2], routes.compare_paths())?;
-            let Matched { rule, path } = routes.find(&matched_head).ok_or_else(route::no_match)?;
-            (rule, filter::target(&RouteMatch { rule, matched: path, head: &matched_head })?)
+            let Matched { rule, path } = routes.match_request(&matched_head).ok_or_else(route::no_match)?;
+            (rule, filter::rewritten_target(&RouteMatch { rule, matched: path, head: &matched_head })?)
         };
         let Action::Forward(backends) = &rule.action else { return Ok(None) };
         let called_port = CalledPort { extent: called.extent, port };
@@ -174,17 +175,17 @@ impl DataPlane {
         for backend in backends.iter().filter(|backend| backend.weight > 0) {
             Box::pin(route::for_requests(self, backend, called_port)).await?;
         }
-        let backend = route::backend(self, rule, called_port, Some(&Destination::Service(called.clone()))).await?;
+        let backend = route::resolve_rule(self, rule, called_port, Some(&Destination::Service(called.clone()))).await?;
         if let Some(target) = target {
             *head.uri_mut() = target;
         }
-        filter::request(None, rule, backend.1, head);
+        filter::modify_request(None, rule, backend.1, head);
         Ok(Some((backend.0, rule.authorizer.is_some() || !rule.processors.is_empty())))
     }
 }
 
 /// Returns why the system's resolver does not find a service's name, or an empty string if it does.
-async fn unresolved(service: &str) -> String {
+async fn resolver_failure(service: &str) -> String {
     let Ok(service) = service.parse::<ServiceName>() else { return String::new() };
     match timeout(RESOLVE_WITHIN, lookup_host((service.host(), 0))).await {
         Ok(Ok(_)) => String::new(),
@@ -193,7 +194,7 @@ async fn unresolved(service: &str) -> String {
     }
 }
 
-fn head(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<Received>, Error> {
+fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<Received>, Error> {
     let mut head = Request::new(Received::ended());
     *head.method_mut() = Method::from_bytes(dry_run.method.as_bytes()).map_err(Error::bad_request)?;
     *head.uri_mut() = Uri::from(PathAndQuery::try_from(dry_run.path.as_str()).map_err(Error::bad_request)?);
@@ -211,12 +212,12 @@ pub(super) fn is_dry_run<B>(request: &Request<B>) -> bool {
 }
 
 /// The authority of a dry run between data planes, in place of the service's.
-pub(super) fn authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
+pub(super) fn dry_run_authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
     format!("{DRY_RUN_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
 }
 
 /// Whether an incoming request is a dry run. If so, restores the service's authority.
-pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
+pub(super) fn detect_dry_run(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
     let (Scope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else { return Ok(false) };
     // A prefix check, because this runs for every request and parsing the authority costs more.
     if !authority.as_str().starts_with(DRY_RUN_HOST) {
@@ -229,7 +230,7 @@ pub(super) fn arrives(scope: &Scope, request: &mut Request<Received>) -> Result<
 }
 
 /// Answers an authorized dry run, with success if the application accepts a connection.
-pub(super) async fn answer(plane: &DataPlane, endpoints: &LocalEndpoints) -> Result<Response<Body>, Error> {
+pub(super) async fn answer_dry_run(plane: &DataPlane, endpoints: &LocalEndpoints) -> Result<Response<Body>, Error> {
     let connecting = async {
         let mut last = Error::unavailable("no instance takes a connection");
         for address in &endpoints.addresses {

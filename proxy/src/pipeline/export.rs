@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, TE};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
-use isthmus_model::locality::plan::Lookup;
+use isthmus_model::decision::plan::Lookup;
 use isthmus_model::rules::http::Backend;
-use isthmus_model::telemetry::Collector;
+use isthmus_model::rules::telemetry::Collector;
 use isthmus_model::view::Extent;
 use isthmus_wire::otlp::{ExportTraceServiceRequest, InstrumentationScope, Resource, ResourceSpans, ScopeSpans};
 use prost::Message;
@@ -60,7 +60,7 @@ impl DataPlane {
                 if batch.is_empty() {
                     batch = spans.batch().await;
                 }
-                match export(self, &batch).await {
+                match export_batch(self, &batch).await {
                     Ok(()) => pause = PAUSE_MIN,
                     Err(Refusal::Never(error)) => {
                         tracing::debug!(error, spans = batch.len(), "the collector refuses spans");
@@ -85,7 +85,7 @@ impl DataPlane {
                 if batch.is_empty() {
                     batch = spans.take();
                 }
-                if export(self, &batch).await.is_err() {
+                if export_batch(self, &batch).await.is_err() {
                     return;
                 }
                 batch.clear();
@@ -96,11 +96,11 @@ impl DataPlane {
 }
 
 /// Sends one message. Without a collector, its spans are dropped.
-async fn export(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
+async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
     let settings = plane.telemetry().settings();
     let Some(tracing) = &settings.tracing else { return Ok(()) };
     let (collector, deadline) = (&tracing.collector, Instant::now() + ANSWER_WITHIN);
-    let message = message(plane, spans);
+    let message = encode_spans(plane, spans);
     let (path, kind, body) = if collector.is_grpc {
         let path = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
         (path, "application/grpc", grpc::framed(&message))
@@ -118,11 +118,11 @@ async fn export(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
     if collector.is_grpc {
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
     }
-    let answered = timeout_at(deadline, answer(plane, collector, head, body, deadline)).await;
+    let answered = timeout_at(deadline, send_to_collector(plane, collector, head, body, deadline)).await;
     answered.map_err(|_| Refusal::Later(format!("no answer within {ANSWER_WITHIN:?}")))?
 }
 
-fn message(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
+fn encode_spans(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
     let [app, namespace, version, cluster] = plane.observer().resource().unwrap_or_default();
     let region = plane.view().site.locality.region.clone();
     // Istio's default service name, which Kiali searches for.
@@ -149,7 +149,7 @@ fn message(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
     ExportTraceServiceRequest { resource_spans }.encode_to_vec().into()
 }
 
-async fn answer(
+async fn send_to_collector(
     plane: &DataPlane,
     collector: &Collector,
     head: Request<Received>,

@@ -70,7 +70,7 @@ enum Answer {
 }
 
 /// Sends a request to the processors. Returns a response if one of them answers the request itself.
-pub(super) async fn begin(
+pub(super) async fn process_request(
     connection: &Connection,
     processors: &[Processor],
     exchange: &mut Exchange,
@@ -81,7 +81,7 @@ pub(super) async fn begin(
         match stream.process_request(connection, exchange).await {
             Ok(None) => processing.0.push(stream),
             Ok(Some(reply)) => return Ok((processing, Some(reply))),
-            Err(Fault::Failed(reason)) => stream.failed(&reason)?,
+            Err(Fault::Failed(reason)) => stream.handle_failure(&reason)?,
             Err(Fault::Refused(error)) => return Err(error),
         }
     }
@@ -90,14 +90,14 @@ pub(super) async fn begin(
 
 impl Processing {
     /// Sends the response to the processors, in reverse order.
-    pub(super) async fn respond(mut self, mut response: Response<Body>) -> Result<Response<Body>, Error> {
+    pub(super) async fn process_response(mut self, mut response: Response<Body>) -> Result<Response<Body>, Error> {
         while let Some(mut stream) = self.0.pop() {
             let (mut parts, body) = response.into_parts();
             response = match stream.process_response(&mut parts, body).await {
                 Ok(Ok(body)) => Response::from_parts(parts, body),
                 Ok(Err(reply)) => reply,
                 Err((Fault::Failed(reason), body)) => {
-                    stream.failed(&reason)?;
+                    stream.handle_failure(&reason)?;
                     Response::from_parts(parts, body)
                 }
                 Err((Fault::Refused(error), _)) => return Err(error),
@@ -150,7 +150,7 @@ impl Stream {
     }
 
     /// Handles a service's failure: returns an error unless the processor is `fail_open`.
-    fn failed(&self, reason: &str) -> Result<(), Error> {
+    fn handle_failure(&self, reason: &str) -> Result<(), Error> {
         let Processor { service, fail_open, .. } = &self.processor;
         tracing::debug!(%service, reason, passes = fail_open, "a service did not process a request");
         if *fail_open {
@@ -163,7 +163,7 @@ impl Stream {
         ))
     }
 
-    async fn ask(&mut self, sent: Sent) -> Result<Answer, Fault> {
+    async fn send_and_receive(&mut self, sent: Sent) -> Result<Answer, Fault> {
         if self.is_over {
             return Ok(Answer::Change(CommonResponse::default()));
         }
@@ -172,16 +172,16 @@ impl Stream {
         let asking = async {
             // The service may have ended the stream; its answer shows that.
             let _ = self.outbox.send(grpc::framed(&message)).await;
-            self.answer().await
+            self.receive_answer().await
         };
         timeout(within, asking).await.unwrap_or_else(|_| Err(Fault::Failed(format!("no answer within {within:?}"))))
     }
 
-    async fn answer(&mut self) -> Result<Answer, Fault> {
+    async fn receive_answer(&mut self) -> Result<Answer, Fault> {
         if let Some(opening) = self.opening.take() {
             let response = opening.await?;
             if response.headers().contains_key(GRPC_STATUS) {
-                return self.ended(response.headers());
+                return self.handle_trailers(response.headers());
             }
             self.body = response.into_body();
         }
@@ -192,7 +192,7 @@ impl Stream {
             let frame = self.body.frame().await.ok_or("it ended the stream")??;
             match frame.into_data() {
                 Ok(data) => self.input.extend_from_slice(&data),
-                Err(last) => return self.ended(&last.into_trailers().unwrap_or_default()),
+                Err(last) => return self.handle_trailers(&last.into_trailers().unwrap_or_default()),
             }
         };
         let decoded = ProcessingResponse::decode(message)?.response.ok_or("its answer is empty")?;
@@ -205,7 +205,7 @@ impl Stream {
         })
     }
 
-    fn ended(&mut self, trailers: &HeaderMap) -> Result<Answer, Fault> {
+    fn handle_trailers(&mut self, trailers: &HeaderMap) -> Result<Answer, Fault> {
         let status = trailers.get(GRPC_STATUS);
         self.is_over = status.is_some_and(|status| status == "0");
         if self.is_over {
@@ -230,10 +230,10 @@ impl Stream {
             (":authority", request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()),
             (":scheme", connection.listener.scheme().text()),
         ];
-        let sent = Sent::RequestHeaders(headers(&target, request.headers(), is_ended(request.body())));
-        match self.ask(sent).await? {
+        let sent = Sent::RequestHeaders(headers_message(&target, request.headers(), is_ended(request.body())));
+        match self.send_and_receive(sent).await? {
             Answer::Change(change) => {
-                let replacement = replacement(&change).filter(|_| exchange.upgrade.is_none());
+                let replacement = replacement_body(&change).filter(|_| exchange.upgrade.is_none());
                 change_headers(change, request.headers_mut());
                 if let Some(body) = replacement {
                     replace_body(request, &body);
@@ -252,7 +252,7 @@ impl Stream {
             let reason = format!("a service processes this request, and takes bodies of at most {BODY_MAX} bytes");
             return Err(Fault::Refused(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason)));
         }
-        match self.ask(Sent::RequestBody(HttpBody { body: bytes.into(), end_of_stream: true })).await? {
+        match self.send_and_receive(Sent::RequestBody(HttpBody { body: bytes.into(), end_of_stream: true })).await? {
             Answer::Change(change) => {
                 if let Some(body) = changed_body(&change) {
                     replace_body(request, &body);
@@ -274,10 +274,11 @@ impl Stream {
             return Ok(Ok(body));
         }
         let is_bare = is_ended(&body);
-        let sent = Sent::ResponseHeaders(headers(&[(":status", parts.status.as_str())], &parts.headers, is_bare));
-        match self.ask(sent).await {
+        let sent =
+            Sent::ResponseHeaders(headers_message(&[(":status", parts.status.as_str())], &parts.headers, is_bare));
+        match self.send_and_receive(sent).await {
             Ok(Answer::Change(change)) => {
-                let replacement = replacement(&change).filter(|_| parts.status != StatusCode::SWITCHING_PROTOCOLS);
+                let replacement = replacement_body(&change).filter(|_| parts.status != StatusCode::SWITCHING_PROTOCOLS);
                 change_headers(change, &mut parts.headers);
                 if let Some(body) = replacement {
                     parts.headers.remove(CONTENT_LENGTH);
@@ -301,7 +302,7 @@ impl Stream {
             Some(trailers) => Body::with_trailers(bytes, trailers),
             None => Body::whole(bytes),
         };
-        match self.ask(Sent::ResponseBody(HttpBody { body: bytes.to_vec(), end_of_stream: true })).await {
+        match self.send_and_receive(Sent::ResponseBody(HttpBody { body: bytes.to_vec(), end_of_stream: true })).await {
             Ok(Answer::Change(change)) => {
                 let changed = changed_body(&change);
                 if changed.is_some() {
@@ -321,7 +322,7 @@ fn is_ended(body: &impl http_body::Body) -> bool {
     body.is_end_stream()
 }
 
-fn headers(target: &[(&str, &str)], headers: &HeaderMap, end_of_stream: bool) -> HttpHeaders {
+fn headers_message(target: &[(&str, &str)], headers: &HeaderMap, end_of_stream: bool) -> HttpHeaders {
     let header =
         |name: &str, value: &[u8]| Header { key: name.to_owned(), value: String::new(), raw_value: value.to_vec() };
     let target = target.iter().map(|(name, value)| header(name, value.as_bytes()));
@@ -333,7 +334,7 @@ fn headers(target: &[(&str, &str)], headers: &HeaderMap, end_of_stream: bool) ->
 
 fn change_headers(change: CommonResponse, headers: &mut HeaderMap) {
     let mutation = change.header_mutation.unwrap_or_default();
-    Changes::of(mutation.set_headers).without(&mutation.remove_headers).apply(headers);
+    Changes::from_options(mutation.set_headers).with_removed(&mutation.remove_headers).apply(headers);
 }
 
 fn changed_body(change: &CommonResponse) -> Option<Vec<u8>> {
@@ -344,7 +345,7 @@ fn changed_body(change: &CommonResponse) -> Option<Vec<u8>> {
 }
 
 /// Returns the replacement body, if the answer to a headers message is `CONTINUE_AND_REPLACE`.
-fn replacement(change: &CommonResponse) -> Option<Vec<u8>> {
+fn replacement_body(change: &CommonResponse) -> Option<Vec<u8>> {
     (change.status() == ResponseStatus::ContinueAndReplace).then(|| changed_body(change).unwrap_or_default())
 }
 
@@ -364,7 +365,7 @@ fn reply_of(reply: ImmediateResponse) -> Response<Body> {
             response
         }
     };
-    for (name, value) in Changes::of(reply.headers.unwrap_or_default().set_headers).into_headers() {
+    for (name, value) in Changes::from_options(reply.headers.unwrap_or_default().set_headers).into_headers() {
         response.headers_mut().append(name, value);
     }
     response

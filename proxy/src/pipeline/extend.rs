@@ -18,7 +18,7 @@ use head::Changes;
 pub(super) use head::final_status;
 use http::{Response, StatusCode};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::plugin::Phase;
+use isthmus_model::rules::plugin::Phase;
 use isthmus_model::view::PolicyTarget;
 use isthmus_wire::plugin::Reply;
 
@@ -70,7 +70,7 @@ impl Drop for Visit {
 }
 
 /// Selects the running plug-ins that match `is_meant` for a request. CONNECT requests get none.
-fn begin(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Running) -> bool) {
+fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Running) -> bool) {
     let Some(running) = connection.plane.plugins().current().filter(|_| !exchange.is_connect) else { return };
     let ahead: VecDeque<_> = running.iter().filter(|running| is_meant(running)).cloned().collect();
     if !ahead.is_empty() {
@@ -91,12 +91,12 @@ fn is_sent(connection: &Connection) -> Option<bool> {
 /// Selects the plug-ins at a sidecar, where all are for its workload. `port` returns the called port.
 pub(super) fn begin_for_workload(connection: &Connection, exchange: &mut Exchange, port: impl Fn() -> u16) {
     if let Some(is_sent) = is_sent(connection) {
-        begin(connection, exchange, |running| running.plugin.sees(is_sent, port()));
+        select_plugins(connection, exchange, |running| running.plugin.sees(is_sent, port()));
     }
 }
 
 /// Whether a plug-in of the workload would see the connection's requests for `port`.
-pub(super) fn sees(connection: &Connection, port: u16) -> bool {
+pub(super) fn has_plugins_for(connection: &Connection, port: u16) -> bool {
     let running = is_sent(connection).zip(connection.plane.plugins().current());
     running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
 }
@@ -106,25 +106,25 @@ pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchang
     let view = connection.plane.view();
     let about = view.plugins_for(PolicyTarget::Ingress(gateways));
     let port = connection.listener.port();
-    begin(connection, exchange, |running| {
+    select_plugins(connection, exchange, |running| {
         about.iter().any(|(name, _)| **name == running.name) && running.plugin.sees(true, port)
     });
 }
 
 /// Runs the request through the remaining plug-ins up to and including `phase`. Returns a plug-in's local response, if
 /// there is one.
-pub(super) async fn pass(
+pub(super) async fn run_plugins(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     phase: Phase,
 ) -> Result<Option<Response<Body>>, Error> {
     match exchange.extensions.take() {
-        Some(extensions) => Box::pin(show(connection, exchange, extensions, phase)).await,
+        Some(extensions) => Box::pin(run_phase(connection, exchange, extensions, phase)).await,
         None => Ok(None),
     }
 }
 
-async fn show(
+async fn run_phase(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     mut extensions: Box<Extensions>,
@@ -139,7 +139,7 @@ async fn show(
             if running.plugin.fails_open {
                 continue;
             }
-            return Err(failed(&running, "it does not run"));
+            return Err(plugin_error(&running, "it does not run"));
         };
         let (number, [of_request, of_response]) = link.begin(connection.clone());
         let (is_over, outcome) = Default::default();
@@ -151,7 +151,7 @@ async fn show(
         let (interims, may_be_read) = (body.interims(), !body.expects_continue());
         let mut changed = Changed::new(visit, of_request, false, body);
         let head = head::of_request(&exchange.request, connection.listener.scheme());
-        match changed.head(head, may_be_read).await {
+        match changed.send_headers(head, may_be_read).await {
             Ok(changes) => {
                 let changes = Changes::read(changes, changed.is_resized());
                 extensions.has_other_target |= changes.apply_to_request(&mut exchange.request);
@@ -188,7 +188,7 @@ impl Extensions {
     }
 
     /// Runs the response through the plug-ins that saw the request, in reverse order.
-    pub(super) async fn respond(
+    pub(super) async fn process_response(
         mut self,
         exchange: &Exchange,
         served: Result<Response<Body>, Error>,
@@ -203,7 +203,7 @@ impl Extensions {
             let (mut parts, mut body) = response.into_parts();
             let kept = is_bare.then(|| std::mem::replace(&mut body, Body::empty()));
             let mut changed = Changed::new(visit, inbox, true, body);
-            response = match changed.head(head::of_response(&parts), true).await {
+            response = match changed.send_headers(head::of_response(&parts), true).await {
                 Ok(changes) => {
                     let changes = Changes::read(changes, changed.is_resized());
                     changes.apply_to_response(&mut parts);
@@ -221,7 +221,7 @@ impl Extensions {
 }
 
 /// Returns the error for a request whose plug-in failed and does not fail open.
-fn failed(running: &Running, reason: &str) -> Error {
+fn plugin_error(running: &Running, reason: &str) -> Error {
     let name = &running.name;
     tracing::debug!(plugin = %name, reason, "a plug-in failed at a request");
     Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("the plug-in {name} failed: {reason}"))
@@ -243,7 +243,7 @@ fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Erro
         *response.status_mut() = status;
         response
     };
-    head::add(response.headers_mut(), &headers);
+    head::add_headers(response.headers_mut(), &headers);
     Ok(response)
 }
 

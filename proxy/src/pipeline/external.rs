@@ -11,11 +11,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::StatusCode;
-use isthmus_model::catalog::{AppProtocol, Endpoint, ServicePort};
-use isthmus_model::external::{ADDRESSES_MAX, ExternalHost, ExternalHosts, ExternalPort, Permission, is_external};
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::traffic::TrafficPolicy;
+use isthmus_model::rules::external::{
+    ADDRESSES_MAX, ExternalHost, ExternalHosts, ExternalPort, Permission, is_external,
+};
+use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
 use isthmus_model::view::{Extent, Service};
 
 use super::resolve::{ServiceDestination, not_ours};
@@ -39,7 +41,7 @@ pub(crate) struct ExternalCall {
 
 impl ExternalCall {
     /// Looks `authority` up.
-    pub(crate) fn find(hosts: &ExternalHosts, Authority { host, port }: Authority) -> Result<Self, Error> {
+    pub(crate) fn by_authority(hosts: &ExternalHosts, Authority { host, port }: Authority) -> Result<Self, Error> {
         match hosts.permits(&host, port) {
             Permission::Granted(port, entry) => Ok(Self { host, entry, port, original: None }),
             Permission::OtherPorts(ports) => {
@@ -54,7 +56,7 @@ impl ExternalCall {
     }
 
     /// Finds the entry that has the address and port of `original`, as a virtual address or as an endpoint.
-    pub(crate) fn at(hosts: &ExternalHosts, original: SocketAddr) -> Option<Self> {
+    pub(crate) fn by_original_address(hosts: &ExternalHosts, original: SocketAddr) -> Option<Self> {
         let ip = original.ip();
         let there = hosts
             .entries()
@@ -66,21 +68,24 @@ impl ExternalCall {
 
     /// Returns the call of an entry by one of its addresses, without a name.
     pub(crate) fn by_address(entry: &Arc<ExternalHost>, port: &ExternalPort, address: IpAddr) -> Self {
-        let host = entry.hosts.iter().find_map(|host| host.exact()).map_or_else(|| address.to_string(), str::to_owned);
+        let host =
+            entry.hosts.iter().find_map(|host| host.exact_name()).map_or_else(|| address.to_string(), str::to_owned);
         Self { host, entry: entry.clone(), port: port.clone(), original: Some(address) }
     }
 
     /// Returns the host as its ServiceEntry names it.
     pub(crate) fn name(&self) -> Arc<str> {
         let hosts = &self.entry.hosts;
-        let named =
-            hosts.iter().filter(|pattern| pattern.matches(&self.host)).min_by_key(|pattern| pattern.exact().is_none());
+        let named = hosts
+            .iter()
+            .filter(|pattern| pattern.matches(&self.host))
+            .min_by_key(|pattern| pattern.exact_name().is_none());
         named.or(hosts.first()).map(ToString::to_string).unwrap_or_default().into()
     }
 
     /// Returns the connector, if bytes for the host are sent within TLS.
-    pub(crate) fn tls(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
-        let tls = self.port.tls.as_ref().map(|tls| plane.tls_applications().pool(tls, &self.host));
+    pub(crate) fn tls_connector(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
+        let tls = self.port.tls.as_ref().map(|tls| plane.tls_applications().pool_for_host(tls, &self.host));
         tls.transpose().map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))
     }
 
@@ -90,7 +95,7 @@ impl ExternalCall {
     }
 
     /// Returns the call of one subset of the host, with the subset's endpoints and settings.
-    pub(crate) fn narrowed(self, subset: Option<&Label>) -> Result<Self, Error> {
+    pub(crate) fn for_subset(self, subset: Option<&Label>) -> Result<Self, Error> {
         let Some(name) = subset else { return Ok(self) };
         let missing = || Error::new(StatusCode::INTERNAL_SERVER_ERROR, format!("{} has no subset {name}", self.host));
         let subset = self.entry.subsets.get(name).ok_or_else(missing)?;
@@ -100,7 +105,7 @@ impl ExternalCall {
     }
 
     /// Returns the first few addresses to connect to, best first. Never empty.
-    pub(crate) async fn addresses(&self, plane: &DataPlane) -> Result<Vec<SocketAddr>, Error> {
+    pub(crate) async fn resolve_addresses(&self, plane: &DataPlane) -> Result<Vec<SocketAddr>, Error> {
         let mut addresses = self.all_addresses(plane).await?;
         // A client that chose one of them keeps it.
         addresses.sort_by_key(|address| Some(address.ip()) != self.original);
@@ -116,11 +121,11 @@ impl ExternalCall {
             names.push((kept.map_or_else(|| self.host.clone(), |address| address.to_string()), port.target));
         }
         let (mut addresses, mut reason) =
-            (Vec::new(), "every address that it has is of this machine, of its link, or of nobody".to_owned());
+            (Vec::new(), "all of its addresses are loopback or reserved, or belong to a metadata service".to_owned());
         for (name, target) in names {
             match plane.names().look_up(&name).await {
                 Ok(found) => addresses.extend(found.iter().map(|address| SocketAddr::new(*address, target))),
-                Err(error) => reason = error,
+                Err(error) => reason = error.to_string(),
             }
         }
         addresses.retain(|address| is_external(address.ip(), self.entry.allow_loopback));
@@ -140,7 +145,7 @@ impl ExternalCall {
         plane: &DataPlane,
         subset: Option<&Label>,
     ) -> Result<ServiceDestination, Error> {
-        let narrowed = self.clone().narrowed(subset)?;
+        let narrowed = self.clone().for_subset(subset)?;
         let (own, mut addresses) = (&narrowed.port, narrowed.all_addresses(plane).await?);
         addresses.sort_unstable();
         addresses.dedup();
@@ -169,7 +174,7 @@ impl ExternalCall {
             subset: subset.cloned(),
             ..Service::new(name.clone())
         };
-        let service = plane.external_services().shared(&self.host, service);
+        let service = plane.external_services().intern_service(&self.host, service);
         Ok(ServiceDestination { service, port, extent: Extent::Clusterset, external: Some(external) })
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Called<'a> {
 }
 
 /// Returns the rule's direct response or redirect; `None` if the rule forwards.
-pub(super) fn respond(
+pub(super) fn direct_response(
     connection: &Connection,
     route: &RouteMatch<'_, '_>,
     called: &Called<'_>,
@@ -36,50 +36,52 @@ pub(super) fn respond(
         Action::Respond(DirectResponse { status, body }) => {
             let mut response = Response::new(Body::whole(body.clone().into()));
             *response.status_mut() = StatusCode::from_u16(*status).unwrap_or_default();
-            self::response(route.rule, None, variables, &mut response);
+            self::modify_response(route.rule, None, variables, &mut response);
             return Some(Ok(response));
         }
         Action::Redirect(to) => to,
     };
-    Some(location(route, to, called).map(|location| {
+    Some(redirect_location(route, to, called).map(|location| {
         let mut response = reply::empty(StatusCode::from_u16(to.status).unwrap_or(StatusCode::FOUND));
         response.headers_mut().insert(LOCATION, location);
-        self::response(route.rule, None, variables, &mut response);
+        self::modify_response(route.rule, None, variables, &mut response);
         response
     }))
 }
 
-fn location(route: &RouteMatch<'_, '_>, to: &Redirect, called: &Called<'_>) -> Result<HeaderValue, Error> {
+fn redirect_location(route: &RouteMatch<'_, '_>, to: &Redirect, called: &Called<'_>) -> Result<HeaderValue, Error> {
     let scheme = to.scheme.unwrap_or(called.scheme);
     let written =
         route.head.request().headers().get(HOST).and_then(|host| Authority::parse(host.to_str().ok()?, None).ok());
     let port = to.port_for(called.scheme, called.port, written.map(|authority| authority.port));
     let host = to.host.clone().unwrap_or_else(called.host);
     let written = if route.head.is_about_server() { "/" } else { route.head.written_path() };
-    let path = to.path.as_ref().map(|rewrite| rewritten(rewrite, route, written)).transpose()?;
+    let path = to.path.as_ref().map(|rewrite| rewritten_path(rewrite, route, written)).transpose()?;
     let path = with_query(route, path.as_deref().unwrap_or(written));
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let location = HeaderValue::try_from(format!("{}://{host}{port}{path}", scheme.text()));
-    location.map_err(|_| Error::bad_request("the location cannot be written"))
+    location.map_err(|_| Error::bad_request("the redirect's location is not a valid header value"))
 }
 
 /// Returns the request's target as the rule rewrites it; `None` if unchanged.
-pub(super) fn target(route: &RouteMatch<'_, '_>) -> Result<Option<Uri>, Error> {
+pub(super) fn rewritten_target(route: &RouteMatch<'_, '_>) -> Result<Option<Uri>, Error> {
     if route.head.is_about_server() {
         return Ok(None);
     }
     let written = route.head.written_path();
-    let path = route.rule.rewrite.as_ref().map(|rewrite| rewritten(rewrite, route, written)).transpose()?;
+    let path = route.rule.rewrite.as_ref().map(|rewrite| rewritten_path(rewrite, route, written)).transpose()?;
     let path = path.as_deref().unwrap_or(written);
     if route.head.has_path(path) {
         return Ok(None);
     }
     let target = PathAndQuery::try_from(with_query(route, path));
-    target.map(|target| Some(Uri::from(target))).map_err(|_| Error::bad_request("the path cannot be written"))
+    target
+        .map(|target| Some(Uri::from(target)))
+        .map_err(|_| Error::bad_request("the rewritten path is not a valid request target"))
 }
 
-fn rewritten(rewrite: &PathRewrite, route: &RouteMatch<'_, '_>, written: &str) -> Result<String, Error> {
-    if rewrite.takes(written) {
+fn rewritten_path(rewrite: &PathRewrite, route: &RouteMatch<'_, '_>, written: &str) -> Result<String, Error> {
+    if rewrite.accepts_path(written) {
         return Ok(rewrite.apply(route.matched, written));
     }
     Err(Error::new(StatusCode::URI_TOO_LONG, "the path is too long for the expression that rewrites it"))
@@ -94,28 +96,28 @@ fn with_query(route: &RouteMatch<'_, '_>, path: &str) -> String {
 
 /// Changes a request's headers and its host. If the backend has changes of its own, returns the headers without those,
 /// for mirrored requests.
-pub(super) fn request(
+pub(super) fn modify_request(
     connection: Option<&Connection>,
     rule: &Rule,
     backend: Option<&BackendHeaders>,
     request: &mut Request<Received>,
 ) -> Option<Box<HeaderMap>> {
     let variables = Variables { connection, request, upstream: None };
-    let of_rule = variables.replace(&rule.request_headers, None);
-    let of_backend = backend.map(|backend| variables.replace(&backend.request, None));
+    let of_rule = variables.expand_change(&rule.request_headers, None);
+    let of_backend = backend.map(|backend| variables.expand_change(&backend.request, None));
     let headers = request.headers_mut();
-    change(headers, &of_rule);
+    apply_header_change(headers, &of_rule);
     if let Some(host) = rule.host.as_ref().and_then(|host| HeaderValue::from_str(host).ok()) {
         headers.insert(HOST, host);
     }
     let of_backend = of_backend?;
     let of_copies = (!rule.mirrors.is_empty()).then(|| Box::new(headers.clone()));
-    change(headers, &of_backend);
+    apply_header_change(headers, &of_backend);
     of_copies
 }
 
 /// Injects a rule's fault: delays or aborts a share of the requests.
-pub(super) async fn inject(fault: &Fault, balancer: &Balancer) -> Result<(), Error> {
+pub(super) async fn inject_fault(fault: &Fault, balancer: &Balancer) -> Result<(), Error> {
     let is_meant = |share: u32| balancer.random() % u64::from(WEIGHT_MAX) < u64::from(share);
     if let Some((delay, _)) = fault.delay.filter(|(_, share)| is_meant(*share)) {
         tokio::time::sleep(delay).await;
@@ -131,20 +133,20 @@ pub(super) async fn inject(fault: &Fault, balancer: &Balancer) -> Result<(), Err
 }
 
 /// Changes a response's headers: as its backend says, and then as its rule says.
-pub(super) fn response(
+pub(super) fn modify_response(
     rule: &Rule,
     backend: Option<&BackendHeaders>,
     variables: Variables<'_>,
     response: &mut Response<Body>,
 ) {
     for written in backend.map(|backend| &backend.response).into_iter().chain([&rule.response_headers]) {
-        let replaced = variables.replace(written, Some(response));
-        change(response.headers_mut(), &replaced);
+        let replaced = variables.expand_change(written, Some(response));
+        apply_header_change(response.headers_mut(), &replaced);
     }
 }
 
 /// Changes headers as a rule says, in the order of Envoy's `router/header_parser.cc`. Its names and values were checked when it was read.
-fn change(headers: &mut HeaderMap, change: &HeaderChange) {
+fn apply_header_change(headers: &mut HeaderMap, change: &HeaderChange) {
     let read = |field: &Field| {
         let name: HeaderName = field.name.parse().ok()?;
         Some((name, HeaderValue::from_bytes(field.value.as_bytes()).ok()?))

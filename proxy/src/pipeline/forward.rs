@@ -22,18 +22,18 @@ use std::time::{Duration, Instant};
 use attempt::{Attempt, AttemptError};
 use http::{Response, StatusCode, uri};
 use http_body::Body as _;
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ClusterName;
 use isthmus_model::rules::http::Rule;
-use isthmus_model::server_tls::ServerTls;
+use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, Site};
 use mirror::Origin;
 use outgoing::{Outgoing, speaks_http2};
 pub(super) use own_request::OwnRequest;
 use tokio::sync::Notify;
 
-use super::authorize::client_of;
+use super::authorize::{client_of, unread};
 use super::observe::{OtherEnd, Record};
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
@@ -67,9 +67,10 @@ pub(super) async fn to_service(
     rule: Option<&Rule>,
     record: &mut Record,
 ) -> Result<Response<Body>, Error> {
+    unread::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
     let plane = &connection.plane;
     let (service, port) = (&destination.service, destination.port.port);
-    let traffic = plane.balancer().traffic(service, port);
+    let traffic = plane.balancer().port_balancer(service, port);
     let authority = traffic.authority(port);
     let client = connection.peer.address();
     let client_address = client_of(connection, exchange.request.headers());
@@ -77,7 +78,7 @@ pub(super) async fn to_service(
     let (mut outgoing, received) =
         Outgoing::new(connection, exchange, destination.port.protocol, &|| authority.to_string());
     outgoing.client_address = client_address;
-    outgoing.follow(rule);
+    outgoing.apply_rule(rule);
     // Dropped here, so that it takes no memory while the request is in flight.
     if received.is_end_stream() {
         drop(received);
@@ -88,14 +89,14 @@ pub(super) async fn to_service(
         let called = CalledPort { extent: destination.extent, port };
         mirror::send(plane, rule, &Origin { client, speaks_http2, headers, called }, &outgoing);
     }
-    let kept = service.policy(port).affinity.as_ref().and_then(|affinity| {
+    let kept = service.traffic_policy(port).affinity.as_ref().and_then(|affinity| {
         let client = client_address.ok_or(plane.balancer().own_client());
-        affinity::Client::of(affinity, outgoing.head, client, || plane.balancer().random())
+        affinity::Client::from_request(affinity, outgoing.head, client, || plane.balancer().random())
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
     let to = ServiceTarget { destination, traffic: &traffic, authority: &authority };
-    let mut response = deliver(plane, client, to, &outgoing, protocol, &mut record.other).await?;
+    let mut response = send_with_retries(plane, client, to, &outgoing, protocol, &mut record.other).await?;
     if let Some(client) = kept {
         client.set_cookie(&mut response);
     }
@@ -115,7 +116,7 @@ struct ServiceTarget<'a> {
 }
 
 /// Sends a prepared request, with retries, and returns the response.
-async fn deliver(
+async fn send_with_retries(
     plane: &DataPlane,
     client: Option<IpAddr>,
     ServiceTarget { destination, traffic, authority }: ServiceTarget<'_>,
@@ -128,12 +129,12 @@ async fn deliver(
     let (destination, site) = (refreshed.as_ref().unwrap_or(destination), view.site.clone());
     drop(view);
     let (service, port) = (&destination.service, destination.port.port);
-    let permit = traffic.permits().take(Kind::Requests, &service.policy(port).limits);
+    let permit = traffic.permits().try_acquire(Kind::Requests, &service.traffic_policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
     let mut attempts = Attempts::new(plane.balancer(), traffic, service, port, client, outgoing.deadline);
     attempts.prefer(outgoing.private.and_then(PrivateUpstream::destination));
-    attempts.follow(outgoing.retry);
-    attempts.keep(outgoing.client);
+    attempts.apply_retry_policy(outgoing.retry);
+    attempts.set_affinity(outgoing.client);
     attempts.use_open(plane.sessions());
     let mut last: Option<(Delivery, StatusCode, String)> = None;
     let is_dry_run = dry_run::is_dry_run(outgoing.head);
@@ -143,7 +144,7 @@ async fn deliver(
         if last.is_some() || answered.take().is_some() {
             outgoing.begin_next(plane, destination, other);
         }
-        other.begin(cluster_of(&pick.destination, &site), pick.key());
+        other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
         let (pair, silence) = (Mutex::default(), Notify::new());
         let attempt = Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, silence };
         let ended = attempt.run_or_leave(&mut pick, &mut attempts).await;
@@ -151,18 +152,18 @@ async fn deliver(
         let (delivery, status, fault, reason) = match ended {
             Ok(response) => {
                 let status = response.status();
-                attempts.judge(&pick, status);
+                attempts.record_status(&pick, status);
                 if !outgoing.is_retried(&response) || !outgoing.body.is_intact() || !attempts.take_retry() {
                     let load = pick.into_load();
                     return Ok(response.map(|body| outgoing.body.keep(body, load, permit)));
                 }
-                attempts.note(&pick, Delivery::Delivered, None);
+                attempts.record_failure(&pick, Delivery::Delivered, None);
                 outgoing.note_failure(status.as_u16(), "");
                 (last, answered) = (None, Some(Box::new((response, pick.into_load()))));
                 continue;
             }
             Err(AttemptError::Refused(error)) => {
-                pick.succeeded(Instant::now());
+                pick.record_success(Instant::now());
                 return Err(error);
             }
             Err(AttemptError::Failed { delivery, status, fault, reason, cause }) => {
@@ -172,7 +173,7 @@ async fn deliver(
             }
         };
         let is_clients_fault = outgoing.body.broke();
-        attempts.note(&pick, delivery, fault.filter(|_| !is_clients_fault));
+        attempts.record_failure(&pick, delivery, fault.filter(|_| !is_clients_fault));
         tracing::debug!(service = %service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
         outgoing.note_failure(0, &reason);
         if is_clients_fault {
@@ -191,13 +192,13 @@ async fn deliver(
             break;
         }
     }
-    let Some(answered) = answered else { return Err(unanswered(plane, service, last)) };
+    let Some(answered) = answered else { return Err(no_response_error(plane, service, last)) };
     let (response, load) = *answered;
     Ok(response.map(|body| outgoing.body.keep(body, load, permit)))
 }
 
 /// The error response when no attempt got a response.
-fn unanswered(plane: &DataPlane, service: &Service, last: Option<(Delivery, StatusCode, String)>) -> Error {
+fn no_response_error(plane: &DataPlane, service: &Service, last: Option<(Delivery, StatusCode, String)>) -> Error {
     let name = &service.name;
     match last {
         None => Error::no_instance(plane.no_instance(service)),
@@ -232,7 +233,7 @@ pub(super) struct Servers<'a> {
 
 impl<'a> Servers<'a> {
     /// Servers that are called in plaintext.
-    pub(super) fn at(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
+    pub(super) fn in_plaintext(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
         Self { addresses, protocol, tls: None, idle_timeout: None, istio: None }
     }
 
@@ -267,7 +268,10 @@ pub(super) async fn to_application(
     for address in first.into_iter().chain(addresses.iter().filter(|address| !is_last_used(address))) {
         let istio = servers.istio_pool(&connection.plane, *address);
         let applications = istio.as_ref().unwrap_or(applications);
-        match applications.send(*address, *is_http2, outgoing.reuse(idle_timeout), body, &|| outgoing.request()).await {
+        match applications
+            .send(*address, *is_http2, outgoing.reuse_conditions(idle_timeout), body, &|| outgoing.build_request())
+            .await
+        {
             Ok(mut response) => {
                 if let Some(private) = private {
                     private.set_destination(UpstreamKey::Local(*address));

@@ -13,8 +13,8 @@ use http::HeaderValue;
 use ipnet::IpNet;
 use isthmus_identity::clock;
 use isthmus_model::name::ServiceName;
-use isthmus_model::selection::Selection;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::selection::Selection;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ impl ClientSources {
     }
 
     /// Whether to serve `peer`, which connected by `stream`. Logs the first refusal.
-    pub(crate) fn admit(&self, peer: SocketAddr, stream: &TcpStream) -> bool {
+    pub(crate) fn admits_peer(&self, peer: SocketAddr, stream: &TcpStream) -> bool {
         let arrived_at = stream.local_addr().map(|address| address.ip());
         let admitted = self.contains(peer.ip())
             // Cheaper than a routing table lookup, and true of most local clients that are not on loopback.
@@ -192,7 +192,7 @@ impl PeerSession {
     }
 
     /// Returns the workload pair that a request is counted in. `description` is the peer's description of its workload.
-    pub(super) fn pair(
+    pub(super) fn workload_pair(
         &self,
         plane: &DataPlane,
         site: LandingSite,
@@ -218,7 +218,7 @@ impl PeerSession {
     }
 
     /// Resolves when trust in the peer ends.
-    pub(crate) async fn ends(&self) {
+    pub(crate) async fn trust_ended(&self) {
         let end = self.peer.not_after().max(SystemTime::now() + LIFETIME_MIN);
         tokio::select! {
             () = self.expired.cancelled() => {}

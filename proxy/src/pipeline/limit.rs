@@ -15,7 +15,7 @@ use crate::http::Received;
 ///
 /// # Errors
 /// When a limit is reached. The request then counts against none.
-pub(super) fn count(
+pub(super) fn check_rate_limits(
     connection: &Connection,
     limits: &[RateLimit],
     request: &Request<Received>,
@@ -25,7 +25,7 @@ pub(super) fn count(
     let client = client_of(connection, request.headers());
     let key = |limit: &RateLimit| {
         let is_within = || client.is_some_and(|client| limit.networks.iter().all(|network| network.contains(&client)));
-        let applies = limit.of.holds(head) && (limit.networks.is_empty() || is_within());
+        let applies = limit.of.matches(head) && (limit.networks.is_empty() || is_within());
         applies.then(|| limiter.key(limit, request.headers(), client)).flatten()
     };
     let keys = limits.iter().filter_map(|limit| Some((key(limit)?, limit)));

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_identity::tls::ClientAuth;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::View;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_rustls::TlsAcceptor;
 
-use super::arrival::Security;
 use super::authorize::Workload;
-use super::departures::Departures;
+use super::drain::SessionDrain;
 use super::identify::{ClientSources, Peer};
+use super::ingress_port::Security;
 use super::passthrough::Passthrough;
 use super::respond::Error;
 use crate::agent::ANSWER_WITHIN;
@@ -131,7 +131,7 @@ pub(crate) struct Listener {
     pub(crate) logged: Mutex<HashSet<String>>,
     pub(crate) passthrough: Passthrough,
     /// The services that the sidecar's workload has left.
-    pub(crate) departures: Departures,
+    pub(crate) drain: SessionDrain,
     /// Time from a request to its response headers.
     pub(crate) latency: Histogram,
 }
@@ -141,13 +141,12 @@ impl Listener {
         let is_inbound = matches!(role, Role::Inbound(_));
         let tls = is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[b"h2"]));
         let requests = role.security().map(|security| match security {
-            Security::Gateway { shared, .. } => shared.requests.clone(),
+            Security::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
             _ => ConnectionLimit::new(Limits::ingress_requests(plane.client_limits()), Gauge::default()),
         });
-        let (tls, passthrough, departures) =
-            (tls.map(TlsAcceptor::from), Passthrough::default(), Departures::default());
+        let (tls, passthrough, drain) = (tls.map(TlsAcceptor::from), Passthrough::default(), SessionDrain::default());
         let latency = plane.metrics().latency.get_or_create(&DirectionLabels { direction: role.direction() }).clone();
-        Self { role, port, trusted_proxies, tls, requests, logged: Mutex::default(), passthrough, departures, latency }
+        Self { role, port, trusted_proxies, tls, requests, logged: Mutex::default(), passthrough, drain, latency }
     }
 
     pub(crate) fn direction(&self) -> Direction {
@@ -201,14 +200,14 @@ impl Listener {
     }
 
     /// Whether to trust the `X-Forwarded-*` fields from a proxy at `address`.
-    pub(crate) fn trusts(&self, address: IpAddr) -> bool {
+    pub(crate) fn trusts_proxy(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|network| network.contains(&address))
     }
 
     /// Takes a permit for an external request, if those are limited.
     pub(crate) fn request_permit(&self, peer: &Peer) -> Result<Option<Arc<ConnectionPermit>>, Error> {
         let (Some(requests), Peer::Address(source)) = (&self.requests, peer) else { return Ok(None) };
-        let permit = requests.enter(*source);
+        let permit = requests.try_admit(*source);
         permit.map(|permit| Some(Arc::new(permit))).map_err(|_| Error::too_many_requests())
     }
 }

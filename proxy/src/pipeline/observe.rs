@@ -8,13 +8,13 @@ use std::time::{Instant, SystemTime};
 use http::header::UPGRADE;
 use http::{Method, Request, Response, Version};
 use http_body::Body as _;
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_wire::observe::Cause;
 
 use super::authorize::LandingSite;
 use super::read::Exchange;
-use super::respond::{DENIED, Error, grpc_code, respond};
+use super::respond::{DENIED, Error, error_response, grpc_code};
 use super::{Connection, Scope};
 use crate::http::fields::set_peer;
 use crate::http::idle::IdleTimer;
@@ -45,7 +45,7 @@ impl Underway {
         let response = match served {
             Ok(response) => record.finish(exchange, None, response),
             Err(error) => {
-                let response = respond(connection, record, &error);
+                let response = error_response(connection, record, &error);
                 record.finish(exchange, Some(&error), response)
             }
         };
@@ -59,7 +59,7 @@ impl Underway {
 impl Drop for Underway {
     fn drop(&mut self) {
         if !self.record.is_finished {
-            self.record.abandon(&mut self.exchange);
+            self.record.record_abandoned(&mut self.exchange);
         }
     }
 }
@@ -108,7 +108,7 @@ pub(super) struct OtherEnd {
 
 impl OtherEnd {
     /// Notes an attempt at `upstream`, which is in `cluster`.
-    pub(super) fn begin(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
+    pub(super) fn record_attempt(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
         (self.cluster, self.pair, self.upstream) = (Some(cluster.clone()), None, Some(upstream.address()));
         self.attempts = self.attempts.saturating_add(1);
     }
@@ -121,7 +121,7 @@ impl Connection {
     }
 
     /// Returns the ends under which the connection's opaque bytes are counted.
-    pub(super) fn ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
+    pub(super) fn connection_ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
         ConnectionEnds {
             pair,
             telemetry: self.plane.telemetry().clone(),
@@ -178,13 +178,15 @@ impl Record {
     }
 
     /// Returns the workload pair that the request is counted in.
-    pub(super) fn pair(&self) -> Arc<Pair> {
+    pub(super) fn workload_pair(&self) -> Arc<Pair> {
         if let Some(pair) = &self.other.pair {
             return pair.clone();
         }
         let observer = self.connection.plane.observer();
         match &self.connection.scope {
-            Scope::Session(session, site) => session.pair(&self.connection.plane, *site, None, self.protocol()),
+            Scope::Session(session, site) => {
+                session.workload_pair(&self.connection.plane, *site, None, self.protocol())
+            }
             Scope::Application(_) => {
                 observer.incoming(self.protocol(), self.service.clone(), self.connection.calling_end(), false)
             }
@@ -197,7 +199,7 @@ impl Record {
     }
 
     /// Records that an external authorizer denied the request with `response`.
-    pub(super) fn denied(&mut self, response: Response<Body>) -> Response<Body> {
+    pub(super) fn record_denial(&mut self, response: Response<Body>) -> Response<Body> {
         self.flag = DENIED;
         response
     }
@@ -237,7 +239,7 @@ impl Record {
         if self.is_connect {
             // The tunnel is counted as a connection.
             if !status.is_success() {
-                self.connection.ends(self.pair(), self.other.upstream, self.port).fail(flag);
+                self.connection.connection_ends(self.workload_pair(), self.other.upstream, self.port).fail(flag);
             }
             return response;
         }
@@ -251,7 +253,7 @@ impl Record {
             }
         };
         let reason = error.map(|error| error.reason.clone());
-        let flow = self.flow(outcome, self.details(exchange, reason));
+        let flow = self.request_flow(outcome, self.collect_details(exchange, reason));
         response.map(|body| {
             let mut flow = flow;
             flow.is_whole = self.is_head || body.is_end_stream();
@@ -260,7 +262,7 @@ impl Record {
     }
 
     /// Collects the request's details for the access log and for traces.
-    fn details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
+    fn collect_details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
         let telemetry = self.connection.plane.telemetry();
         let (audited, mut trace) = (exchange.audited.take(), exchange.trace.take());
         if audited.is_none() && trace.is_none() && !telemetry.keeps(self.connection.is_for_callers()) {
@@ -286,9 +288,9 @@ impl Record {
         })
     }
 
-    fn flow(&self, outcome: Outcome, details: Option<Details>) -> RequestFlow {
+    fn request_flow(&self, outcome: Outcome, details: Option<Details>) -> RequestFlow {
         RequestFlow {
-            pair: self.pair(),
+            pair: self.workload_pair(),
             started: self.started,
             outcome,
             is_grpc: self.is_grpc,
@@ -300,15 +302,18 @@ impl Record {
     }
 
     /// Counts a request whose client left before the response began.
-    fn abandon(&mut self, exchange: &mut Exchange) {
+    fn record_abandoned(&mut self, exchange: &mut Exchange) {
         if self.is_dry_run {
             return;
         }
         if self.is_connect {
-            return self.connection.ends(self.pair(), self.other.upstream, self.port).fail(CLIENT_LEFT);
+            return self
+                .connection
+                .connection_ends(self.workload_pair(), self.other.upstream, self.port)
+                .fail(CLIENT_LEFT);
         }
         let grpc_status = self.is_grpc.then_some(GRPC_CANCELLED);
         let outcome = Outcome { code: 0, grpc_status, flag: CLIENT_LEFT };
-        drop(self.flow(outcome, self.details(exchange, None)));
+        drop(self.request_flow(outcome, self.collect_details(exchange, None)));
     }
 }

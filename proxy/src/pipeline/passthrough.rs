@@ -95,18 +95,18 @@ impl Passthrough {
     where
         S: AsyncRead + AsyncWrite + Send,
     {
-        let _client = self.note(Side::Client, flow)?;
+        let _client = self.register_flow(Side::Client, flow)?;
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in *addresses {
             let within = if addresses.len() == 1 { REDIRECTED_WITHIN } else { CONNECT_WITHIN };
             match connect(*address, within).await {
                 Ok(upstream) => {
-                    let _own = self.note(Side::Own, Flow::new(upstream.local_addr()?, *address))?;
+                    let _own = self.register_flow(Side::Own, Flow::new(upstream.local_addr()?, *address))?;
                     let counted = ConnectionEnds { upstream: Some(*address), ..ends }.begin();
                     return match tls {
                         None => copy_counted(client, upstream, IDLE_MAX, counted.bytes()).await,
                         Some(tls) => {
-                            let upstream = tls.secure(upstream, Content::Bytes).await?;
+                            let upstream = tls.start_tls(upstream, Content::Bytes).await?;
                             Box::pin(copy_counted(client, upstream, IDLE_MAX, counted.bytes())).await
                         }
                     };
@@ -121,14 +121,14 @@ impl Passthrough {
     ///
     /// # Errors
     /// When the other side has the same flow, which means a redirection loop.
-    fn note(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
-        let mut ends = self.ends();
+    fn register_flow(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
+        let mut ends = self.lock_flows();
         let other = match side {
             Side::Client => &ends.own,
             Side::Own => &ends.clients,
         };
         if !other.contains(&flow) {
-            ends.of(side).insert(flow);
+            ends.flows_of(side).insert(flow);
             return Ok(Noted { passthrough: self, side, flow });
         }
         if !std::mem::replace(&mut ends.is_loop_logged, true) {
@@ -137,10 +137,10 @@ impl Passthrough {
                  exempt its user from the redirection (isthmus-proxy redirect --uid)"
             );
         }
-        Err(io::Error::other("the connection is redirected in a circle"))
+        Err(io::Error::other("the sidecar's own connection was redirected back to it"))
     }
 
-    fn ends(&self) -> MutexGuard<'_, Ends> {
+    fn lock_flows(&self) -> MutexGuard<'_, Ends> {
         // A panic cannot leave these sets inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -155,7 +155,7 @@ impl Flow {
 }
 
 impl Ends {
-    fn of(&mut self, side: Side) -> &mut HashSet<Flow> {
+    fn flows_of(&mut self, side: Side) -> &mut HashSet<Flow> {
         match side {
             Side::Client => &mut self.clients,
             Side::Own => &mut self.own,
@@ -165,7 +165,7 @@ impl Ends {
 
 impl Drop for Noted<'_> {
     fn drop(&mut self) {
-        self.passthrough.ends().of(self.side).remove(&self.flow);
+        self.passthrough.lock_flows().flows_of(self.side).remove(&self.flow);
     }
 }
 
@@ -182,11 +182,13 @@ mod tests {
         let passthrough = Passthrough::default();
         let there = flow("10.0.0.1:40000", "10.9.9.9:80");
         for (first, second) in [(Side::Client, Side::Own), (Side::Own, Side::Client)] {
-            let noted = passthrough.note(first, there).expect("the first");
-            assert!(passthrough.note(second, there).is_err());
-            assert!(passthrough.note(second, flow("[::ffff:10.0.0.1]:40000", "[::ffff:10.9.9.9]:80")).is_err());
+            let noted = passthrough.register_flow(first, there).expect("the first");
+            assert!(passthrough.register_flow(second, there).is_err());
+            assert!(
+                passthrough.register_flow(second, flow("[::ffff:10.0.0.1]:40000", "[::ffff:10.9.9.9]:80")).is_err()
+            );
             drop(noted);
-            drop(passthrough.note(second, there).expect("the port is another's now"));
+            drop(passthrough.register_flow(second, there).expect("the port is another's now"));
         }
     }
 
@@ -194,7 +196,7 @@ mod tests {
     #[test]
     fn a_source_port_may_be_shared_by_different_destinations() {
         let passthrough = Passthrough::default();
-        let _own = passthrough.note(Side::Own, flow("10.0.0.1:40000", "10.9.9.9:80")).expect("ours");
-        assert!(passthrough.note(Side::Client, flow("10.0.0.1:40000", "10.8.8.8:80")).is_ok());
+        let _own = passthrough.register_flow(Side::Own, flow("10.0.0.1:40000", "10.9.9.9:80")).expect("ours");
+        assert!(passthrough.register_flow(Side::Client, flow("10.0.0.1:40000", "10.8.8.8:80")).is_ok());
     }
 }

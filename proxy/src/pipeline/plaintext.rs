@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use isthmus_model::catalog::AppProtocol;
+use isthmus_model::service::AppProtocol;
 use tokio::net::TcpStream;
 
 use super::Connection;
 use super::authorize::{ApplicationPort, LocalEndpoints};
-use super::classify::{Detected, Detector, guarded, only_tls};
+use super::classify::{Detected, Detector, guard_stream, only_tls};
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{IDLE_MAX, copy_counted};
@@ -20,13 +20,13 @@ use crate::upstream::application::CONNECT_WITHIN;
 
 /// Serves a plaintext connection to `target`, as requests or as opaque bytes.
 pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, mut stream: Stream) {
-    let detecting = detect(&connection, &target, &mut stream);
+    let detecting = detect_protocol(&connection, &target, &mut stream);
     let ended = match connection.while_detecting(detecting).await {
         None => Ok(()),
         Some(Err(error)) => Err(error),
         Some(Ok((Detected { protocol: Protocol::Bytes, read, said }, Some(application)))) => {
             let client = Box::new(Prefixed::new(read, stream));
-            copy(&Arc::new(connection), &target, client, said, application).await
+            copy_bytes(&Arc::new(connection), &target, client, said, application).await
         }
         // Requests open their own connections. This one is closed: an application may serve one at a time.
         Some(Ok((Detected { protocol, read, .. }, application))) => {
@@ -40,7 +40,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, 
 }
 
 /// Copies opaque bytes until both sides have ended, starting with `said`, the bytes already read from the application.
-async fn copy(
+async fn copy_bytes(
     connection: &Arc<Connection>,
     target: &ApplicationPort,
     mut client: Stream,
@@ -50,29 +50,30 @@ async fn copy(
     connection.note_plaintext();
     let port = target.application.port();
     if target.protocol == AppProtocol::Detect {
-        client = guarded(client, connection, port);
+        client = guard_stream(client, connection, port);
     } else if target.protocol.is_http() {
         client = only_tls(client);
     }
     let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
     let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.calling_end(), false);
-    let flow = connection.ends(pair, Some(target.application), port).begin();
+    let flow = connection.connection_ends(pair, Some(target.application), port).begin();
     copy_counted(client, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
 }
 
 /// Detects the client's protocol unless the port declares it. Connects to the application if the traffic may be opaque
 /// bytes.
-async fn detect(
+async fn detect_protocol(
     connection: &Connection,
     target: &ApplicationPort,
     stream: &mut Stream,
 ) -> io::Result<(Detected, Option<TcpStream>)> {
     let (plane, mut detector) = (&connection.plane, Detector::default());
     if target.protocol.is_http() {
-        detector.http(stream, HEAD_WITHIN).await?;
+        detector.read_http_version(stream, HEAD_WITHIN).await?;
         if !detector.is_tls() {
-            return Ok((detector.detected(), None));
+            return Ok((detector.into_detected(), None));
         }
+        connection.may_pass_bytes(target.application).map_err(io::Error::other)?;
         connection.may_pass_tls(target.application.port()).map_err(io::Error::other)?;
     }
     let is_undeclared = target.protocol == AppProtocol::Detect;
@@ -84,7 +85,7 @@ async fn detect(
             Err(_) => detector.client_only(stream).await?,
         }
         if detector.is_http() {
-            return Ok((detector.detected(), None));
+            return Ok((detector.into_detected(), None));
         }
     }
     let LocalEndpoints { permitted, .. } = bytes_may_pass.map_err(|denial| {
@@ -93,10 +94,10 @@ async fn detect(
     })?;
     let mut application = connect(target.application, CONNECT_WITHIN).await?;
     if is_undeclared {
-        detector.both(stream, &mut application).await?;
+        detector.read_both(stream, &mut application).await?;
     }
     let is_opaque = !detector.is_http() || detector.is_tls();
-    let mut detected = detector.detected();
+    let mut detected = detector.into_detected();
     if is_opaque {
         plane.metrics().count_dry_run(&permitted);
         detected.protocol = Protocol::Bytes;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use h2::ext::Protocol;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Request, Uri, Version, uri};
-use isthmus_model::authentication::Token;
-use isthmus_model::authorization::Audited;
 use isthmus_model::name::ServiceName;
+use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authorization::Audited;
 use isthmus_model::rules::http::Scheme;
 
 use super::extend::Extensions;
@@ -18,8 +18,8 @@ use super::observe::Record;
 use super::respond::Error;
 use super::{Connection, Scope};
 use crate::http::Received;
-use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, client_certificate, enter_at_edge};
-use crate::http::for_others::{self, AbsoluteForm, strip_request};
+use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, client_address, client_certificate, set_forwarded_fields};
+use crate::http::for_others::{self, AbsoluteForm, Inspected, strip_request};
 use crate::http::head::{Authority, BadRequest, requested};
 use crate::http::spelling::Spelling;
 use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass};
@@ -50,11 +50,11 @@ pub(crate) struct Exchange {
     pub(super) headers_of_copies: Option<Box<HeaderMap>>,
     /// The claims of its token, if it has a valid one.
     pub(super) token: Option<Box<Token>>,
-    /// The client for whom a gateway sent it, as that gateway says.
+    /// The client for which the caller says that it calls. [`Connection::identify_caller`] decides whether that counts.
     pub(super) client_address: Option<IpAddr>,
     /// Set if it came through the ingress, of this gateway or of the calling one ([`PeerFields::ingress`]).
     pub(super) ingress: Option<HeaderValue>,
-    /// The certificate that the calling ingress verified.
+    /// The certificate that the caller says its client has shown.
     certificate: Option<Box<HeaderValue>>,
     /// Its trace, if that is sampled.
     pub(super) trace: Option<Box<Trace>>,
@@ -91,7 +91,7 @@ impl Exchange {
     }
 
     /// Starts this data plane's span, if the trace is sampled. The ingress ignores the client's sampling decision.
-    pub(super) fn trace(&mut self, connection: &Connection) {
+    pub(super) fn start_span(&mut self, connection: &Connection) {
         if !self.is_connect {
             let (plane, trusts) = (&connection.plane, !matches!(connection.scope, Scope::Routes(_)));
             let side = Position { is_client: connection.is_for_callers(), trusts_sampling: trusts };
@@ -102,7 +102,10 @@ impl Exchange {
     /// Writes the headers that identify the caller to the application. A workload's `X-Forwarded-*` fields are kept,
     /// because it may have received them from an edge proxy. For clients without a sidecar they are replaced, as Envoy
     /// does at the edge.
-    pub(super) fn introduce(&mut self, connection: &Connection) {
+    pub(super) fn write_caller_headers(&mut self, connection: &Connection) {
+        if self.certificate.is_some() && !connection.identify_caller(&connection.plane.view(), Some(self)).is_believed {
+            self.certificate = None;
+        }
         let headers = self.request.headers_mut();
         let caller = match (&connection.scope, &connection.peer) {
             (Scope::Session(session, _), _) => Some(session.client_certificate(&connection.plane)),
@@ -122,7 +125,7 @@ impl Exchange {
             Peer::Istio(..) => ISTIO_METADATA.iter().for_each(|name| drop(headers.remove(*name))),
             Peer::Address(from) => {
                 let listener = &connection.listener;
-                enter_at_edge(headers, *from, listener.scheme(), listener.trusts(*from));
+                set_forwarded_fields(headers, *from, listener.scheme(), listener.trusts_proxy(*from));
             }
         }
     }
@@ -156,7 +159,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     let absolute = absolute.map_err(|_| BadRequest::Malformed)?;
     exchange.is_connect = is_connect(request);
     if exchange.is_connect && connection.is_within_connect {
-        return Err(Error::bad_request("this connection is what a CONNECT opened: a CONNECT within it is not served"));
+        return Err(Error::bad_request("a CONNECT within a CONNECT tunnel is not supported"));
     }
     if request.extensions().get::<Protocol>().is_some_and(|protocol| !may_pass(protocol.as_ref())) {
         return Err(Error::bad_request("the requested protocol carries requests: send them as they are"));
@@ -165,13 +168,14 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     let is_session = matches!(connection.scope, Scope::Session(..));
     let mut peer_fields = if is_session { PeerFields::take(request.headers_mut())? } else { PeerFields::default() };
     if let Scope::Session(session, site) = &connection.scope {
-        let pair = session.pair(&connection.plane, *site, peer_fields.peer.take(), record.protocol());
+        let pair = session.workload_pair(&connection.plane, *site, peer_fields.peer.take(), record.protocol());
         record.other.pair = Some(pair);
-        exchange.certificate = peer_fields.certificate.take().filter(|_| session.peer.id().is_gateway()).map(Box::new);
     }
-    if matches!(connection.peer, Peer::Istio(..)) {
-        // Only Istio's ingress sends one; its sidecars remove an application's.
-        exchange.certificate = request.headers().get(CLIENT_CERTIFICATE).cloned().map(Box::new);
+    if let Peer::Istio(from, _) = connection.peer {
+        // Istio's ingress names its client in these headers, in the last entry of `X-Forwarded-For`.
+        let client = client_address(request.headers(), from, |hop| hop == from);
+        peer_fields.client = Some(client).filter(|client| *client != from);
+        peer_fields.certificate = request.headers().get(CLIENT_CERTIFICATE).cloned();
     }
     exchange.prefers_http2 =
         if is_session { peer_fields.is_http2 == Some(true) } else { request.version() == Version::HTTP_2 };
@@ -182,6 +186,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     }
     if is_session {
         peer_fields.scheme.map(|scheme| request.extensions_mut().insert(AbsoluteForm(scheme)));
+        peer_fields.is_inspected.then(|| request.extensions_mut().insert(Inspected));
         Spelling::take(request.headers_mut()).map(|spelling| request.extensions_mut().insert(spelling));
     }
     exchange.upgrade = if exchange.is_connect { None } else { PendingUpgrade::take(request, is_session) };
@@ -194,6 +199,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
         headers.insert(CONTENT_LENGTH, length);
     }
     (exchange.client_address, exchange.ingress) = (peer_fields.client, peer_fields.ingress);
+    exchange.certificate = peer_fields.certificate.map(Box::new);
     exchange.is_tls = peer_fields.is_tls;
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use http::header::HOST;
 use http::{HeaderValue, StatusCode};
-use isthmus_model::catalog::ServicePort;
-use isthmus_model::locality::plan::Lookup;
+use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
+use isthmus_model::service::ServicePort;
 use isthmus_model::view::{Extent, Service, View};
 
 use super::external::ExternalCall;
@@ -51,13 +51,13 @@ pub(crate) struct ServiceDestination {
 
 impl ServiceDestination {
     /// Restricts the destination to `extent`.
-    pub(crate) fn within(self, extent: Extent) -> Self {
-        Self { service: self.service.within(extent), extent, ..self }
+    pub(crate) fn for_extent(self, extent: Extent) -> Self {
+        Self { service: self.service.for_extent(extent), extent, ..self }
     }
 
     /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
     pub(super) fn kept_within(self, called: Extent) -> Self {
-        if self.service.is_local_backend(called) { self.within(Extent::Cluster) } else { self }
+        if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
     }
 
     /// Returns the destination from the current view if it has changed, since reading a request may take a while. A
@@ -68,7 +68,7 @@ impl ServiceDestination {
             Some(subset) => present.subsets.get(subset)?,
             None => present,
         };
-        let present = present.within(self.extent);
+        let present = present.for_extent(self.extent);
         if Arc::ptr_eq(&present, &self.service) {
             return None;
         }
@@ -105,8 +105,8 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
             check_connect(name, *port, exchange)?;
         }
         connection.listener.check_service(plane, name, *port)?;
-        let found = service(plane, plane.find_service(name, *port).await, &|| name.host(), *port)?;
-        return Ok(Destination::Service(found.within(*extent)));
+        let found = destination_from_lookup(plane, plane.find_service(name, *port).await, &|| name.host(), *port)?;
+        return Ok(Destination::Service(found.for_extent(*extent)));
     }
     let view = plane.view();
     let host = exchange.request.headers().get(HOST).filter(|_| !exchange.is_connect);
@@ -117,16 +117,17 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
     if let Scope::Redirected(original) = &connection.scope
         && !connection.listener.is_restricted(&view)
     {
-        return Ok(match redirected(&view, Some(authority), *original, false) {
+        return Ok(match resolve_redirected(&view, Some(authority), *original, false) {
             Ok(call) if call.entry.has_rules(&call.port) => Destination::External(Box::new(call)),
             call => Destination::Original(*original, call.ok().map(|call| call.name())),
         });
     }
     let found = plane.find_host(&authority.host, authority.port).await;
     if matches!(found, Lookup::NotOurs) {
-        return external(connection, authority, exchange.is_connect).map(|call| Destination::External(Box::new(call)));
+        return resolve_external(connection, authority, exchange.is_connect)
+            .map(|call| Destination::External(Box::new(call)));
     }
-    let found = service(plane, found, &|| authority.host.clone(), authority.port)?;
+    let found = destination_from_lookup(plane, found, &|| authority.host.clone(), authority.port)?;
     connection.listener.check_service(plane, &found.service.name, found.port.port)?;
     // The result is cached only if the view has not changed meanwhile.
     if let Some(host) = host.filter(|_| Arc::ptr_eq(&view, &plane.view())) {
@@ -136,11 +137,11 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
 }
 
 /// Resolves a request for a host that is no service.
-fn external(connection: &Connection, authority: Authority, is_connect: bool) -> Result<ExternalCall, Error> {
+fn resolve_external(connection: &Connection, authority: Authority, is_connect: bool) -> Result<ExternalCall, Error> {
     let Connection { plane, listener, scope, .. } = connection;
     let call = match scope {
-        Scope::Redirected(original) => redirected(&plane.view(), Some(authority), *original, true)?,
-        _ => ExternalCall::find(&plane.view().outside, authority)?,
+        Scope::Redirected(original) => resolve_redirected(&plane.view(), Some(authority), *original, true)?,
+        _ => ExternalCall::by_authority(&plane.view().outside, authority)?,
     };
     let ExternalCall { host, port, entry, .. } = &call;
     // A sidecar's workload calls hosts directly, and needs no CONNECT for ports that are not HTTP.
@@ -157,7 +158,7 @@ fn external(connection: &Connection, authority: Authority, is_connect: bool) -> 
 /// Finds the entry for a connection that was redirected from `original`: by the host that the client names, or else by that
 /// address. A restricted workload reaches the address that it chose only if the entry has it: it could name a listed host
 /// and connect to any other.
-pub(crate) fn redirected(
+pub(crate) fn resolve_redirected(
     view: &View,
     named: Option<Authority>,
     original: SocketAddr,
@@ -165,13 +166,13 @@ pub(crate) fn redirected(
 ) -> Result<ExternalCall, Error> {
     let unlisted = || Error::denied(format!("no ServiceEntry lists a host at {original}"));
     let named = named.map(|authority| Authority { port: original.port(), ..authority });
-    let found = named.ok_or_else(unlisted).and_then(|authority| ExternalCall::find(&view.outside, authority));
+    let found = named.ok_or_else(unlisted).and_then(|authority| ExternalCall::by_authority(&view.outside, authority));
     match found {
         Ok(call) => {
             let may_stay = !is_restricted || call.entry.is_at(original.ip());
             Ok(ExternalCall { original: may_stay.then_some(original.ip()), ..call })
         }
-        Err(error) => ExternalCall::at(&view.outside, original).ok_or(error),
+        Err(error) => ExternalCall::by_original_address(&view.outside, original).ok_or(error),
     }
 }
 
@@ -188,7 +189,7 @@ fn check_connect(name: &ServiceName, port: u16, exchange: &Exchange) -> Result<(
 }
 
 /// Converts the result of a lookup to a destination or an error. `host` is called only for error messages.
-pub(crate) fn service(
+pub(crate) fn destination_from_lookup(
     plane: &DataPlane,
     found: Lookup,
     host: &dyn Fn() -> String,

@@ -102,7 +102,7 @@ impl Error {
 
     /// The client has too many requests in flight.
     pub(crate) fn too_many_requests() -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, "this client address has as many requests under way as it may have")
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "this client address has reached its limit of concurrent requests")
     }
 
     /// A rate limit is reached, and admits requests again after `wait`.
@@ -112,11 +112,11 @@ impl Error {
     }
 
     /// The stream's idle timeout has expired.
-    pub(super) fn idle(has_whole_request: bool) -> Self {
+    pub(super) fn idle_timeout(has_whole_request: bool) -> Self {
         if has_whole_request {
             Self::new(StatusCode::GATEWAY_TIMEOUT, "the service does not answer")
         } else {
-            Self::new(StatusCode::REQUEST_TIMEOUT, "nothing more of the request came")
+            Self::new(StatusCode::REQUEST_TIMEOUT, "the client sent no more of the request within the idle timeout")
         }
     }
 
@@ -145,10 +145,10 @@ impl From<BodyError> for Error {
 }
 
 /// The response to a request that is not served.
-pub(super) fn respond(connection: &Connection, record: &Record, error: &Error) -> Response<Body> {
+pub(super) fn error_response(connection: &Connection, record: &Record, error: &Error) -> Response<Body> {
     let is_for_data_plane = matches!(connection.scope, Scope::Session(..));
     if record.is_grpc && !is_for_data_plane {
-        return grpc(error);
+        return grpc_error_response(error);
     }
     let mut response = reply::text(error.status, &error.reason);
     if error.status == StatusCode::UNAUTHORIZED {
@@ -183,7 +183,7 @@ pub(super) fn grpc_code(status: StatusCode) -> u8 {
     }
 }
 
-fn grpc(error: &Error) -> Response<Body> {
+fn grpc_error_response(error: &Error) -> Response<Body> {
     by_grpc(grpc_code(error.status), &error.reason)
 }
 
@@ -223,9 +223,9 @@ mod tests {
             (Error::unavailable("no ä"), "14", "no %C3%A4"),
             (Error::no_response("broke"), "2", "broke"),
             (Error::new(StatusCode::NOT_FOUND, "no route matches"), "12", "no route matches"),
-            (Error::idle(true), "4", "the service does not answer"),
+            (Error::idle_timeout(true), "4", "the service does not answer"),
         ] {
-            let response = grpc(&error);
+            let response = grpc_error_response(&error);
             assert_eq!(response.status(), StatusCode::OK);
             let headers = response.headers();
             assert!(headers[GRPC_STATUS] == code && headers[GRPC_MESSAGE] == message, "{headers:?}");

@@ -6,18 +6,18 @@ use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use http::{HeaderValue, Request, StatusCode};
-use isthmus_model::authentication::Token;
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::external::Permission;
-use isthmus_model::locality::plan::Lookup;
-use isthmus_model::path::RequestPath;
+use isthmus_model::decision::plan::Lookup;
 use isthmus_model::rules;
+use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::external::Permission;
 use isthmus_model::rules::http::{Backend, BackendHeaders, CALLED_PORT, CLAIMS, HostPattern, PathMatch, Rule, Scheme};
+use isthmus_model::rules::path::RequestPath;
 use isthmus_model::rules::text::TextMatch;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 
 use super::external::ExternalCall;
-use super::resolve::{Destination, ServiceDestination, service};
+use super::resolve::{Destination, ServiceDestination, destination_from_lookup};
 use super::respond::Error;
 use crate::data_plane::DataPlane;
 use crate::http::Received;
@@ -176,18 +176,18 @@ pub(super) struct CalledPort {
 }
 
 /// Chooses a rule's backend for a request, with its header changes. `origin` is the destination that was called, if any.
-pub(super) async fn backend<'a>(
+pub(super) async fn resolve_rule<'a>(
     plane: &DataPlane,
     rule: &'a Rule,
     called: CalledPort,
     origin: Option<&Destination>,
 ) -> Result<(ServiceDestination, Option<&'a BackendHeaders>), Error> {
-    let backend = choose(plane, rule)?;
+    let backend = pick_backend(plane, rule)?;
     let destination = match origin {
         // Most rules lead to the called service, which needs no second lookup.
         Some(Destination::Service(service)) if leads_to(backend, service) => service.clone().kept_within(called.extent),
         Some(Destination::External(call)) if backend.external.is_some() => {
-            let call = external(plane, backend, called.port, Some(call))?;
+            let call = resolve_external(plane, backend, called.port, Some(call))?;
             Box::pin(call.as_service(plane, backend.subset.as_ref())).await?
         }
         _ => Box::pin(for_requests(plane, backend, called)).await?,
@@ -196,13 +196,13 @@ pub(super) async fn backend<'a>(
 }
 
 /// Picks one of a rule's backends by their weights.
-pub(crate) fn choose<'a>(plane: &DataPlane, rule: &'a Rule) -> Result<&'a Backend, Error> {
-    rule.backend(plane.balancer().random()).ok_or_else(leads_nowhere)
+pub(crate) fn pick_backend<'a>(plane: &DataPlane, rule: &'a Rule) -> Result<&'a Backend, Error> {
+    rule.pick_backend(plane.balancer().random()).ok_or_else(leads_nowhere)
 }
 
 /// Resolves a backend that is an external host. A gateway uses the entries of the route's namespace. `origin` is the
 /// external host that was called, if any.
-pub(crate) fn external(
+pub(crate) fn resolve_external(
     plane: &DataPlane,
     backend: &Backend,
     called_port: u16,
@@ -220,7 +220,7 @@ pub(crate) fn external(
         (CALLED_PORT, _) => called_port,
         (port, _) => port,
     };
-    let call = ExternalCall::find(hosts, Authority { host, port });
+    let call = ExternalCall::by_authority(hosts, Authority { host, port });
     let call =
         call.map_err(|_| leads_astray(backend, &format!("does not exist, or has no port {port} for this client")))?;
     Ok(ExternalCall { original: origin.and_then(|call| call.original), ..call })
@@ -249,7 +249,7 @@ pub(super) async fn connection_backend(
     rule: &Rule,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
-    backend_for_bytes(plane, choose(plane, rule)?, called).await
+    backend_for_bytes(plane, pick_backend(plane, rule)?, called).await
 }
 
 /// Resolves a backend for a connection.
@@ -258,7 +258,7 @@ pub(super) async fn backend_for_bytes(
     backend: &Backend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
-    let destination = destination(plane, backend, called).await?;
+    let destination = resolve_backend(plane, backend, called).await?;
     if destination.external.is_some() && destination.service.traffic.tls.is_some() {
         return Err(leads_astray(backend, "gets TLS only from the sidecars of clients that call it by its own name"));
     }
@@ -275,7 +275,7 @@ pub(super) async fn for_requests(
     backend: &Backend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
-    let destination = destination(plane, backend, called).await?;
+    let destination = resolve_backend(plane, backend, called).await?;
     if destination.port.protocol == AppProtocol::Tcp {
         return Err(leads_astray(backend, "does not speak HTTP there"));
     }
@@ -285,13 +285,17 @@ pub(super) async fn for_requests(
 /// Resolves a rule's backend. A missing service is an error of the route (500), which the Gateway API distinguishes
 /// from a service without instances (`HTTPRouteRule.backendRefs`). A Service that the own cluster does not export means
 /// its local instances, whatever others export under its name. Cluster-local calls stay in the cluster.
-async fn destination(plane: &DataPlane, backend: &Backend, called: CalledPort) -> Result<ServiceDestination, Error> {
+async fn resolve_backend(
+    plane: &DataPlane,
+    backend: &Backend,
+    called: CalledPort,
+) -> Result<ServiceDestination, Error> {
     let port = if backend.port == CALLED_PORT { called.port } else { backend.port };
     let mut found =
         if backend.external.is_some() { Lookup::NotFound } else { plane.find_service(&backend.service, port).await };
     // A ServiceEntry can have the name of a Service that does not exist.
     if matches!(found, Lookup::NotFound) {
-        let call = external(plane, backend, called.port, None);
+        let call = resolve_external(plane, backend, called.port, None);
         if call.is_ok() || backend.external.is_some() {
             return Box::pin(call?.as_service(plane, backend.subset.as_ref())).await;
         }
@@ -302,9 +306,11 @@ async fn destination(plane: &DataPlane, backend: &Backend, called: CalledPort) -
     {
         found = Lookup::Service(service.clone(), only.clone());
     }
-    let destination = service(plane, found, &|| backend.service.host(), port).map_err(|error| match error.status {
-        StatusCode::SERVICE_UNAVAILABLE => error,
-        _ => leads_astray(backend, "does not exist"),
+    let destination = destination_from_lookup(plane, found, &|| backend.service.host(), port).map_err(|error| {
+        match error.status {
+            StatusCode::SERVICE_UNAVAILABLE => error,
+            _ => leads_astray(backend, "does not exist"),
+        }
     })?;
     let Some(name) = &backend.subset else { return Ok(destination.kept_within(called.extent)) };
     let service = &destination.service;
@@ -312,5 +318,5 @@ async fn destination(plane: &DataPlane, backend: &Backend, called: CalledPort) -
     let subset = subset.ok_or_else(|| leads_astray(backend, &format!("has no subset {name}")))?;
     let stays = service.is_local_backend(called.extent);
     let subset = ServiceDestination { service: subset, extent: Extent::Clusterset, ..destination };
-    Ok(if stays { subset.within(Extent::Cluster) } else { subset })
+    Ok(if stays { subset.for_extent(Extent::Cluster) } else { subset })
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Response, StatusCode, Version};
-use isthmus_model::catalog::{AppProtocol, ServicePort};
 use isthmus_model::rules::http::{Backend, Routes};
+use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
 use open::{Opened, open, open_with};
 use tokio::net::TcpStream;
 
-use super::classify::{Detected, Detector, guarded, is_tls, only_tls};
+use super::classify::{Detected, Detector, guard_stream, is_tls, no_bytes, only_tls};
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
 use super::respond::Error;
@@ -55,14 +55,14 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
     }
     match destination.port.protocol {
         AppProtocol::Http | AppProtocol::Http2 => Box::pin(serve_declared(connection, destination, stream)),
-        AppProtocol::Detect => detect(connection, destination, None, stream),
+        AppProtocol::Detect => detect_and_serve(connection, destination, None, stream),
         AppProtocol::Tcp => Box::pin(async move {
             let copied = match open(&connection, &destination).await {
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
                 Err(error) => {
                     let called = Called::Service(destination.service.name.clone());
                     let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, End::default());
-                    connection.ends(pair, None, destination.port.port).fail(error.flag);
+                    connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
                     Err(io::Error::other(error))
                 }
             };
@@ -85,7 +85,7 @@ async fn serve_declared(connection: Connection, destination: ServiceDestination,
     let copied = async {
         let port = destination.port.port;
         connection.may_pass_tls(port).map_err(io::Error::other)?;
-        if destination.service.policy(port).tls.is_some() {
+        if destination.service.traffic_policy(port).tls.is_some() {
             return Err(io::Error::other("the client speaks TLS, which the data plane begins for this port"));
         }
         let fields = PeerFields { client: connection.peer.address(), is_tls, ..PeerFields::default() };
@@ -136,15 +136,15 @@ pub(crate) async fn to_backend(
 
 /// Serves an ingress connection whose bytes are passed on unread.
 pub(crate) async fn pass_on(connection: Connection, routes: Routes, stream: Stream) {
-    let Scope::Routes(arrival) = &connection.scope else { return };
-    let (plane, server_name) = (&connection.plane, arrival.server_name.as_deref());
+    let Scope::Routes(ingress) = &connection.scope else { return };
+    let (plane, server_name) = (&connection.plane, ingress.server_name.as_deref());
     let copied = async {
         let named = server_name.and_then(|name| routes.find_connection(name));
         let (rule, gateways) = named.or_else(|| routes.find_stream()).ok_or_else(route::no_match)?;
-        authorize::ingress::connection(&connection, server_name, gateways)?;
+        authorize::ingress::authorize_connection(&connection, server_name, gateways)?;
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
         let destination = route::connection_backend(plane, rule, called).await?;
-        let ingress = Some(authorize::ingress::mark(&plane.view(), gateways));
+        let ingress = Some(authorize::ingress::peer_header(&plane.view(), gateways));
         let fields = PeerFields { client: connection.peer.address(), ingress, ..PeerFields::default() };
         drop(routes);
         let opened = open_with(plane, &destination, &fields).await?;
@@ -163,7 +163,7 @@ fn log_end(destination: &ServiceDestination, copied: io::Result<()>) {
 
 /// Serves a connection for a port without a declared protocol: as requests if it turns out to be HTTP, else as bytes. `opened` is the
 /// stream to the instance, if it was opened already; otherwise it is opened when the client waits for the server to speak.
-fn detect(
+fn detect_and_serve(
     connection: Connection,
     destination: ServiceDestination,
     opened: Option<Opened>,
@@ -183,7 +183,7 @@ fn detect(
                 }
             };
             let Some(mut opened) = opened else { return Ok(None) };
-            opened.detect(&mut detector, &mut stream).await?;
+            opened.detect_protocol(&mut detector, &mut stream).await?;
             io::Result::Ok(Some(opened))
         };
         let opened = match connection.while_detecting(detecting).await {
@@ -191,12 +191,12 @@ fn detect(
             Some(Err(error)) => return log_end(&destination, Err(error)),
             None => return,
         };
-        let Detected { protocol, read, said } = detector.detected();
+        let Detected { protocol, read, said } = detector.into_detected();
         let stream = Prefixed::new(read, stream);
         match opened {
             Some(opened) if protocol == Protocol::Bytes => {
                 let connection = Arc::new(connection);
-                let stream = guarded(Box::new(stream), &connection, destination.port.port);
+                let stream = guard_stream(Box::new(stream), &connection, destination.port.port);
                 log_end(&destination, opened.copy(said, stream).await);
                 drop(connection);
             }
@@ -214,7 +214,7 @@ fn detect(
 fn own_permit(connection: &Connection, exchange: &Exchange) -> Result<Option<Arc<ConnectionPermit>>, Error> {
     match &connection.permit {
         Some(permit) if exchange.request.version() >= Version::HTTP_2 => {
-            let another = permit.another().map_err(|reason| {
+            let another = permit.admit_another().map_err(|reason| {
                 connection.plane.metrics().refused.get_or_create(&ReasonLabels { reason }).inc();
                 Error::busy("too many connections are open here; close those that are not needed")
             })?;
@@ -233,7 +233,7 @@ pub(super) async fn connect_to_service(
     exchange: &mut Exchange,
 ) -> Result<Response<Body>, Error> {
     let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
-    let within = connection.within(scope, own_permit(connection, exchange)?);
+    let within = connection.inner_connection(scope, own_permit(connection, exchange)?);
     let protocol = destination.port.protocol;
     let (plane, routed) = (&connection.plane, follows_routes(&destination));
     let opened = match routed {
@@ -255,7 +255,7 @@ pub(super) async fn connect_to_service(
         match opened {
             None => serve(within, destination, client).await,
             Some(opened) if protocol == AppProtocol::Detect && routed.is_none() => {
-                detect(within, destination, Some(opened), client).await;
+                detect_and_serve(within, destination, Some(opened), client).await;
             }
             Some(opened) => {
                 log_end(&destination, opened.copy(Bytes::new(), client).await);
@@ -287,7 +287,7 @@ pub(super) async fn connect_to_address(
             }
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
-        let ends = connection.ends(pair, Some(address), address.port());
+        let ends = connection.connection_ends(pair, Some(address), address.port());
         let tls = tls(address);
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
@@ -295,7 +295,10 @@ pub(super) async fn connect_to_address(
             let copied = match client.stream().await {
                 Ok(mut client) => {
                     if let Some(connection) = undeclared {
-                        client = guarded(client, &connection, address.port());
+                        client = match connection.is_http_only(address) {
+                            true => no_bytes(client, address.port()),
+                            false => guard_stream(client, &connection, address.port()),
+                        };
                     } else if protocol.is_http() {
                         client = only_tls(client);
                     }
@@ -328,6 +331,6 @@ async fn within_tls(mut client: Stream, server: TcpStream, tls: &Pool) -> io::Re
     if tls.is_over_tls() {
         detector.client_first(&mut client).await?;
     }
-    let server = if detector.is_tls() { Box::new(server) } else { tls.secure(server, Protocol::Bytes).await? };
-    Ok((Box::new(Prefixed::new(detector.detected().read, client)), server))
+    let server = if detector.is_tls() { Box::new(server) } else { tls.start_tls(server, Protocol::Bytes).await? };
+    Ok((Box::new(Prefixed::new(detector.into_detected().read, client)), server))
 }

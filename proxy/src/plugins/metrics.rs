@@ -15,10 +15,10 @@ const OWN_PREFIXES: [&str; 2] = ["isthmus_", "istio_"];
 
 /// The metrics of all plug-ins.
 #[derive(Debug, Default)]
-pub(crate) struct PluginMetrics(Mutex<Known>);
+pub(crate) struct PluginMetrics(Mutex<MetricTable>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct MetricTable {
     /// By name, and then by plug-in.
     metrics: BTreeMap<String, (MetricType, BTreeMap<NamespacedName, Value>)>,
     /// The metrics' names, by plug-in and the ID that it gave the metric.
@@ -37,7 +37,7 @@ impl PluginMetrics {
     /// Applies a plug-in's update to one of its metrics.
     pub(super) fn take(&self, plugin: &NamespacedName, metric: Metric) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Known { metrics, names } = &mut *known;
+        let MetricTable { metrics, names } = &mut *known;
         let Ok(kind) = MetricType::try_from(metric.r#type) else { return };
         let key = (plugin.clone(), metric.metric);
         if !metric.name.is_empty() {

@@ -77,7 +77,7 @@ async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String
         url => format!("the gateway has not fetched {url}; see `isthmus problem list`"),
     };
     let digest = module.digest.ok_or_else(missing)?;
-    modules.fetch(digest).await
+    modules.fetch(digest).await.map_err(|error| error.to_string())
 }
 
 /// The ways in which a process can end without an error to report.

@@ -1,11 +1,11 @@
-//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::quota`] has the algorithm.
+//! Rate limits that all gateways and sidecars of the federation share. [`isthmus_model::decision::quota`] has the algorithm.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use isthmus_model::quota::{Count, Part, Quota, Usage};
+use isthmus_model::decision::quota::{Count, Quota, QuotaShare, Usage};
 use isthmus_model::rules::http::RateLimit;
 use isthmus_wire::quota::LIMITS_PER_SIDECAR_MAX;
 use tokio::sync::Notify;
@@ -16,10 +16,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A data plane's counters for federated limits. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct FederatedLimits(Arc<Shared>);
+pub struct FederatedLimits(Arc<LimitTable>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct LimitTable {
     counts: Mutex<HashMap<u64, Count>>,
     /// When the next periodic report is due. `has_news` triggers an earlier one.
     next: Mutex<Option<Instant>>,
@@ -52,7 +52,7 @@ impl FederatedLimits {
                 }
                 std::collections::hash_map::Entry::Vacant(_) => continue,
             };
-            match count.take(now) {
+            match count.try_admit(now) {
                 Ok(()) => {
                     taken.push(*key);
                     if count.has_news() {
@@ -90,7 +90,7 @@ impl FederatedLimits {
     pub fn report(&self, now: SystemTime) -> Vec<(u64, Usage)> {
         let now = millis(now);
         let mut counts = self.counts();
-        let usages = counts.iter_mut().filter_map(|(key, count)| Some((*key, count.report(now)?))).collect();
+        let usages = counts.iter_mut().filter_map(|(key, count)| Some((*key, count.usage_report(now)?))).collect();
         counts.retain(|_, count| !count.is_over());
         let next = (!counts.is_empty()).then(|| Instant::now() + REPORT_INTERVAL);
         *self.0.next.lock().unwrap_or_else(PoisonError::into_inner) = next;
@@ -103,11 +103,11 @@ impl FederatedLimits {
     }
 
     /// Applies the quota shares that the gateway sent.
-    pub fn follow(&self, parts: &[(u64, Part)]) {
+    pub fn follow(&self, shares: &[(u64, QuotaShare)]) {
         let mut counts = self.counts();
-        for (key, part) in parts {
+        for (key, granted) in shares {
             if let Some(count) = counts.get_mut(key) {
-                count.follow(*part);
+                count.set_share(*granted);
             }
         }
     }

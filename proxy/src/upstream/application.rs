@@ -106,7 +106,7 @@ pub(super) enum Security {
 }
 
 impl Pool {
-    pub(super) fn secured(security: Security) -> Self {
+    pub(super) fn with_security(security: Security) -> Self {
         Self(Arc::default(), Some(Arc::new(security)))
     }
 
@@ -131,11 +131,11 @@ impl Pool {
 
     async fn connect(&self, address: SocketAddr, content: Content) -> Result<Stream, AppError> {
         let failed = |error| AppError::Connect(address, error);
-        self.secure(connect(address, CONNECT_WITHIN).await.map_err(failed)?, content).await.map_err(failed)
+        self.start_tls(connect(address, CONNECT_WITHIN).await.map_err(failed)?, content).await.map_err(failed)
     }
 
     /// Begins TLS on `stream`, if the pool's applications speak it.
-    pub(crate) async fn secure(&self, stream: TcpStream, content: Content) -> io::Result<Stream> {
+    pub(crate) async fn start_tls(&self, stream: TcpStream, content: Content) -> io::Result<Stream> {
         match self.1.as_deref() {
             None => Ok(Box::new(stream)),
             Some(Security::Tls(tls)) => Box::pin(tls.open(stream, content == Content::Http2)).await,
@@ -221,12 +221,12 @@ impl Pool {
     ) -> Result<Http1Outcome, AppError> {
         let idle_max = reuse.idle_timeout.unwrap_or(IDLE_MAX);
         let mut occupied = match reuse.private {
-            Some(private) => Some(private.application().await),
+            Some(private) => Some(private.lock_application().await),
             None => None,
         };
         let mut kept = match &mut occupied {
             Some(occupied) => self.private_connection(occupied.take(), address),
-            None => self.0.take(address, if reuse.is_repeatable { idle_max } else { idle_max.min(FRESH_MAX) }),
+            None => self.0.take_idle(address, if reuse.is_repeatable { idle_max } else { idle_max.min(FRESH_MAX) }),
         };
         let mut is_web;
         let (used, protocol, logs_in, response) = loop {
@@ -259,7 +259,7 @@ impl Pool {
             }
         };
         // Close the connection after an invalid response: the application may still be reading the request.
-        let response = check(address, protocol.as_ref(), response).inspect_err(|_| used.connection.close())?;
+        let response = check_response(address, protocol.as_ref(), response).inspect_err(|_| used.connection.close())?;
         let next = match occupied {
             Some(occupied) => Next::Private(occupied),
             None if logs_in || logs_connection_in(response.headers(), WWW_AUTHENTICATE) => Next::Close,
@@ -272,13 +272,13 @@ impl Pool {
     }
 
     /// Distinguishes this pool from those for other servers, which may have the same address.
-    fn identity(&self) -> usize {
+    fn pool_id(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
 
     /// Returns a client's private connection, if it belongs to this pool, leads to `address` and is still open.
     fn private_connection(&self, last: Option<(SocketAddr, Http1)>, address: SocketAddr) -> Option<Http1> {
-        let is_meant = |(to, known): &(SocketAddr, Http1)| *to == address && known.pool == self.identity();
+        let is_meant = |(to, known): &(SocketAddr, Http1)| *to == address && known.pool == self.pool_id();
         let (_, last) = last.filter(is_meant)?;
         last.connection.is_ready().then_some(last)
     }
@@ -286,7 +286,7 @@ impl Pool {
     async fn open_http1(&self, address: SocketAddr) -> Result<Http1, AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         let connection = Connection::new(self.connect(address, Content::Http1).await?);
-        Ok(Http1 { connection, pool: self.identity(), _slot: slot })
+        Ok(Http1 { connection, pool: self.pool_id(), _slot: slot })
     }
 
     async fn try_http2(
@@ -297,7 +297,7 @@ impl Pool {
     ) -> Result<Response<Body>, AppError> {
         let asked = upgrade::is_upgrade(&request);
         let request = http2_form(request, self.is_over_tls());
-        let (sender, place) = match self.0.shared(address) {
+        let (sender, place) = match self.0.reserve_stream(address) {
             Some(shared) => shared,
             None if self.0.speaks_only(address, Version::HTTP_11) => return Err(AppError::Http1Only(address)),
             None => self.open_http2(address).await?,
@@ -329,12 +329,12 @@ impl Pool {
             }
             drop(slot);
         });
-        Ok(self.0.share(address, sender))
+        Ok(self.0.add_http2(address, sender))
     }
 }
 
 /// Checks that a response can be forwarded. `protocol` is the requested upgrade, with whether that is a CONNECT.
-fn check(
+fn check_response(
     address: SocketAddr,
     protocol: Option<&(Protocol, bool)>,
     mut response: Response<Body>,

@@ -22,9 +22,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
-use isthmus_model::catalog::Place;
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::service::Place;
 use isthmus_model::view::Service;
 pub use load::Load;
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
@@ -64,16 +64,16 @@ impl Balancer {
 
     /// Returns the balancer of a service's port. Callers read the policy from the current `service`, so that a changed
     /// policy applies to the next request.
-    pub fn traffic(&self, service: &Service, port: u16) -> Arc<PortBalancer> {
+    pub fn port_balancer(&self, service: &Service, port: u16) -> Arc<PortBalancer> {
         let own_port = service.traffic.ports.contains_key(&port).then_some(port);
         if service.subset.is_none() && own_port.is_none() {
-            return self.known(&self.services, &service.name, service, port);
+            return self.get_or_insert(&self.services, &service.name, service, port);
         }
         let part = (service.name.clone(), service.subset.clone(), own_port);
-        self.known(&self.parts, &part, service, port)
+        self.get_or_insert(&self.parts, &part, service, port)
     }
 
-    fn known<K: Ord + Clone>(
+    fn get_or_insert<K: Ord + Clone>(
         &self,
         all: &RwLock<BTreeMap<K, Arc<PortBalancer>>>,
         key: &K,

@@ -2,7 +2,7 @@
 //!
 //! In TLS 1.3, the client's handshake ends before the server has verified the client's certificate. A session can be
 //! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
-//! refusal wait for the SETTINGS, see [`Lease::heard`](super::session::Lease::heard).
+//! refusal wait for the SETTINGS, see [`Lease::wait_for_settings`](super::session::Lease::wait_for_settings).
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use isthmus_identity::VerifyError;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
-use isthmus_model::selection::Selection;
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
+use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -33,7 +33,7 @@ use super::session::Opened;
 use crate::http::h2::client::Sender;
 use crate::http::server::{SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{Metrics, Reason};
-use crate::net::socket::{connect, cut_when_revoked};
+use crate::net::socket::{connect, connect_balanced, cut_when_revoked};
 
 /// The TCP connect timeout: twice the slowest round trip between regions.
 pub const CONNECT_WITHIN: Duration = Duration::from_millis(750);
@@ -62,7 +62,7 @@ pub enum DialError {
     #[error("an instance behind {0} does not answer the handshake")]
     SilentInstance(SocketAddr),
     /// The peer's identity is not authorized to serve the service.
-    #[error("{0} is not who may answer for the service")]
+    #[error("{0} is not among the identities that may answer for the service")]
     Identity(SocketAddr),
     /// The pool is full of busy sessions.
     #[error("too many destinations have open sessions")]
@@ -81,7 +81,7 @@ impl DialError {
 
     /// The failure to charge to the destination, if any.
     #[must_use]
-    pub fn fault(&self) -> Option<Failure> {
+    pub fn outlier_failure(&self) -> Option<Failure> {
         match self {
             Self::Connect(..) | Self::Silent(_) => Some(Failure::Address),
             Self::Tls(..) | Self::Identity(_) | Self::SilentInstance(_) => Some(Failure::Connect),
@@ -188,9 +188,7 @@ impl Dial {
 
     async fn open(&self, identity: &LiveIdentity) -> Result<Opened, DialError> {
         let renewals = identity.renewals();
-        let tcp = connect(self.address, CONNECT_WITHIN)
-            .await
-            .map_err(|error| DialError::Connect(self.address, Arc::new(error)))?;
+        let tcp = self.connect().await.map_err(|error| DialError::Connect(self.address, Arc::new(error)))?;
         let tls = timeout(HANDSHAKE_WITHIN, self.handshake(identity, tcp));
         let tls = tls.await.map_err(|_| DialError::Silent(self.address))?;
         let tls = tls.map_err(|error| DialError::Tls(self.address, Arc::new(error)))?;
@@ -208,6 +206,13 @@ impl Dial {
         let (sender, connection) =
             opened.await.map_err(|error| DialError::Tls(self.address, Arc::new(io::Error::other(error))))?;
         Ok(Opened { sender, connection, peer, renewals, heard, pulse })
+    }
+
+    async fn connect(&self) -> io::Result<TcpStream> {
+        if self.destination.is_behind_load_balancer() {
+            return timeout(CONNECT_WITHIN, connect_balanced(self.address)).await?;
+        }
+        connect(self.address, CONNECT_WITHIN).await
     }
 
     async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
@@ -267,7 +272,7 @@ impl Liveness {
         }
     }
 
-    fn note(&self, silent_ticks: u32) {
+    fn record_silence(&self, silent_ticks: u32) {
         if self.silent_ticks.load(Ordering::Relaxed) == silent_ticks {
             return;
         }
@@ -323,7 +328,7 @@ impl Silence {
     }
 
     /// Records that bytes were transferred, which ends the silence.
-    fn broken(&mut self) {
+    fn record_activity(&mut self) {
         self.waiting = false;
     }
 
@@ -337,7 +342,7 @@ impl Silence {
         while self.tick.as_mut().poll(cx).is_ready() {
             self.ticks += 1;
             if self.ticks >= self.ticks_max {
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer fell silent")));
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer stopped responding")));
             }
             self.tick.as_mut().reset(Instant::now() + SILENCE_TICK);
         }
@@ -354,8 +359,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         let filled = buf.filled().len();
         match Pin::new(&mut self.stream).poll_read(cx, buf) {
             Poll::Ready(read) => {
-                self.reads.broken();
-                self.pulse.note(0);
+                self.reads.record_activity();
+                self.pulse.record_silence(0);
                 if buf.filled().len() > filled {
                     self.spoke = true;
                     (self.reads.ticks_max, self.writes.ticks_max) = (DEATH_TICKS, DEATH_TICKS);
@@ -367,7 +372,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
             Poll::Pending => {
                 let silence = self.reads.goes_on(cx);
                 if self.spoke {
-                    self.pulse.note(self.reads.ticks);
+                    self.pulse.record_silence(self.reads.ticks);
                 }
                 silence
             }
@@ -376,19 +381,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 }
 
 impl<S: AsyncRead + Unpin> Watched<S> {
-    fn wrote<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn after_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match written {
             // The peer's TLS alert or `close_notify` may arrive a moment after the write error.
             Poll::Ready(Err(_)) if !self.spoke && self.hear_refusal(cx).is_pending() => self.writes.goes_on(cx),
             Poll::Ready(written) => {
-                self.writes.broken();
+                self.writes.record_activity();
                 Poll::Ready(written)
             }
             Poll::Pending => {
                 let stall = self.writes.goes_on(cx);
                 // The connection is not read while a write stalls, so the stall counts as silence.
                 if self.spoke && self.writes.ticks >= WRITE_STALL_TICKS {
-                    self.pulse.note(self.writes.ticks);
+                    self.pulse.record_silence(self.writes.ticks);
                 }
                 stall
             }
@@ -431,7 +436,7 @@ fn is_refusal(read: &io::Result<()>) -> bool {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.wrote(cx, written)
+        self.after_write(cx, written)
     }
 
     fn poll_write_vectored(
@@ -440,7 +445,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.wrote(cx, written)
+        self.after_write(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -449,7 +454,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.wrote(cx, flushed)
+        self.after_write(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -18,7 +18,7 @@ type ServiceKey = (String, ServiceName, Option<Label>);
 
 impl ExternalServices {
     /// Returns `service`, or the equal one that was used before.
-    pub(crate) fn shared(&self, host: &str, service: Service) -> Arc<Service> {
+    pub(crate) fn intern_service(&self, host: &str, service: Service) -> Arc<Service> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (host.to_owned(), service.name.clone(), service.subset.clone());
         if let Some(same) = known.get(&key).filter(|known| ***known == service) {

@@ -6,9 +6,9 @@ use std::sync::{Mutex, PoisonError};
 
 use isthmus_identity::VerifyError;
 use isthmus_identity::tls::server_name;
-use isthmus_model::catalog::Endpoint;
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::service::Endpoint;
 use isthmus_model::view::Service;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -36,8 +36,8 @@ pub(crate) struct IstioServer {
 impl IstioServer {
     /// Returns the server at `endpoint`, if it expects Istio's mutual TLS on the service's `port`. As in Istio, a rule
     /// that begins the application's own TLS has precedence.
-    pub(crate) fn of(service: &Service, port: u16, endpoint: &Endpoint) -> Option<Self> {
-        (endpoint.istio_ports.contains(&port) && service.policy(port).tls.is_none()).then(|| Self {
+    pub(crate) fn for_endpoint(service: &Service, port: u16, endpoint: &Endpoint) -> Option<Self> {
+        (endpoint.istio_ports.contains(&port) && service.traffic_policy(port).tls.is_none()).then(|| Self {
             workload: endpoint.workload.clone(),
             service: service.name.clone(),
             subset: service.subset.clone(),
@@ -75,7 +75,8 @@ impl IstioPools {
         if let Some(other) = make_room(&mut pools, SERVERS_MAX) {
             other.close();
         }
-        let pool = Pool::secured(Security::Istio(IstioClient { istiod: self.istiod.clone(), server: server.clone() }));
+        let pool =
+            Pool::with_security(Security::Istio(IstioClient { istiod: self.istiod.clone(), server: server.clone() }));
         pools.insert(server.clone(), pool.clone());
         pool
     }

@@ -1,6 +1,7 @@
 //! Resolves the names of external hosts with the system's resolver, and keeps the answers for a moment.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,7 +38,7 @@ impl Default for Names {
 
 impl Names {
     /// Returns the addresses of `host`, which may be an address itself.
-    pub(crate) async fn look_up(&self, host: &str) -> Result<Arc<[IpAddr]>, String> {
+    pub(crate) async fn look_up(&self, host: &str) -> io::Result<Arc<[IpAddr]>> {
         if let Ok(address) = host.parse() {
             return Ok(Arc::new([address]));
         }
@@ -63,8 +64,8 @@ impl Names {
             looking.await
         };
         let found = timeout(RESOLVE_WITHIN, looking).await;
-        let found = found.map_err(|_| format!("no answer within {} s", RESOLVE_WITHIN.as_secs()))?;
-        let found = found.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let late = |_| format!("the resolver did not answer within {} s", RESOLVE_WITHIN.as_secs());
+        let found = found.map_err(|elapsed| io::Error::new(io::ErrorKind::TimedOut, late(elapsed)))???;
         let addresses: Arc<[IpAddr]> = found.map(|address| address.ip()).collect();
         let mut kept = kept();
         if kept.len() >= KEPT_MAX {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config};
-use isthmus_model::server_tls::ServerTls;
+use isthmus_model::rules::server_tls::ServerTls;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -49,7 +49,7 @@ impl TlsApplications {
     ///
     /// # Errors
     /// If there is no trusted CA, or the server name is neither a DNS name nor an IP address.
-    pub(crate) fn pool(&self, tls: &Arc<ServerTls>, host: &str) -> Result<Pool, ServerTlsError> {
+    pub(crate) fn pool_for_host(&self, tls: &Arc<ServerTls>, host: &str) -> Result<Pool, ServerTlsError> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(tls).cloned();
         let system = tls.roots.is_none().then(system_roots);
         let address = |roots: &Option<Roots>| roots.as_deref().map(<[_]>::as_ptr);
@@ -63,7 +63,7 @@ impl TlsApplications {
                 new
             }
         };
-        application.pool(tls.server_name.as_deref().unwrap_or(host))
+        application.get_or_create(tls.server_name.as_deref().unwrap_or(host))
     }
 }
 
@@ -81,13 +81,13 @@ impl Application {
         Ok(Self { system, connectors, pools: Mutex::default() })
     }
 
-    fn pool(&self, asked: &str) -> Result<Pool, ServerTlsError> {
+    fn get_or_create(&self, asked: &str) -> Result<Pool, ServerTlsError> {
         let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(pool) = pools.get(asked) {
             return Ok(pool.clone());
         }
         let client = TlsClient { connectors: self.connectors.clone(), name: server_name(asked)? };
-        let pool = Pool::secured(Security::Tls(client));
+        let pool = Pool::with_security(Security::Tls(client));
         if let Some(other) = make_room(&mut pools, NAMES_MAX) {
             other.close();
         }

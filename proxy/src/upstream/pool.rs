@@ -39,7 +39,7 @@ struct Host {
     /// The task that closes expired idle connections. It runs while there are idle connections.
     sweeper: Option<AbortOnDropHandle<()>>,
     /// The HTTP/2 connections. The first with capacity is used, so that the others become idle.
-    http2: Vec<Shared>,
+    http2: Vec<Http2Connection>,
     /// The application's stream limit per HTTP/2 connection, or the assumed limit.
     streams_max: usize,
     /// The version in which the application answered a request of the other one.
@@ -68,20 +68,20 @@ impl Default for Host {
 }
 
 /// An HTTP/2 connection.
-struct Shared {
+struct Http2Connection {
     sender: Sender,
     streams: Arc<Streams>,
 }
 
-impl Shared {
+impl Http2Connection {
     /// Counts one more stream on the connection, even above the limit.
-    fn enter(&self) -> (Sender, Stream) {
-        (self.sender.clone(), self.streams.enter())
+    fn add_stream(&self) -> (Sender, Stream) {
+        (self.sender.clone(), self.streams.add_stream())
     }
 }
 
 impl ConnectionPool {
-    fn hosts(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Host>> {
+    fn lock_hosts(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Host>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -89,14 +89,14 @@ impl ConnectionPool {
     /// streams.
     pub(super) fn close(&self) {
         let given_up: Vec<_> =
-            self.hosts().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
+            self.lock_hosts().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
         drop(given_up);
     }
 
     /// Takes an idle HTTP/1 connection that is still open, and has been idle for less than `idle_max`.
-    pub(super) fn take(&self, address: SocketAddr, idle_max: Duration) -> Option<Http1> {
+    pub(super) fn take_idle(&self, address: SocketAddr, idle_max: Duration) -> Option<Http1> {
         loop {
-            let last = self.hosts().get_mut(&address)?.idle.pop_if(|last| last.since.elapsed() < idle_max)?;
+            let last = self.lock_hosts().get_mut(&address)?.idle.pop_if(|last| last.since.elapsed() < idle_max)?;
             if last.used.connection.is_ready() {
                 return Some(last.used);
             }
@@ -104,17 +104,17 @@ impl ConnectionPool {
     }
 
     pub(super) fn speaks_only(&self, address: SocketAddr, version: Version) -> bool {
-        self.hosts().get(&address).is_some_and(|host| host.only == Some(version))
+        self.lock_hosts().get(&address).is_some_and(|host| host.only == Some(version))
     }
 
     /// Notes that the application speaks only one version. That holds while it has a connection, so not for its successor.
     pub(super) fn set_only(&self, address: SocketAddr, version: Version) {
-        self.hosts().entry(address).and_modify(|host| host.only = Some(version));
+        self.lock_hosts().entry(address).and_modify(|host| host.only = Some(version));
     }
 
     /// Reserves a stream on an HTTP/2 connection with capacity.
-    pub(super) fn shared(&self, address: SocketAddr) -> Option<(Sender, Stream)> {
-        let mut hosts = self.hosts();
+    pub(super) fn reserve_stream(&self, address: SocketAddr) -> Option<(Sender, Stream)> {
+        let mut hosts = self.lock_hosts();
         let host = hosts.get_mut(&address)?;
         // One idle connection is kept for the next burst.
         let mut spare = false;
@@ -122,25 +122,25 @@ impl ConnectionPool {
             one.sender.is_open() && (one.streams.count() > 0 || !std::mem::replace(&mut spare, true))
         });
         host.streams_max = host.http2.first().map_or(host.streams_max, |one| one.sender.streams_max());
-        host.http2.iter().find(|one| one.streams.count() < host.streams_max).map(Shared::enter)
+        host.http2.iter().find(|one| one.streams.count() < host.streams_max).map(Http2Connection::add_stream)
     }
 
     /// The application's stream limit per connection, as learned from an earlier connection.
     pub(super) fn streams_max(&self, address: SocketAddr) -> usize {
-        self.hosts().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
+        self.lock_hosts().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
     }
 
     /// Adds an HTTP/2 connection to the pool, and reserves its first stream.
-    pub(super) fn share(&self, address: SocketAddr, sender: Sender) -> (Sender, Stream) {
-        let shared = Shared { sender, streams: Arc::default() };
-        let place = shared.enter();
-        self.hosts().entry(address).or_default().http2.push(shared);
+    pub(super) fn add_http2(&self, address: SocketAddr, sender: Sender) -> (Sender, Stream) {
+        let shared = Http2Connection { sender, streams: Arc::default() };
+        let place = shared.add_stream();
+        self.lock_hosts().entry(address).or_default().http2.push(shared);
         place
     }
 
     /// Counts a new connection; `None` when there are too many.
     pub(super) fn open(self: &Arc<Self>, address: SocketAddr) -> Option<Slot> {
-        let mut hosts = self.hosts();
+        let mut hosts = self.lock_hosts();
         let host = hosts.entry(address).or_default();
         if host.open >= CONNECTIONS_PER_ADDRESS {
             return None;
@@ -150,22 +150,22 @@ impl ConnectionPool {
     }
 
     /// Adds an idle connection to the pool.
-    fn put(self: &Arc<Self>, address: SocketAddr, used: Http1, idle_max: Duration) {
-        let mut hosts = self.hosts();
+    fn put_idle(self: &Arc<Self>, address: SocketAddr, used: Http1, idle_max: Duration) {
+        let mut hosts = self.lock_hosts();
         let host = hosts.entry(address).or_default();
         let since = Instant::now();
         let until = since + idle_max.min(IDLE_SET_MAX);
         host.idle.push(Idle { since, until, used });
         if host.sweeper.is_none() {
             let kept = Arc::downgrade(self);
-            host.sweeper = Some(AbortOnDropHandle::new(tokio::spawn(sweep(kept, address, until))));
+            host.sweeper = Some(AbortOnDropHandle::new(tokio::spawn(sweep_idle(kept, address, until))));
         }
     }
 
     /// Closes connections whose idle timeout has passed. Returns when the next one expires, or `None` if none is
     /// left, which ends the sweeper.
-    fn expire(&self, address: SocketAddr) -> Option<Instant> {
-        let mut hosts = self.hosts();
+    fn close_expired(&self, address: SocketAddr) -> Option<Instant> {
+        let mut hosts = self.lock_hosts();
         let host = hosts.get_mut(&address)?;
         let now = Instant::now();
         let expired: Vec<_> = host.idle.extract_if(.., |idle| idle.until <= now).collect();
@@ -179,11 +179,11 @@ impl ConnectionPool {
 }
 
 /// Closes idle connections to `address` as they expire; ends when there are none.
-async fn sweep(kept: Weak<ConnectionPool>, address: SocketAddr, first: Instant) {
+async fn sweep_idle(kept: Weak<ConnectionPool>, address: SocketAddr, first: Instant) {
     let mut next = Some(first);
     while let Some(at) = next {
         sleep_until(at).await;
-        next = kept.upgrade().and_then(|kept| kept.expire(address));
+        next = kept.upgrade().and_then(|kept| kept.close_expired(address));
     }
 }
 
@@ -195,7 +195,7 @@ pub(super) struct Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut hosts = self.kept.hosts();
+        let mut hosts = self.kept.lock_hosts();
         if let Some(host) = hosts.get_mut(&self.address) {
             host.open = host.open.saturating_sub(1);
             if host.open == 0 {
@@ -233,7 +233,7 @@ impl Drop for Returning {
         let Some(used) = self.used.take() else { return };
         match &mut self.next {
             Next::Private(occupied) => **occupied = Some((self.address, used)),
-            Next::Shared(kept, idle_max) if used.connection.is_done() => kept.put(self.address, used, *idle_max),
+            Next::Shared(kept, idle_max) if used.connection.is_done() => kept.put_idle(self.address, used, *idle_max),
             Next::Shared(..) | Next::Close => {}
         }
     }
@@ -262,21 +262,21 @@ mod tests {
         let kept = Arc::new(ConnectionPool::default());
         let tasks = || Handle::current().metrics().num_alive_tasks();
         let (first, mut far) = connection(&kept);
-        kept.put(address(), first, IDLE_MAX);
+        kept.put_idle(address(), first, IDLE_MAX);
         for _ in 0..100 {
-            let again = kept.take(address(), IDLE_MAX).expect("idle");
+            let again = kept.take_idle(address(), IDLE_MAX).expect("idle");
             sleep(IDLE_MAX / 10).await;
-            kept.put(address(), again, IDLE_MAX);
+            kept.put_idle(address(), again, IDLE_MAX);
         }
         assert_eq!(tasks(), 1, "for all that are idle");
 
         assert_eq!(far.read(&mut [0]).await.expect("in order"), 0, "closed, since nobody used it");
-        assert!(kept.take(address(), IDLE_MAX).is_none());
+        assert!(kept.take_idle(address(), IDLE_MAX).is_none());
         sleep(IDLE_MAX).await;
         assert_eq!(tasks(), 0, "nothing is left to close");
-        assert!(kept.hosts().is_empty(), "and nothing of the address");
+        assert!(kept.lock_hosts().is_empty(), "and nothing of the address");
         let (second, mut far) = connection(&kept);
-        kept.put(address(), second, IDLE_MAX);
+        kept.put_idle(address(), second, IDLE_MAX);
         let since = Instant::now();
         assert_eq!(far.read(&mut [0]).await.expect("in order"), 0, "closed as the first was");
         assert!(since.elapsed() <= IDLE_MAX + Duration::from_millis(1), "in time: {:?}", since.elapsed());
@@ -286,29 +286,29 @@ mod tests {
     async fn the_connections_of_a_burst_all_serve_the_next_one() {
         let kept = Arc::new(ConnectionPool::default());
         let (burst, _far): (Vec<_>, Vec<_>) = (0..1_000).map(|_| connection(&kept)).unzip();
-        burst.into_iter().for_each(|used| kept.put(address(), used, IDLE_MAX));
-        assert_eq!(std::iter::from_fn(|| kept.take(address(), IDLE_SET_MAX)).count(), 1_000);
+        burst.into_iter().for_each(|used| kept.put_idle(address(), used, IDLE_MAX));
+        assert_eq!(std::iter::from_fn(|| kept.take_idle(address(), IDLE_SET_MAX)).count(), 1_000);
     }
 
     #[tokio::test]
     async fn a_connection_that_its_peer_closed_is_not_taken_and_one_beneath_it_is() {
         let kept = Arc::new(ConnectionPool::default());
         let ((open, _far), (closed, far)) = (connection(&kept), connection(&kept));
-        kept.put(address(), open, IDLE_MAX);
-        kept.put(address(), closed, IDLE_MAX);
+        kept.put_idle(address(), open, IDLE_MAX);
+        kept.put_idle(address(), closed, IDLE_MAX);
         drop(far);
-        assert!(kept.take(address(), IDLE_MAX).expect("one is open").connection.is_ready());
-        assert!(kept.take(address(), IDLE_MAX).is_none(), "and the other is not kept");
+        assert!(kept.take_idle(address(), IDLE_MAX).expect("one is open").connection.is_ready());
+        assert!(kept.take_idle(address(), IDLE_MAX).is_none(), "and the other is not kept");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_kept_as_long_as_its_rule_says_and_is_fresh_for_less() {
         let (kept, idle_max) = (Arc::new(ConnectionPool::default()), 10 * IDLE_MAX);
         let (open, mut far) = connection(&kept);
-        kept.put(address(), open, idle_max);
+        kept.put_idle(address(), open, idle_max);
         sleep(idle_max / 2).await;
-        assert!(kept.take(address(), FRESH_MAX).is_none());
-        kept.put(address(), kept.take(address(), idle_max).expect("it stayed"), idle_max);
+        assert!(kept.take_idle(address(), FRESH_MAX).is_none());
+        kept.put_idle(address(), kept.take_idle(address(), idle_max).expect("it stayed"), idle_max);
         let since = Instant::now();
         assert_eq!(far.read(&mut [0]).await.expect("in order"), 0);
         assert_eq!(since.elapsed().as_secs(), idle_max.as_secs());

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, Request, Version};
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
 use tokio::sync::OwnedMutexGuard;
 
 use super::pool::Http1;
@@ -73,12 +73,12 @@ impl PrivateUpstream {
     }
 
     /// The session to another data plane that carries this client's requests only.
-    pub(crate) fn session(&self) -> MutexGuard<'_, Option<PrivateSession>> {
+    pub(crate) fn lock_session(&self) -> MutexGuard<'_, Option<PrivateSession>> {
         lock(&self.0.session)
     }
 
     /// Locks the connection to the application, once the previous exchange is over.
-    pub(super) async fn application(&self) -> Occupied {
+    pub(super) async fn lock_application(&self) -> Occupied {
         self.0.application.clone().lock_owned().await
     }
 }

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use isthmus_identity::Peer;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
-use isthmus_model::selection::Selection;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
 pub use lease::{Lease, SendError};
 use slots::Slots;
@@ -56,9 +56,9 @@ type Dialed = Result<Arc<Session>, DialError>;
 
 /// The sessions of one process. Clones share them.
 #[derive(Clone)]
-pub struct Pool(Arc<Shared>);
+pub struct Pool(Arc<PoolState>);
 
-struct Shared {
+struct PoolState {
     view: watch::Receiver<Arc<View>>,
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
@@ -87,7 +87,7 @@ pub(crate) struct Opening(watch::Receiver<Option<Dialed>>);
 
 impl Opening {
     /// Waits for the dial to end, and returns its error, if any.
-    pub(crate) async fn error(mut self) -> Option<DialError> {
+    pub(crate) async fn wait_for_error(mut self) -> Option<DialError> {
         let dialed = self.0.wait_for(Option::is_some).await.ok()?.clone();
         dialed?.err()
     }
@@ -97,14 +97,14 @@ impl Pool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
-        Self(Arc::new(Shared { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
+        Self(Arc::new(PoolState { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
     }
 
     /// Reserves a stream on a session to `destination`, which has a sidecar or is remote. Dials if necessary.
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
-    pub async fn lease(
+    pub async fn lease_stream(
         &self,
         destination: &Upstream,
         key: &UpstreamKey,
@@ -137,7 +137,7 @@ impl Pool {
         site: &Arc<Site>,
     ) -> Result<Lease, DialError> {
         let key = (key.clone(), service.clone());
-        let last = private.session().take();
+        let last = private.lock_session().take();
         let open = last.filter(|last| last.key == key && self.is_usable(&last.session, destination, site));
         let session = match open {
             Some(open) => open.session,
@@ -147,7 +147,7 @@ impl Pool {
                 opened.into_session(&self.0, key.clone())
             }
         };
-        *private.session() = Some(PrivateSession { key, session: session.clone() });
+        *private.lock_session() = Some(PrivateSession { key, session: session.clone() });
         Ok(Lease::new(session))
     }
 
@@ -171,14 +171,14 @@ impl Pool {
 
     /// Whether the address of an unresponsive destination still responds on other sessions for `service`.
     pub(crate) fn answers_others(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
-        self.0.slots().has_answering_beside(destination, service)
+        self.0.lock_slots().has_answering_beside(destination, service)
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
     pub(crate) fn readiness(&self, destination: &Upstream, key: &UpstreamKey, service: &ServiceName) -> Readiness {
         let (site, renewals) = (self.0.view.borrow().site.clone(), self.0.identity.renewals());
         let key = (key.clone(), service.clone());
-        let mut slots = self.0.slots();
+        let mut slots = self.0.lock_slots();
         let slot = slots.get_mut(&key);
         let (is_open, is_dialing) = slot.map_or((false, false), |slot| {
             let is_open = slot.sessions.iter().any(|session| self.is_usable(session, destination, &site));
@@ -197,7 +197,9 @@ impl Pool {
         let opening = (!is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL)
             .then(|| {
                 let dial = self.0.dial(destination, &key, &site);
-                slots.enter(&key).map(|slot| Opening(slot.dialing.insert(self.start(key.clone(), dial)).clone()))
+                slots
+                    .get_or_insert(&key)
+                    .map(|slot| Opening(slot.dialing.insert(self.start(key.clone(), dial)).clone()))
             })
             .flatten();
         Readiness::Others(others, opening)
@@ -207,7 +209,7 @@ impl Pool {
     /// opened.
     fn is_usable(&self, session: &Session, destination: &Upstream, site: &Site) -> bool {
         session.is_open()
-            && session.shows(self.0.identity.renewals())
+            && session.has_current_certificate(self.0.identity.renewals())
             && dial::may_answer(destination, site, session.peer())
     }
 
@@ -219,8 +221,8 @@ impl Pool {
         site: &Arc<Site>,
     ) -> Result<Pooled, DialError> {
         let key = (key.clone(), service.clone());
-        let mut slots = self.0.slots();
-        let slot = slots.enter(&key).ok_or(DialError::PoolFull)?;
+        let mut slots = self.0.lock_slots();
+        let slot = slots.get_or_insert(&key).ok_or(DialError::PoolFull)?;
         slot.sessions.retain(|session| self.is_usable(session, destination, site));
         let least = slot.sessions.iter().min_by_key(|session| session.streams()).cloned();
         let streams = least.as_ref().map(|session| (session.streams(), session.streams_max()));
@@ -250,7 +252,7 @@ impl Pool {
         tokio::spawn(async move {
             let dialed = dial.run(&shared.identity, shared.view.clone(), &shared.metrics).await;
             let dialed = dialed.map(|opened| opened.into_session(&shared, key.clone()));
-            let mut slots = shared.slots();
+            let mut slots = shared.lock_slots();
             let dialed = match dialed {
                 // Other sidecars behind the gateway respond, so the gateway is not at fault.
                 Err(DialError::Silent(address)) if slots.has_answering_beside(&key.0, &key.1) => {
@@ -261,7 +263,7 @@ impl Pool {
             if let Some(slot) = slots.get_mut(&key) {
                 slot.dialing = None;
                 slot.sessions.extend(dialed.iter().cloned());
-                slots.tidy(&key);
+                slots.remove_if_empty(&key);
             }
             drop(slots);
             // Without receivers, the session simply stays in the pool.
@@ -286,8 +288,8 @@ enum Pooled {
     Dialing(watch::Receiver<Option<Dialed>>),
 }
 
-impl Shared {
-    fn slots(&self) -> MutexGuard<'_, Slots> {
+impl PoolState {
+    fn lock_slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -307,7 +309,7 @@ impl Shared {
     fn dial(&self, destination: &Upstream, key: &Key, site: &Arc<Site>) -> Dial {
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         let refused = refusals.iter().position(|refused| refused == key).and_then(|at| refusals.remove(at));
-        let unnamed = refused.and_then(|(sidecar, _)| sidecar.gateway());
+        let unnamed = refused.and_then(|(sidecar, _)| sidecar.gateway_key());
         Dial::new(destination.clone(), unnamed.as_ref().unwrap_or(&key.0), &key.1, site.clone())
     }
 
@@ -320,11 +322,11 @@ impl Shared {
     }
 
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.
-    fn forget(&self, key: &Key, session: &Arc<Session>) {
-        let mut slots = self.slots();
+    fn remove_session(&self, key: &Key, session: &Arc<Session>) {
+        let mut slots = self.lock_slots();
         if let Some(slot) = slots.get_mut(key) {
             slot.sessions.retain(|other| !Arc::ptr_eq(other, session));
-            slots.tidy(key);
+            slots.remove_if_empty(key);
         }
     }
 }
@@ -368,7 +370,7 @@ pub(super) struct Session {
 
 impl Opened {
     /// Starts driving the connection.
-    fn into_session(self, pool: &Arc<Shared>, key: Key) -> Arc<Session> {
+    fn into_session(self, pool: &Arc<PoolState>, key: Key) -> Arc<Session> {
         let session = Arc::new(Session {
             sender: Mutex::new(self.sender),
             peer: self.peer,
@@ -383,7 +385,7 @@ impl Opened {
             last_pair: SessionPair::default(),
         });
         let weak = Arc::downgrade(&session);
-        tokio::spawn(drive(self.connection, self.heard, weak, Arc::downgrade(pool), key));
+        tokio::spawn(drive_connection(self.connection, self.heard, weak, Arc::downgrade(pool), key));
         session
     }
 }
@@ -393,21 +395,21 @@ impl Session {
         !self.over.load(Ordering::Relaxed)
             && !self.pulse.is_silent()
             && self.peer.verified().is_some()
-            && self.sender().is_open()
+            && self.lock_sender().is_open()
     }
 
     /// Whether the session is open and has received bytes within the last tick.
-    pub(super) fn answers(&self) -> bool {
+    pub(super) fn is_responsive(&self) -> bool {
         self.is_open() && self.pulse.is_fresh()
     }
 
-    fn sender(&self) -> MutexGuard<'_, Sender> {
+    fn lock_sender(&self) -> MutexGuard<'_, Sender> {
         self.sender.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the session uses the current certificate, given the number of renewals. Sessions with an older one get
     /// no new requests: its root may be about to be retired, and the peer would then refuse them.
-    pub(super) fn shows(&self, renewals: u64) -> bool {
+    pub(super) fn has_current_certificate(&self, renewals: u64) -> bool {
         self.renewals == renewals
     }
 
@@ -426,7 +428,7 @@ impl Session {
         if *self.heard.borrow() != Word::Settings {
             return STREAMS_ASSUMED;
         }
-        *self.streams_max.get_or_init(|| self.sender().streams_max().clamp(1, STREAMS_MAX as usize))
+        *self.streams_max.get_or_init(|| self.lock_sender().streams_max().clamp(1, STREAMS_MAX as usize))
     }
 
     fn idle_for(&self) -> Duration {
@@ -436,11 +438,11 @@ impl Session {
 }
 
 /// Drives the connection to its end; removes it from the pool when it ended or is not needed.
-async fn drive(
+async fn drive_connection(
     connection: Connection,
     heard: watch::Receiver<Word>,
     session: Weak<Session>,
-    pool: Weak<Shared>,
+    pool: Weak<PoolState>,
     key: Key,
 ) {
     let Some(metrics) = pool.upgrade().map(|pool| pool.metrics.clone()) else { return };
@@ -456,7 +458,7 @@ async fn drive(
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
                     && (session.idle_for() >= SESSION_IDLE || pool.is_gateway_down(&key))
                 {
-                    pool.forget(&key, &session);
+                    pool.remove_session(&key, &session);
                 }
             }
         }
@@ -470,7 +472,7 @@ async fn drive(
         if *heard.borrow() == Word::Refusal {
             pool.note_refusal(&key);
         }
-        pool.forget(&key, &session);
+        pool.remove_session(&key, &session);
     }
     match ended {
         Ok(()) => tracing::debug!(destination = ?key.0, service = %key.1, "session closed"),

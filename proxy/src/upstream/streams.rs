@@ -17,13 +17,13 @@ impl Streams {
     }
 
     /// Counts one more request.
-    pub(super) fn enter(self: &Arc<Self>) -> Stream {
+    pub(super) fn add_stream(self: &Arc<Self>) -> Stream {
         self.0.fetch_add(1, Ordering::AcqRel);
         Stream(self.clone())
     }
 
     /// Counts one more request if there are fewer than `limit`.
-    pub(super) fn enter_within(self: &Arc<Self>, limit: usize) -> Option<Stream> {
+    pub(super) fn try_add_stream(self: &Arc<Self>, limit: usize) -> Option<Stream> {
         let one_more = |count: usize| (count < limit).then_some(count + 1);
         let entered = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
         entered.is_ok().then(|| Stream(self.clone()))

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use isthmus_model::locality::{Locality, Proximity};
 use isthmus_model::name::ClusterName;
+use isthmus_model::name::locality::{Locality, Proximity};
 use isthmus_model::view::{RemoteCluster, View};
 use spiffe::WorkloadApiClient;
 use tempfile::TempDir;

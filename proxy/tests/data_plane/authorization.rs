@@ -3,12 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use isthmus_model::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Operation, Pattern, Rule, Selector, Source, ValueMatch,
-};
-use isthmus_model::locality::Proximity::OtherRegion;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::rules::authorization::{
+    AccessRules, Action, AuthorizationPolicy, Operation, Rule, Source, ValueMatch,
+};
+use isthmus_model::rules::pattern::Pattern;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{RemoteBackend, View};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -22,12 +24,12 @@ use crate::federation::{
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 
 fn paths(texts: &[&str]) -> Rule {
-    let paths = ValueMatch::of(texts.iter().map(|text| Pattern::of_paths(text).expect("a path")));
+    let paths = ValueMatch::any_of(texts.iter().map(|text| Pattern::of_paths(text).expect("a path")));
     Rule { to: vec![Operation { paths, ..Operation::default() }], ..Rule::default() }
 }
 
 fn principal(text: &str) -> Rule {
-    let principals = ValueMatch::of([Pattern::of_principals(text).expect("a principal")]);
+    let principals = ValueMatch::any_of([Pattern::of_principals(text).expect("a principal")]);
     Rule { from: vec![Source { principals, ..Source::default() }], ..Rule::default() }
 }
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::locality::Proximity::OtherRegion;
-use isthmus_model::traffic::{CircuitBreaker, TrafficPolicy};
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Service;
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};

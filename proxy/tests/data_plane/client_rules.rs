@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::http::{RateLimit, Rule};
-use isthmus_model::traffic::{Affinity, TrafficPolicy};
+use isthmus_model::rules::traffic::{Affinity, TrafficPolicy};
 use isthmus_model::view::{Service, View};
 
 use crate::federation::{Federation, SERVICE, app, echo, endpoint, reviews, status};
@@ -69,7 +69,7 @@ async fn clients_stay_with_an_instance_and_few_move_when_another_one_comes() {
     let again = local_instances(client.address, 100).await;
     assert!(again.iter().all(|(client, home)| before[client] == *home), "{again:?}");
     assert_eq!(before.values().collect::<std::collections::BTreeSet<_>>().len(), 4, "{before:?}");
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([with(5)])));
+    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([with(5)])));
     let after = local_instances(client.address, 1_000).await;
     let moved: Vec<&String> =
         after.iter().filter(|(client, home)| before[client] != **home).map(|(_, home)| home).collect();

@@ -8,7 +8,7 @@ use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
 use isthmus_tests::harness::wait_until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,7 +76,7 @@ async fn a_host_within_a_connect_does_not_lead_elsewhere() {
     }
     let nested = format!("CONNECT {HOST}:{HTTP} HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n");
     let answer = through_connect(east.address, &nested).await;
-    assert!(status(&answer) == "400" && answer.contains("a CONNECT within it"), "{answer}");
+    assert!(status(&answer) == "400" && answer.contains("a CONNECT within a CONNECT"), "{answer}");
     let answer = through_connect(east.address, "\u{16}\u{3}\u{1}\r\n\r\n").await;
     assert_eq!(status(&answer), "400", "what is not HTTP is nothing for the application: {answer}");
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_model::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::listeners::Role;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -83,7 +83,7 @@ async fn ask(stream: &mut TcpStream, authorization: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_login_holds_for_its_clients_connection_and_for_nobody_else() {
+async fn a_login_applies_only_to_its_clients_connection() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (server, mut logged_in) = iis().await;
     let bare = endpoint("shop/legacy", server, echo().await, None);

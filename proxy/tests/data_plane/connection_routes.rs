@@ -74,7 +74,7 @@ async fn connections_follow_the_routes_of_their_port() {
     let client = federation.outbound("us-east", service.clone()).await;
     let next = Service { name: name("shop/next"), ..at("next").await };
     let other = Service { name: name("shop/other"), ..at("other").await };
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([next, other])));
+    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([next, other])));
     let address = federation.listen_as(&client, Role::Service { name: name(SERVICE), port: TCP });
     let by_name = vec![to("shop/next", &["www.example.com"]), to("shop/other", &["*.example.com"])];
     let (www, below, org) = (hello("www.example.com"), hello("a.example.com"), hello("example.org"));
@@ -92,13 +92,15 @@ async fn connections_follow_the_routes_of_their_port() {
             client.view.send_modify(|view| {
                 let service = Service { routes: routes.clone(), ..service.clone() };
                 let service = if is_declared { service } else { unsaid(service) };
-                *view = Arc::new(View::clone(view).with([service]));
+                *view = Arc::new(View::clone(view).with_services([service]));
             });
             assert_eq!(answered(address, first).await, expected, "{first:?} {is_declared}");
         }
     }
     let halves = ServiceRoutes::new(vec![divided([("shop/next", 50), ("shop/other", 50)])]).expect("few");
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([Service { routes: halves, ..service }])));
+    client
+        .view
+        .send_modify(|view| *view = Arc::new(View::clone(view).with_services([Service { routes: halves, ..service }])));
     let mut next = 0;
     for _ in 0..100 {
         next += usize::from(answered(address, &[]).await == "next");

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Empty, Full};
 use hyper::client::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::pipeline::classify::PAUSE_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

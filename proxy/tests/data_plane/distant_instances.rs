@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use isthmus_model::health::Capacity;
-use isthmus_model::locality::Proximity::OtherRegion;
-use isthmus_model::selection::{SidecarGroup, SidecarId};
-use isthmus_model::traffic::{Affinity, TrafficPolicy};
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::rules::traffic::{Affinity, TrafficPolicy};
+use isthmus_model::service::Capacity;
+use isthmus_model::service::selection::{SidecarGroup, SidecarId};
 use isthmus_model::view::{RemoteBackend, Service, View};
 use isthmus_proxy::net::preface::Preface;
+use isthmus_proxy::net::splice::relay;
 use isthmus_tests::harness::http::connect_via_proxy;
-use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, Outbound, TCP, Workload, app, distant_gateway, echo, naming_gateway, remote, request,
-    reviews, status,
+    ANY_PORT, Federation, HOST, Outbound, TCP, Workload, app, distant_gateway, echo, metrics, naming_gateway, remote,
+    request, reviews, status,
 };
 use crate::first_word::{Turn, turning};
 
@@ -112,7 +112,7 @@ async fn instances_get_equal_shares_while_they_come_and_go() {
     for (west, names) in offers.into_iter().zip([&NAMES[1..3], &NAMES[1..]]) {
         clusters.east.view.send_modify(|view| {
             let changed = reviews(vec![], vec![offer(clusters.gateway, west)]);
-            *view = Arc::new(View { generation: view.generation + 1, ..View::clone(view) }.with([changed]));
+            *view = Arc::new(View { generation: view.generation + 1, ..View::clone(view) }.with_services([changed]));
         });
         // An instance that has just come gets more with time.
         let shares = clusters.shares(REQUESTS).await;
@@ -164,9 +164,9 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let hello = Preface::new(&mut client, SOON).client_hello().await.expect("TLS");
-            let mut upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
-            upstream.write_all(&hello.bytes).await.expect("written");
-            tokio::spawn(async move { copy_bidirectional(&mut client, &mut upstream).await });
+            let upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
+            // The gateways' own relay: it delivers a refusal even if a write to the refusing side has failed.
+            tokio::spawn(async move { relay(client, hello.bytes, upstream, &metrics()).await });
         }
     });
     address

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use isthmus_model::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::metrics::ServiceLabels;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -14,15 +14,15 @@ use ipnet::IpNet;
 use isthmus_identity::{
     ClientAuth, ClusterAuthority, INTERMEDIATE_LIFETIME, LiveIdentity, PrivateKey, RootAuthority, TrustBundle,
 };
-use isthmus_model::catalog::{AppProtocol, Endpoint, ServicePort};
-use isthmus_model::health::{Capacity, Reach};
-use isthmus_model::locality::Proximity;
+use isthmus_model::health::Reach;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, ServiceName};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{Action, Backend, HttpRoute, Match, Parent, Routes, Rule};
-use isthmus_model::selection::Sidecars;
-use isthmus_model::shared::OrdMap;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::service::selection::Sidecars;
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServicePort};
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, Gateway, RemoteBackend, RemoteCluster, Service, Site, View};
 use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
 use isthmus_proxy::listeners::{self, BoundListener, Role, Security, serve_terminated};
@@ -121,7 +121,7 @@ impl Federation {
         };
         let offering = service.remotes.iter().map(|remote| (remote.cluster.name.clone(), remote.cluster.clone()));
         let clusters = offering.collect::<OrdMap<_, _>>().union(known.clusters.clone());
-        View { clusters, ..known }.with([service])
+        View { clusters, ..known }.with_services([service])
     }
 
     /// The sidecar of a workload in `cluster`, listening for clients; what it sees can be changed.
@@ -166,7 +166,7 @@ impl Federation {
         let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
         let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };
         let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-        let routes = Routes::of(&OrdMap::unit(name, Arc::new(route)), "public");
+        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
         outbound.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
         let load_balancers = Arc::new(LoadBalancers::new(load_balancers, "here"));
         let role = Role::Ingress { security: Security::None, load_balancers, idle_timeout: quiet };
@@ -209,8 +209,9 @@ impl Federation {
         let service = Service { exported_here: exported, ..reviews(vec![endpoint(1)], vec![]) };
         let (view, watched) = watch::channel(Arc::new(self.view(cluster, service)));
         let plane = DataPlane::new(watched, None, self.identity(cluster, workload), metrics());
-        let listener = BoundListener::bind(ANY_PORT, plane.clone(), Role::Inbound(listeners::Workload::at(LOOPBACK)))
-            .expect("bound");
+        let listener =
+            BoundListener::bind(ANY_PORT, plane.clone(), Role::Inbound(listeners::Workload::at_address(LOOPBACK)))
+                .expect("bound");
         let address = listener.local_addr();
         let shutdown = self.shutdown.child_token();
         let ended = tokio::spawn(listener.serve(shutdown.clone()));
@@ -269,7 +270,7 @@ impl Workload {
     pub(crate) fn unsay(&self) {
         self.view.send_modify(|view| {
             let services = view.services.values().map(|known| unsaid(Service::clone(known)));
-            *view = Arc::new(View::clone(view).with(services));
+            *view = Arc::new(View::clone(view).with_services(services));
         });
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use isthmus_identity::ClientAuth;
-use isthmus_model::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_proxy::http::replay::REPLAYED_MAX;
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::wan::Link;
@@ -102,6 +102,8 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
     tokio::spawn(async move {
         let mut held = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
+            // As data planes do. A reset discards the bytes that Nagle's algorithm still holds back.
+            stream.set_nodelay(true).expect("set");
             let Ok(mut session) = acceptor.accept(stream).await else { continue };
             if let Turn::Away = turn {
                 session.shutdown().await.expect("written");

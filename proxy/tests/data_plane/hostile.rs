@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use isthmus_model::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

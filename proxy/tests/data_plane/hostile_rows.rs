@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
-use isthmus_model::path::canonical;
+use isthmus_model::rules::path::canonical;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::Protocol;
-use isthmus_proxy::pipeline::classify::protocol;
+use isthmus_proxy::pipeline::classify::detect_protocol;
 use isthmus_tests::hostile::frames::{
     COMPRESSION_ERROR, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, HEADERS, Outcome, PROTOCOL_ERROR, Stream, field,
     frame, request, split_last,
@@ -107,7 +107,7 @@ async fn replay_http1(surfaces: &Surfaces, way: Way, cases: &[http1::Case]) {
     // Input without a request line passes as bytes if the port declares no protocol.
     // A ClientHello does so on every port of a service.
     let passes = |case: &&http1::Case| {
-        (way.detects() && protocol(&case.bytes) != Some(Protocol::Http1))
+        (way.detects() && detect_protocol(&case.bytes) != Some(Protocol::Http1))
             || (way.is_scoped() && case.bytes.starts_with(b"\x16\x03"))
     };
     for http1::Case { row, what, bytes, safe } in cases.iter().filter(|case| !passes(case)) {
@@ -371,7 +371,7 @@ async fn every_request_of_a_session_is_authorized_again() {
         // Its export is withdrawn.
         let before = view.borrow().clone();
         let withdrawn = Service { exported_here: false, ..Service::clone(&before.services[&service()]) };
-        view.send_replace(Arc::new(View::clone(&before).with([withdrawn])));
+        view.send_replace(Arc::new(View::clone(&before).with_services([withdrawn])));
         assert_eq!(ask().await, Outcome::Answered(403), "{way:?}");
         view.send_replace(before);
         assert_eq!(ask().await, Outcome::Answered(200), "{way:?}");

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::catalog::AppProtocol;
+use isthmus_model::service::AppProtocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;

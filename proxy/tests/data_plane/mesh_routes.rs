@@ -10,17 +10,18 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::authorization::{self as access, AccessRules, AuthorizationPolicy, Selector};
-use isthmus_model::catalog::{AppProtocol, ServicePort};
-use isthmus_model::locality::Proximity::OtherRegion;
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::RouteName;
+use isthmus_model::rules::authorization::{self as access, AccessRules, AuthorizationPolicy};
 use isthmus_model::rules::http::{
     Action, Backend, ByService, Condition, Field, HeaderChange, HttpRoute, Match, Parent, PathMatch, PathRewrite,
     Redirect, Rule, Scheme,
 };
+use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::text::TextMatch;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::service::{AppProtocol, ServicePort};
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, Service, View};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{CalledService, Direction, KnownCluster, RequestLabels, ServiceLabels};
@@ -68,7 +69,7 @@ pub(crate) fn name(text: &str) -> ServiceName {
 }
 
 fn insert(view: &mut Arc<View>, service: Service) {
-    *view = Arc::new(View::clone(view).with([service]));
+    *view = Arc::new(View::clone(view).with_services([service]));
 }
 
 /// A client of the service, of its next version and of one that never answers, all without sidecars.
@@ -79,7 +80,7 @@ pub(crate) async fn client(federation: &Federation) -> Outbound {
     let (silent, listener) = crate::federation::frozen().await;
     let next = Service { name: name(NEXT), ..at(mirror("next").await) };
     let silent = Service { name: name(SILENT), ..at(silent) };
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([next, silent])));
+    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([next, silent])));
     let shutdown = federation.shutdown.clone();
     tokio::spawn(async move {
         shutdown.cancelled().await;
@@ -114,7 +115,8 @@ fn routed(service: &Service, rules: Vec<Rule>) -> Service {
     let parents = vec![Parent::Service { service: service.name.clone(), port: Some(HTTP) }];
     let route = HttpRoute { parents, rules: rules.into(), ..HttpRoute::default() };
     let key = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-    let routes = ByService::of(&OrdMap::unit(key, Arc::new(route))).table(&service.name, &service.ports, None);
+    let routes =
+        ByService::from_catalog(&OrdMap::unit(key, Arc::new(route))).routes_for(&service.name, &service.ports, None);
     Service { routes, ..service.clone() }
 }
 
@@ -223,7 +225,7 @@ async fn paths_are_matched_in_one_form_and_passed_on_as_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_are_changed_behind_what_the_client_has_a_say_in() {
+async fn a_client_cannot_undo_the_header_changes_of_a_route() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let request_headers = HeaderChange {
@@ -253,7 +255,7 @@ async fn headers_are_changed_behind_what_the_client_has_a_say_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redirection_goes_to_what_was_called_where_it_does_not_say_otherwise() {
+async fn a_redirect_defaults_to_the_called_host() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let elsewhere = |scheme, host: Option<&str>, path: Option<&str>| {

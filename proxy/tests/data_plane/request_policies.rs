@@ -14,18 +14,22 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::authentication::{ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace};
-use isthmus_model::authorization::external::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
-use isthmus_model::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Pattern, Property, Rule, Selector, Source, ValueMatch,
-};
-use isthmus_model::catalog::{AppProtocol, ServicePort};
-use isthmus_model::locality::Proximity::OtherRegion;
 use isthmus_model::name::NamespacedName;
+use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules;
+use isthmus_model::rules::authentication::{
+    ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace,
+};
+use isthmus_model::rules::authorization::{
+    AccessRules, Action, AuthorizationPolicy, Condition, Property, Rule, Source, ValueMatch,
+};
+use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::http::{Cors, HttpRoute, Parent, Routes};
+use isthmus_model::rules::pattern::Pattern;
+use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::text::TextMatch;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::service::{AppProtocol, ServicePort};
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Service, View};
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_wire::ext_authz::{
@@ -124,7 +128,7 @@ fn allow(rule: Rule) -> AccessRules {
 
 /// Requests with any valid token.
 fn with_token() -> Rule {
-    let source = Source { token_principals: ValueMatch::of([Pattern::Any]), ..Source::default() };
+    let source = Source { token_principals: ValueMatch::any_of([Pattern::Any]), ..Source::default() };
     Rule { from: vec![source], ..Rule::default() }
 }
 
@@ -156,7 +160,7 @@ async fn a_valid_token_is_admitted_and_an_invalid_one_refused() {
         assert_eq!(status(&get(east, "/", fields).await), expected, "{fields}");
     }
     let group = |name: &str| {
-        let wanted = ValueMatch::of([Pattern::of_texts(name).expect("valid")]);
+        let wanted = ValueMatch::any_of([Pattern::of_texts(name).expect("valid")]);
         allow(Rule {
             when: vec![Condition::Text(Property::Claim(vec!["groups".to_owned()]), wanted)],
             ..Rule::default()
@@ -205,7 +209,7 @@ async fn the_ingress_checks_tokens_for_the_gateways_that_a_policy_names() {
     let parents = vec![Parent::Gateway { gateway: text("public"), section: None }];
     let route = HttpRoute { parents, rules: [rule].into(), ..HttpRoute::default() };
     let named = text("HTTPRoute shop/all").try_into().expect("valid");
-    let routes = Routes::of(&OrdMap::unit(named, Arc::new(route)), "public");
+    let routes = Routes::for_gateway(&OrdMap::unit(named, Arc::new(route)), "public");
     east.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
     let question = "OPTIONS / HTTP/1.1\r\nHost: a\r\nOrigin: https://a.example\r\n\
                     Access-Control-Request-Method: PUT\r\nConnection: close\r\n\r\n";
@@ -238,7 +242,7 @@ fn checker(address: SocketAddr) -> Service {
 
 /// Has a service at `address` decide about requests to `workload`.
 fn decides(workload: &Workload, address: SocketAddr, authorizer: Arc<ExternalAuthorizer>) {
-    workload.view.send_modify(|view| *view = Arc::new(View::clone(view).with([checker(address)])));
+    workload.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([checker(address)])));
     let custom = AccessRules { action: Action::Custom(authorizer), rules: vec![Rule::default()] };
     say(&workload.view, &Selector::All, vec![custom], vec![]);
 }
@@ -338,7 +342,7 @@ async fn a_service_decides_about_the_requests_of_a_route() {
     let federation = Federation::found(&["us-east"]);
     let client = mesh_routes::client(&federation).await;
     let checker = checker(http_checker().await);
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([checker])));
+    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([checker])));
     let from_request = vec![Pattern::of_texts("x-pass").expect("valid")];
     let check = HttpCheck { path_prefix: "/check".to_owned(), from_request, ..HttpCheck::default() };
     let authorizer = Some(authorizer(CheckProtocol::Http(check), false));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use isthmus_model::locality::Proximity::{OtherRegion, SameRegion};
-use isthmus_model::locality::plan::LookupKey;
+use isthmus_model::decision::plan::LookupKey;
+use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::view::{Coverage, Service};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics;
@@ -454,7 +454,7 @@ async fn http2_in_the_clear_is_taken_and_given() {
     let h2c = http2_app().await;
     let west = federation.workload("us-west", h2c, echo().await).await;
     let http2 = |mut service: Service| {
-        service.ports[1].protocol = isthmus_model::catalog::AppProtocol::Http2;
+        service.ports[1].protocol = isthmus_model::service::AppProtocol::Http2;
         service
     };
     west.view.send_modify(|view| {

@@ -134,7 +134,7 @@ async fn a_mirror_gets_copies_that_the_client_does_not_notice() {
     let (address, mut copies) = greeted().await;
     let copied = reviews(vec![endpoint(SERVICE, address, echo().await, None)], vec![]);
     let copied = Service { name: name("shop/copied"), ..copied };
-    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with([copied])));
+    client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([copied])));
     let mirrors = [("shop/copied", 0), (SILENT, WEIGHT_MAX), ("shop/missing", WEIGHT_MAX), ("shop/copied", WEIGHT_MAX)];
     let mirrors = mirrors.map(|(service, share)| Backend::new(name(service), HTTP, share));
     let secret = HeaderChange { set: vec![field("authorization", "for-reviews")], ..HeaderChange::default() };

@@ -7,7 +7,7 @@ use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{
     Action, Backend, HttpRoute, Match, Parent, PathMatch, Redirect, Routes, Rule, Scheme,
 };
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
 
 use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
@@ -19,7 +19,7 @@ fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {
     let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
     let route = HttpRoute { parents, rules: rules.collect(), ..HttpRoute::default() };
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-    let routes = Routes::of(&OrdMap::unit(name, Arc::new(route)), "public");
+    let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
     outbound.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
 }
 
@@ -78,7 +78,7 @@ async fn an_invalid_backend_is_500_and_one_without_instances_503() {
 
 /// Behind whatever leads here, a client may have called any port; where this listens is known.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redirection_goes_to_a_port_that_is_said_or_the_one_that_was_called() {
+async fn a_redirect_uses_its_own_port_or_the_called_one() {
     let federation = Federation::found(&["us-east"]);
     let east = federation.outbound("us-east", reviews(vec![], vec![])).await;
     let ingress = federation.ingress(&east);

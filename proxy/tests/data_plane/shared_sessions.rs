@@ -16,8 +16,8 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::STREAMS_MAX;
 use isthmus_proxy::upstream::dial::{SILENCE_TICK, SILENCE_TICKS};
@@ -133,7 +133,7 @@ impl Call {
         let west = federation.workload("us-west", address, echo().await).await;
         west.view.send_modify(|view| {
             let services = view.services.values().map(|service| speaks_http2(Service::clone(service)));
-            *view = Arc::new(View::clone(view).with(services));
+            *view = Arc::new(View::clone(view).with_services(services));
         });
         let (gateway, freeze) = distant_gateway(west.address, delay).await;
         let service = speaks_http2(reviews(vec![], vec![remote("us-west", OtherRegion, gateway)]));

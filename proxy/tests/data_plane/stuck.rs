@@ -16,9 +16,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use isthmus_model::catalog::AppProtocol;
-use isthmus_model::locality::Proximity::OtherRegion;
-use isthmus_model::traffic::{CircuitBreaker, TrafficPolicy};
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::unsent::STUCK_AFTER;
 use isthmus_tests::harness::wait_until;
@@ -169,7 +169,7 @@ async fn abandoned_uploads_count_against_the_limit_until_they_end() {
         };
         west.view.send_modify(|view| {
             let services = view.services.values().map(|service| speaks(Service::clone(service)));
-            *view = Arc::new(View::clone(view).with(services));
+            *view = Arc::new(View::clone(view).with_services(services));
         });
         let gateway = crate::federation::splicing_gateway(west.address).await;
         let limits = CircuitBreaker { requests: UPLOADS as usize, ..CircuitBreaker::default() };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
-use isthmus_model::locality::Proximity::OtherRegion;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::view::View;
 use isthmus_proxy::listeners::{self, Role, serve_plaintext};
 use isthmus_proxy::metrics::Direction;
@@ -249,7 +249,8 @@ fn in_the_clear(federation: &Federation, workload: &Workload, application: Socke
     let (address, plane, shutdown) = (accepting.local_addr(), workload.plane.clone(), federation.shutdown.clone());
     tokio::spawn(async move {
         let metrics = plane.metrics().clone();
-        let serve = |accepted| serve_plaintext(plane.clone(), listeners::Workload::at(LOOPBACK), application, accepted);
+        let serve =
+            |accepted| serve_plaintext(plane.clone(), listeners::Workload::at_address(LOOPBACK), application, accepted);
         accepting.run(&metrics, shutdown, serve).await;
     });
     address

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::traffic::{CircuitBreaker, OutlierDetection, TrafficPolicy};
+use isthmus_model::rules::traffic::{CircuitBreaker, OutlierDetection, TrafficPolicy};
 use isthmus_model::view::{Service, View};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -45,7 +45,7 @@ async fn client(federation: &Federation, apps: &[SocketAddr]) -> Outbound {
 }
 
 fn view_with(view: &mut Arc<View>, service: Service) {
-    *view = Arc::new(View::clone(view).with([service]));
+    *view = Arc::new(View::clone(view).with_services([service]));
 }
 
 fn treat(outbound: &Outbound, service: &str, traffic: TrafficPolicy) {
@@ -64,7 +64,7 @@ async fn get(outbound: SocketAddr, service: &str, path: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limit_holds_for_its_service_and_as_long_as_it_says_so() {
+async fn a_limit_applies_to_its_service_until_its_policy_changes() {
     let federation = Federation::found(&["us-east"]);
     let (app, mut begun) = counting_app("app").await;
     let client = client(&federation, &[app]).await;

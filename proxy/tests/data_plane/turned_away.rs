@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::AppProtocol;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::metrics::ServiceLabels;
 use isthmus_tests::hostile::frames::{
@@ -114,7 +114,7 @@ async fn unprocessed_requests_are_retried_behind_a_sidecar() {
             let Workload { endpoint, view, .. } =
                 federation.workload("us-east", fickle_app(turn).await, echo().await).await;
             let service = http2(reviews(vec![endpoint], vec![]));
-            view.send_modify(|view| *view = Arc::new(View::clone(view).with([service.clone()])));
+            view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([service.clone()])));
             let east = federation.outbound("us-east", service).await;
             all_are_answered(&east, method, body).await;
         }

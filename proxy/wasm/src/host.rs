@@ -8,7 +8,7 @@ use isthmus_wire::plugin::{Answer, Start, wanted};
 use wasmtime::{Memory, ResourceLimiter, TypedFunc};
 
 use crate::calls::metrics::Metrics;
-use crate::calls::shared::Shared;
+use crate::calls::shared::SharedData;
 use crate::calls::{Failure, Status};
 use crate::headers::Headers;
 use crate::link::Link;
@@ -48,7 +48,7 @@ pub(crate) struct Host {
     pub(crate) is_logging: bool,
     /// Lines that this callback may still write.
     pub(crate) lines_left: u32,
-    pub(crate) shared: Shared,
+    pub(crate) shared: SharedData,
     pub(crate) metrics: Metrics,
 }
 
@@ -101,7 +101,7 @@ impl Host {
             queued: VecDeque::new(),
             is_logging: false,
             lines_left: 0,
-            shared: Shared::default(),
+            shared: SharedData::default(),
             metrics: Metrics::default(),
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use isthmus_federation::{Timing, member};
-use isthmus_model::command::Command;
+use isthmus_model::registry::command::Command;
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::net::TcpListener;
 

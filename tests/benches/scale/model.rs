@@ -6,9 +6,10 @@ use std::process::Command as Process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::command::Command;
-use isthmus_model::health::{Capacity, Reach};
+use isthmus_model::health::Reach;
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::service::Capacity;
 use isthmus_model::view::{Builder, Sources, View};
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use rustix::time::{ClockId, clock_gettime};

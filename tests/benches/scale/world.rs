@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::blob::Blob;
-use isthmus_model::catalog::{AppProtocol, Endpoint, Export, LocalCatalog, LocalService, ServicePort};
-use isthmus_model::command::{Command, Entry, Introduction};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture::{self, ROOT};
-use isthmus_model::health::{Agreement, Capacity, PeerHealth, PeerTable, Reach};
+use isthmus_model::health::{Agreement, PeerHealth, PeerTable, Reach};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{NodeId, Requests, SealingKey};
-use isthmus_model::registry::token::{Digest, Grant, Invitation, TokenId};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::node::{Introduction, NodeId, Requests, SealingKey};
+use isthmus_model::registry::token::{Grant, Invitation, TokenId};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Export, LocalService, ServicePort};
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, Sources};
 
 /// Clusters in the federation, with one gateway each.
@@ -71,7 +73,7 @@ pub(crate) fn registry(exports: usize) -> Registry {
     let mut apply = |origin, command| registry.apply(&entry(origin, command)).expect("a legal command");
     apply(0, fixture::found("acme.mesh".parse().expect("valid"), introduction(0)));
     let (id, secret_hash, root) = (TokenId::from_random([1; 8]), Digest([7; 32]), Digest([ROOT; 32]));
-    let grant = Grant::Join(Invitation { cluster: None, region: None, from: None, uses: CLUSTERS as u32 });
+    let grant = Grant::Join(Invitation { uses: CLUSTERS as u32, ..Invitation::default() });
     let (expires_at, gateway) = (UnixMillis(u64::MAX), "gw-1".parse().expect("valid"));
     apply(0, Command::MintToken { id: id.clone(), secret_hash, grant, expires_at, gateway, root });
     for number in 1..CLUSTERS {
@@ -117,6 +119,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         vip_range: Some("10.0.0.0/15".parse().expect("valid")),
         ingress: None,
         pod_networks: Arc::default(),
+        forwarders: Arc::default(),
         agreement: Agreement::default(),
     }
 }

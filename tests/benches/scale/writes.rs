@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use isthmus_federation::{Handle, Timing, member};
-use isthmus_model::command::Command;
+use isthmus_model::registry::command::Command;
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::task::JoinSet;
 

@@ -148,7 +148,7 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) fn start(places: Places) -> Self {
         let (records, stop) = (Records::default(), CancellationToken::new());
-        let connections = [(); 2].map(|()| requests::Shared::default());
+        let connections = [(); 2].map(|()| requests::SharedConnection::default());
         let mut clients = JoinSet::new();
         for (kind, count, pause) in Kind::ALL {
             for number in 0..count {
@@ -178,7 +178,7 @@ struct Client {
     places: Places,
     turn: usize,
     kept: Option<requests::Kept>,
-    shared: requests::Shared,
+    shared: requests::SharedConnection,
 }
 
 impl Client {

@@ -63,6 +63,10 @@ class App(http.server.BaseHTTPRequestHandler):
 
     do_POST = do_GET
 
+    def do_CONNECT(self):
+        # As Netty with a handler for all requests: the answer looks like a proxy's, and further requests are read.
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+
 
 server = http.server.ThreadingHTTPServer((ADDRESS, int(PORT)), App)
 if sys.argv[4:] == ["tls"]:

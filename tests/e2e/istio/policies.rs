@@ -10,9 +10,9 @@ use crate::edge::run;
 use crate::federation::{Cluster, SOON, metric, port};
 use crate::workload::{HTTP, Mesh, Offer, manifests, sidecar};
 
-const ECHO: &str = "selector: {matchLabels: {app: echo}}";
+pub(super) const ECHO: &str = "selector: {matchLabels: {app: echo}}";
 
-fn policy(name: &str, spec: &str) -> String {
+pub(super) fn policy(name: &str, spec: &str) -> String {
     object("AuthorizationPolicy", name, spec)
 }
 
@@ -58,7 +58,17 @@ async fn policies_apply_to_whom_they_name() {
         (principal("DENY", "principals", productpage), [403, 403, 200, 200]),
         (principal("DENY", "principals", "cluster.local/ns/shop/*"), [403, 403, 200, 200]),
         (principal("DENY", "principals", "corp.example.com/ns/shop/sa/productpage"), [403, 403, 200, 200]),
-        (principal("ALLOW", "notPrincipals", productpage), [403, 403, 403, 200]),
+        (principal("ALLOW", "notPrincipals", productpage), [403; 4]),
+        // A gateway's clients have no identity, which no wildcard or exclusion makes up for.
+        (principal("ALLOW", "principals", "*"), [200, 200, 403, 403]),
+        (principal("ALLOW", "principals", "cluster.local/*"), [200, 403, 403, 403]),
+        (principal("ALLOW", "trustDomains", "cluster.local"), [200, 403, 403, 403]),
+        (principal("ALLOW", "namespaces", "*"), [200, 200, 403, 403]),
+        (principal("ALLOW", "notNamespaces", "other"), [200, 200, 403, 403]),
+        (principal("DENY", "notPrincipals", "*"), [200, 200, 403, 403]),
+        (principal("DENY", "notTrustDomains", "*"), [200, 200, 403, 403]),
+        (principal("DENY", "notNamespaces", "istio-system"), [403, 403, 403, 200]),
+        (principal("ALLOW", "principals", "cluster.local/gateway/*"), [403, 403, 200, 200]),
         (principal("ALLOW", "principals", "corp.example.com/ns/shop/sa/productpage"), [200, 403, 403, 403]),
         (principal("ALLOW", "principals", "prod/ns/shop/sa/productpage"), [403; 4]),
         // Only requests through the ingress have its identity, and not those that a gateway forwards.

@@ -244,6 +244,14 @@ async fn istio_calls_a_strict_workload_under_names_that_policies_see() {
     let plaintext = format!("--interface {allowed} {pod}:{HTTP}");
     assert!(get(&plaintext).contains("demands mutual TLS"));
 
+    // A workload that names another client is not believed: its address is unknown, and its certificate is dropped.
+    let forged = format!("-H 'X-Forwarded-For: 192.0.2.7' -H 'X-Forwarded-Client-Cert: forged' {allowed}:{HTTP}");
+    assert!(get(&forged).contains(caller) && !get(&forged).contains("forged"));
+    let blocked = "action: DENY, rules: [{from: [{source: {remoteIpBlocks: [198.51.100.0/24]}}]}]";
+    east.write("blocked.yaml", &object("AuthorizationPolicy", "shop/blocked", blocked));
+    until("an unknown client", &["403", "shop/blocked"], async || get(&forged)).await;
+    assert!(get(&format!("{allowed}:{HTTP}")).contains("200 OK"));
+
     // The server never chooses the protocol that puts Istio's metadata before the data.
     let handshake = |to: SocketAddr, alpn: &str| {
         let [key, certificate] =

@@ -6,7 +6,7 @@ use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
 use super::door::Door;
-use super::{Clusters, Kubernetes, REVIEWS, SOON, TURN};
+use super::{Clusters, Kubernetes, REVIEWS, SOON, Turn};
 use crate::federation::{Cluster, DOMAIN, host, port};
 use crate::workload::service_export;
 
@@ -15,8 +15,8 @@ const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_kubectl_exports_answers_in_another_cluster() {
-    let _turn = TURN.lock().await;
-    let Some([kubernetes, _]) = Kubernetes::given().await else { return };
+    let Some(turn) = Turn::take().await else { return };
+    let [kubernetes, _] = turn.clusters;
     kubernetes.apply(include_str!("../../../deploy/chart/crds/serviceexports.yaml")).await;
     let (definition, established) =
         ("crd/serviceexports.multicluster.x-k8s.io", ".status.conditions[?(@.type==\"Established\")].status");
@@ -26,7 +26,7 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     let namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
     kubernetes.apply(namespace).await;
 
-    let (mut east, api) = (Cluster::new("us-east", "found: true"), Door::to(&kubernetes).await);
+    let (mut east, api) = (Cluster::new("us-east", "found: true"), Door::to(kubernetes).await);
     let config = east.config(DOMAIN, "us-east", "found: true").replace("manifests: manifests", "source: kubernetes");
     let lines = config.lines().filter(|line| !line.starts_with("vip_range"));
     std::fs::write(east.path("gateway.yaml"), lines.collect::<Vec<_>>().join("\n")).expect("written");
@@ -57,8 +57,9 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     assert!(answers().await, "the last known services count");
     api.set_busy(false);
     wait_until(CAUGHT_UP_WITHIN, "the export to be gone", async || !answers().await).await;
-    wait_until(2 * CAUGHT_UP_WITHIN, "current data", async || stale_ms().await.is_none()).await;
-    assert_eq!(east.status().await["problems"], problems);
+    // The watches recover one by one.
+    let is_current = async || stale_ms().await.is_none() && east.status().await["problems"] == problems;
+    wait_until(2 * CAUGHT_UP_WITHIN, "current data, and no further problem", is_current).await;
     kubernetes.delete(namespace).await;
 }
 
@@ -72,21 +73,23 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
     let (certificate, key) = (format!("{directory}/root.crt"), format!("{directory}/root.key"));
     let found = ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"];
     let options = ["--root-cert", &certificate, "--root-key", &key, "--set", "inject.outboundPolicy=registryOnly"];
-    east.isthmus(found.into_iter().chain(options)).await;
+    let teams = ["--set", r#"config.ingress_team_fields=["annotations/example.com/*"]"#];
+    east.isthmus(found.into_iter().chain(options).chain(teams)).await;
     let trusted: Value = serde_json::from_str(&east.isthmus(["ca", "status", "-o", "json"]).await).expect("JSON");
     assert_eq!((&trusted["roots"][0]["key"], trusted["roots"].as_array().map(Vec::len)), (&root["root"], Some(1)));
     join(east, west).await;
 }
 
-async fn join(east: &Kubernetes, west: &Kubernetes) {
+pub(super) async fn join(east: &Kubernetes, west: &Kubernetes) {
     west.isthmus(["install", "--cluster", "us-west", "--join-via", &east.context]).await;
-    for cluster in [east, west] {
+    let reload_dns = async |cluster: &Kubernetes| {
         wait_until(SOON, "a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
         // It would read the change within a minute and a half.
         for action in ["restart", "status"] {
             cluster.kubectl(["-n", "kube-system", "rollout", action, "deployment/coredns"], "").await;
         }
-    }
+    };
+    tokio::join!(reload_dns(east), reload_dns(west));
 }
 
 #[tokio::test(flavor = "multi_thread")]

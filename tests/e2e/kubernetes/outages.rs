@@ -36,8 +36,8 @@ async fn calls_go_on_without_a_region_and_while_gateways_restart() {
     }
 }
 
-/// Calls go on without the API server, and a sidecar that restarts meanwhile serves again. `ISTHMUS_TEST_API_SERVER` has a script that stops the
-/// first cluster's with the argument `stop`, and starts it with `start`.
+/// Calls go on without the API server, and a sidecar that restarts meanwhile serves again. `ISTHMUS_TEST_API_SERVER` has a script that stops or
+/// starts a cluster's: its arguments are `stop` or `start`, and the context.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_go_on_without_the_api_server() {
     let Some(clusters) = Clusters::joined().await else { return };
@@ -47,7 +47,7 @@ async fn calls_go_on_without_the_api_server() {
         return skip("ISTHMUS_TEST_API_SERVER does not say how to stop an API server");
     };
     let switch = async |to: &str| {
-        let ended = Command::new("sh").args(["-c", &script, "sh", to]).status().await;
+        let ended = Command::new("sh").args(["-c", &script, "sh", to, &east.context]).status().await;
         assert!(ended.is_ok_and(|status| status.success()), "{to}");
     };
     let pod = east.get("mesh", "pod/client", ".status.podIP").await;

@@ -73,6 +73,13 @@ impl Clusters {
         [meshed, outside]
     }
 
+    /// Waits until `pod` has answered one of the calls that the client in `namespace` is making.
+    async fn until_answered_by(&self, pod: &str, namespace: &str) {
+        let script = format!("until [ -e /tmp/answered-by-{pod} ]; do sleep 0.1; done");
+        let wait = ["-n", namespace, "exec", "client", "-c", "client", "--", "timeout", "30", "sh", "-c", &script];
+        self.west.kubectl(wait, "").await;
+    }
+
     /// Replaces the pods of earlier tests by those of a new service, exports it, and waits until both clients reach it.
     async fn run(&self, name: &str, replicas: u32, delay: &str, labels: Value) {
         // The node has no room for the pods of all tests.
@@ -127,7 +134,10 @@ fn deployment(name: &str, app: &str, replicas: u32, delay: &str, labels: Value) 
     let container = json!({
         "name": "application", "image": "python:3-slim",
         "command": ["python3", "-c", include_str!("pods/application.py"), delay],
-        "readinessProbe": { "httpGet": { "path": "/ready", "port": 8080 }, "periodSeconds": 1, "failureThreshold": 1 },
+        // With the default timeout of a second, one stall of the machine takes all pods out of the Service.
+        "readinessProbe": {
+            "httpGet": { "path": "/ready", "port": 8080 }, "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 10,
+        },
         "resources": { "requests": { "cpu": CPU } },
     });
     let mut all = json!({ "app": app, "deployment": name });
@@ -176,7 +186,10 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
                 let touch = ["-n", "pods", "exec", &pod, "-c", "application", "--", "touch", file];
                 clusters.east.kubectl(touch, "").await;
             };
-            sleep(Duration::from_secs(3)).await;
+            tokio::join!(
+                clusters.until_answered_by(&pod, NAMESPACES[0]),
+                clusters.until_answered_by(&pod, NAMESPACES[1])
+            );
             if why == "it ignores SIGTERM" {
                 touch("/tmp/stubborn").await;
                 clusters.east.kubectl(["-n", "pods", "delete", "pod", &pod, "--wait=false"], "").await;

@@ -51,3 +51,69 @@ async fn objects_of_one_namespace_stop_no_call_in_another() {
     }
     east.delete(&objects).await;
 }
+
+/// Returns a Gateway of `outside`, with the entry `service` of its ConfigMap.
+fn gateway(name: &str, service: &str) -> String {
+    format!(
+        "---
+{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: outside}}, data: {{service: '{service}'}}}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: {name}, namespace: outside}}
+spec:
+  gatewayClassName: isthmus
+  infrastructure: {{parametersRef: {{group: '', kind: ConfigMap, name: {name}}}}}
+  listeners: [{{name: http, port: 80, protocol: HTTP, hostname: {name}.example.org}}]
+"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_stay_with_it() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    let east = clusters.east;
+    let cases = [
+        ("a", "metadata: {annotations: {example.com/public: true}}", "in quotes"),
+        ("b", "metadata: {annotations: {example.org/public: a}}", "ingress_team_fields"),
+        ("c", "spec: {loadBalancerIP: 192.0.2.7}", "ingress_team_fields"),
+        ("d", "metadata: {annotations: {example.com/a b: a}}", "its Service is refused"),
+        ("e", "{metadata: {annotations: {example.com/team: e}}, spec: {type: ClusterIP}}", "Programmed"),
+    ];
+    let objects = cases.map(|(name, service, _)| gateway(name, service)).concat();
+    east.apply(&objects).await;
+    for (name, _, expected) in cases {
+        let gateway = format!("gateways.gateway.networking.k8s.io/{name}");
+        let says = async || {
+            east.get("outside", &gateway, ".status.conditions[*]['reason', 'message']").await.contains(expected)
+        };
+        wait_until(SOON, &format!("{name} to say {expected}"), says).await;
+    }
+    let written = east.get("isthmus-system", "services", ".items[*].metadata.annotations").await;
+    assert!(written.contains("outside/e.example.org/80/Http") && !written.contains("example.org/public"), "{written}");
+    east.delete(&objects).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_an_older_gateway_takes_no_host() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    let east = clusters.east;
+    let gateway = |namespace: &str, hosts: &str| {
+        format!(
+            "---\n{{apiVersion: networking.istio.io/v1, kind: Gateway, metadata: {{name: edited, namespace: {namespace}}}, \
+             spec: {{servers: [{{port: {{name: http, number: 80, protocol: HTTP}}, hosts: [{hosts}]}}]}}}}\n"
+        )
+    };
+    let services = async || east.get("isthmus-system", "services", ".items[*].metadata.annotations").await;
+    for (namespace, hosts, claim) in [
+        ("mesh", "old.example.org", "mesh/old.example.org/"),
+        ("outside", "young.example.org", "outside/young.example.org/"),
+        ("mesh", "young.example.org, free.example.org", "mesh/free.example.org/"),
+    ] {
+        east.apply(&gateway(namespace, hosts)).await;
+        wait_until(SOON, claim, async || services().await.contains(claim)).await;
+    }
+    let claims = services().await;
+    assert!(claims.contains("outside/young.example.org/") && !claims.contains("mesh/young"), "{claims}");
+    east.delete(&(gateway("mesh", "a.example.org") + &gateway("outside", "a.example.org"))).await;
+}

@@ -2,7 +2,7 @@
 
 /// The permitted interpretation of a ClientHello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reading {
+pub enum Interpretation {
     /// The name is correct, and the handshake proceeds.
     Right,
     /// There is no unambiguous, valid host name, and no handshake takes place.
@@ -21,7 +21,7 @@ pub struct Case {
     /// The content of each `server_name` extension.
     pub names: Vec<Vec<u8>>,
     /// The permitted interpretation.
-    pub reading: Reading,
+    pub reading: Interpretation,
 }
 
 const HOST_NAME: u8 = 0;
@@ -67,10 +67,10 @@ pub fn cases(right: &str) -> Vec<Case> {
         ("a name of another kind behind the right one", list(&[own, unknown])),
     ];
     let case = |reading| move |(what, names)| Case { what, names, reading };
-    let right_ones = right_ones.into_iter().map(case(Reading::Right));
+    let right_ones = right_ones.into_iter().map(case(Interpretation::Right));
     right_ones
-        .chain(none.into_iter().map(case(Reading::NoName)))
-        .chain(lenient.into_iter().map(case(Reading::Lenient)))
+        .chain(none.into_iter().map(case(Interpretation::NoName)))
+        .chain(lenient.into_iter().map(case(Interpretation::Lenient)))
         .collect()
 }
 

@@ -11,6 +11,11 @@ groups:
           or isthmus:requests:rate5m * 0) / isthmus:requests:rate5m
   - name: isthmus-alerts
     rules:
+      - alert: IsthmusOutage
+        expr: isthmus_outages > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "The registry or a cluster does not work: `isthmus problem list` has the remedy", runbook: docs/running.md#monitoring}
       - alert: IsthmusNoQuorum
         expr: isthmus_registry_stale_seconds > 10
         for: 1m

@@ -4,6 +4,15 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'isthmus_outages{instance="a"}', values: '1x90'}
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: IsthmusOutage
+        exp_alerts:
+          - exp_labels: {instance: a, severity: critical}
+            exp_annotations: {summary: "The registry or a cluster does not work: `isthmus problem list` has the remedy", runbook: docs/running.md#monitoring}
+  - interval: 1m
+    input_series:
       - {series: 'isthmus_registry_stale_seconds{instance="a"}', values: '60x90'}
     alert_rule_test:
       - eval_time: 25m

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::FederationDomain;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 
 use super::INTERMEDIATE_LIFETIME;
 use super::root::made_for;

@@ -4,8 +4,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::TrustDomain;
-use isthmus_model::registry::token::{Digest, TokenId};
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
+use isthmus_model::registry::token::TokenId;
+use isthmus_model::value::digest::Digest;
 use rcgen::DnType;
 use rustls::pki_types::CertificateDer;
 

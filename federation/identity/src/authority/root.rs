@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{FederationDomain, TrustDomain};
 use isthmus_model::registry::node::{Certificates, NodeId, Requests, SealingKey};
-use isthmus_model::registry::token::Digest;
+use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 use isthmus_model::registry::trust::{Custody, Envelope, Root};
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::value::digest::Digest;
 use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, SanType};
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
@@ -235,6 +236,14 @@ impl RootAuthority {
             .signed_by(&key, &issuer(&self.certificate, &self.key)?)
             .map_err(|_| IdentityError::Crypto("signing"))?;
         Ok(certificate.der().to_vec())
+    }
+
+    /// Signs a takeover of the registry.
+    ///
+    /// # Errors
+    /// [`IdentityError::KeyMismatch`] if it names another root.
+    pub fn sign_takeover(&self, takeover: Takeover) -> Result<SignedTakeover, IdentityError> {
+        crate::takeover::sign(&self.key, takeover)
     }
 
     fn check_domain(&self, domain: &TrustDomain) -> Result<(), IdentityError> {

@@ -3,8 +3,9 @@
 //! A sidecar that was down for a long time has no valid certificate, but the TLS handshake still proves that it holds
 //! the private key. Its cluster's gateway decides whether that entitles it to a new certificate.
 
-use isthmus_model::registry::token::{Digest, TokenId};
-use isthmus_model::spiffe::{Principal, SpiffeId};
+use isthmus_model::name::spiffe::{Principal, SpiffeId};
+use isthmus_model::registry::token::TokenId;
+use isthmus_model::value::digest::Digest;
 use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
 use std::time::SystemTime;

@@ -6,8 +6,8 @@ use std::fmt::Write;
 use std::sync::{Arc, LazyLock};
 
 use data_encoding::HEXLOWER;
-use isthmus_model::catalog::ClientMode;
 use isthmus_model::name::FederationDomain;
+use isthmus_model::rules::ingress::ClientMode;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use isthmus_model::name::FederationDomain;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 

@@ -60,7 +60,7 @@ impl ServerCertificate {
 
 /// The result of loading certificates.
 #[derive(Debug)]
-pub struct Reading {
+pub struct LoadedCertificates {
     /// The number of certificates in use.
     pub shown: usize,
     /// The errors of unusable files. The last good version of each, if any, stays in use.
@@ -76,7 +76,7 @@ impl PublicCertificates {
     /// # Errors
     /// When the directory cannot be read, or has no certificates or more than [`Self::MAX`]. The previous ones are
     /// kept.
-    pub fn read(&self, directory: &Path) -> Result<Reading, IdentityError> {
+    pub fn read(&self, directory: &Path) -> Result<LoadedCertificates, IdentityError> {
         let failed = |source| IdentityError::File { action: "read", path: directory.to_owned(), source };
         let entries = fs::read_dir(directory).map_err(failed)?;
         let mut files = Vec::new();
@@ -99,14 +99,17 @@ impl PublicCertificates {
     }
 
     /// Replaces the certificates with the first [`Self::MAX`] of `all`.
-    pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> Reading {
+    pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> LoadedCertificates {
         self.replace(all.into_iter().take(Self::MAX).map(|Certificate { name, chain, key }| {
             let read = parse(&name, chain, &name, key);
             (name, read)
         }))
     }
 
-    fn replace(&self, all: impl Iterator<Item = (PathBuf, Result<ServerCertificate, IdentityError>)>) -> Reading {
+    fn replace(
+        &self,
+        all: impl Iterator<Item = (PathBuf, Result<ServerCertificate, IdentityError>)>,
+    ) -> LoadedCertificates {
         let before = self.all();
         let (mut failed, mut shown) = (Vec::new(), Vec::new());
         for (file, read) in all {
@@ -120,7 +123,7 @@ impl PublicCertificates {
         }
         let count = shown.len();
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = shown.into();
-        Reading { shown: count, failed }
+        LoadedCertificates { shown: count, failed }
     }
 
     /// Whether the certificate selected for the SNI `name` is also valid for `host`.
@@ -250,7 +253,7 @@ mod tests {
         ] {
             spoil();
             write(directory.path(), "b", &[renewed]);
-            let Reading { shown, failed } = certificates.read(directory.path()).expect("read");
+            let LoadedCertificates { shown, failed } = certificates.read(directory.path()).expect("read");
             let error = failed.iter().map(ToString::to_string).collect::<String>();
             assert!(failed.len() == 1 && error.contains("a.key") && error.contains(expected), "{error}");
             assert!(shown == 2 && certificates.covers("example.com", "example.com"), "the earlier one stays");
@@ -261,7 +264,7 @@ mod tests {
         write_key(directory.path(), "a", &own);
         write_key(directory.path(), "c", &own);
         fs::write(directory.path().join("c.crt"), "nonsense").expect("written");
-        let Reading { shown, failed } = certificates.read(directory.path()).expect("read");
+        let LoadedCertificates { shown, failed } = certificates.read(directory.path()).expect("read");
         let error = failed.iter().map(ToString::to_string).collect::<String>();
         assert!(shown == 2 && error.contains("c.crt") && error.contains("a chain of PEM certificates"), "{error}");
         // A removed certificate is not served.

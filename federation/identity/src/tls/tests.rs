@@ -8,7 +8,7 @@ use rustls::{ClientConnection, NamedGroup, ServerConnection};
 use super::*;
 use crate::error::VerifyError;
 use crate::fixture::{Federation, HOUR, federation_domain, id};
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 
 const EAST: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
 const WEST: &str = "spiffe://us-west.acme.mesh/gateway/gw-1";

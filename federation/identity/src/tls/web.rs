@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use isthmus_model::server_tls::ServerTls;
+use isthmus_model::rules::server_tls::ServerTls;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;

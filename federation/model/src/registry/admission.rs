@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::command::{Introduction, Outcome, Refusal};
+use super::node::Introduction;
+use super::outcome::{Outcome, Refusal};
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::time::UnixMillis;
 
 use super::audit::Event;
 use super::node::{Certificates, ISSUED_MAX, Node, NodeId, Pending, Requests};
-use super::token::{Admitted, Digest, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
-use super::trust::Custody;
-use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit, retain};
+use super::token::{Admitted, ClusterRole, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
+use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
+use crate::value::digest::Digest;
 
 /// Time for which the keys of a pending request are denied. Their certificates, if any were issued, are not on record,
 /// so this exceeds the lifetime of any certificate.
@@ -22,8 +23,8 @@ pub const DER_LEN_MAX: usize = 4_096;
 
 impl Registry {
     /// Checks that `minter` may issue `grant`. A cluster grants the identities of its own workloads and invites its own
-    /// additional gateways. Only administrators invite other clusters, because any member may become a voter, and a
-    /// voter can decrypt the root's key.
+    /// additional gateways. Only administrators invite other clusters, because a token may bring a vote, and the
+    /// root's key.
     fn check_grantor(
         &self,
         minter: &ClusterName,
@@ -40,7 +41,7 @@ impl Registry {
         }
     }
 
-    pub(super) fn mint(&mut self, id: &TokenId, token: Token, at: UnixMillis) -> Result<Outcome, Refusal> {
+    pub(super) fn mint_token(&mut self, id: &TokenId, token: Token, at: UnixMillis) -> Result<Outcome, Refusal> {
         // A gateway that waits for an offline root presents its token again until it is certified.
         let nodes = &self.nodes;
         let waits = |used: &Redemption| nodes.get(&used.node).is_some_and(|node| !node.is_certified());
@@ -51,14 +52,14 @@ impl Registry {
             return if known.same_content(&token) { Ok(Outcome::Unchanged) } else { Err(Refusal::TokenConflict) };
         }
         if self.tokens.values().filter(|known| retained(known)).count() >= TOKENS_MAX {
-            return Err(limit("tokens", TOKENS_MAX));
+            return Err(limit_reached("tokens", TOKENS_MAX));
         }
         let own = |known: &&Token| known.minted_by == token.minted_by && retained(known);
         if self.tokens.values().filter(own).count() >= TOKENS_PER_CLUSTER_MAX {
-            return Err(limit("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
+            return Err(limit_reached("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
         }
         if matches!(&token.grant, Grant::Join(invitation) if !(1..=TOKEN_USES_MAX).contains(&invitation.uses)) {
-            return Err(limit("uses of one token", TOKEN_USES_MAX as usize));
+            return Err(limit_reached("uses of one token", TOKEN_USES_MAX as usize));
         }
         self.check_grantor(&token.minted_by, &token.grant, None)?;
         retain(&mut self.tokens, retained);
@@ -70,7 +71,12 @@ impl Registry {
 
     /// Revokes a token, and the workload certificates that it vouched for in its cluster. A cluster can always revoke a
     /// token id for its own workloads, even if the record is gone or another token has that id.
-    pub(super) fn revoke(&mut self, origin: &ClusterName, id: &TokenId, at: UnixMillis) -> Result<Outcome, Refusal> {
+    pub(super) fn revoke_token(
+        &mut self,
+        origin: &ClusterName,
+        id: &TokenId,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
         let administrator = self.is_administrator(origin);
         let revocable = self.tokens.get_mut(id).filter(|token| token.minted_by == *origin || administrator);
         let own_join = |token: &Token| token.minted_by == *origin && matches!(token.grant, Grant::Join(_));
@@ -98,7 +104,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    pub(super) fn redeem(
+    pub(super) fn redeem_token(
         &mut self,
         origin: &ClusterName,
         id: &TokenId,
@@ -108,7 +114,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         let token = self.token(id)?;
-        if let Admitted::Again(Redemption { node, .. }) = token.admits(secret_hash, newcomer, from, at)? {
+        if let Admitted::Again(Redemption { node, .. }) = token.check_join(secret_hash, newcomer, from, at)? {
             // The gateway may have been replaced since its first redemption.
             let is_current = self.nodes.contains_key(&node);
             return if is_current { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
@@ -119,12 +125,17 @@ impl Registry {
         check_requests(&newcomer.requests)?;
         self.check_keys(&newcomer.requests, |node| node.is_gateway(newcomer))?;
         if self.nodes.values().filter(|node| !node.is_gateway(newcomer)).count() >= NODES_MAX {
-            return Err(limit("gateways", NODES_MAX));
+            return Err(limit_reached("gateways", NODES_MAX));
         }
         if self.nodes.values().any(|node| node.is_gateway(newcomer)) {
             self.check_denied_by_itself(&newcomer.cluster)?;
         }
-        let node = self.admit(newcomer, at);
+        if let Grant::Join(Invitation { role, .. }) = token.grant
+            && !self.is_member(&newcomer.cluster)
+        {
+            self.record_role(&newcomer.cluster, Some(role.unwrap_or(ClusterRole::Voter)));
+        }
+        let node = self.admit_gateway(newcomer, at);
         if let Some(token) = self.tokens.get_mut(id) {
             token.redemptions.push(Redemption { key: newcomer.requests.gateway_key, node, from, at });
         }
@@ -134,7 +145,10 @@ impl Registry {
     }
 
     /// Checks that other machines can reach `address`: every gateway of the federation will dial it.
-    pub(super) fn check_address(&self, address: &SocketAddr) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// [`Refusal::BadAddress`].
+    pub fn check_address(&self, address: &SocketAddr) -> Result<(), Refusal> {
         let ip = address.ip().to_canonical();
         let local = match ip {
             IpAddr::V4(four) => four.is_link_local() || four.is_broadcast(),
@@ -165,22 +179,26 @@ impl Registry {
     /// Assigns a gateway its node id. A gateway of the same name in the same cluster is replaced: it has rejoined
     /// without its data, and its old replica must not return, so its old gateway keys are denied. The workload
     /// certificates that it signed stay valid.
-    pub(super) fn admit(&mut self, newcomer: &Introduction, at: UnixMillis) -> NodeId {
+    pub(super) fn admit_gateway(&mut self, newcomer: &Introduction, at: UnixMillis) -> NodeId {
+        self.next_node += 1;
+        self.insert_gateway(self.next_node, Node::from_introduction(newcomer, at), at);
+        self.next_node
+    }
+
+    /// Records a gateway under `new_id`, in place of any of the same name.
+    pub(super) fn insert_gateway(&mut self, new_id: NodeId, mut admitted: Node, at: UnixMillis) {
+        let keys: Vec<Digest> = admitted.keys().collect();
         let replaced: Vec<NodeId> =
-            self.nodes.iter().filter(|(_, node)| node.is_gateway(newcomer)).map(|(id, _)| *id).collect();
-        let mut admitted = Node::admitted(newcomer, at);
+            self.nodes.iter().filter(|(_, node)| node.has_name_of(&admitted)).map(|(id, _)| *id).collect();
         for id in replaced {
             let Some(node) = self.remove_node(id) else { continue };
             // The gateway may rejoin with its previous keys.
-            let again = |key: &Digest| [newcomer.requests.gateway_key, newcomer.requests.authority_key].contains(key);
-            for issued in node.issued.iter().filter(|issued| !again(&issued.gateway_key)) {
+            for issued in node.issued.iter().filter(|issued| !keys.contains(&issued.gateway_key)) {
                 self.deny_key(issued.gateway_key, &node.cluster, issued.certificates.not_after, at);
             }
-            admitted.inherited = node.inheritance(at);
+            admitted.inherited = node.inherited_keys(at);
         }
-        self.next_node += 1;
-        self.nodes.insert(self.next_node, admitted);
-        self.next_node
+        self.nodes.insert(new_id, admitted);
     }
 
     pub(super) fn request_certificates(
@@ -206,7 +224,7 @@ impl Registry {
         }
         let node = self.own_node(origin, id)?;
         if node.issued.iter().filter(|issued| issued.certificates.not_after > at).count() >= ISSUED_MAX {
-            return Err(limit("valid certificates of one gateway", ISSUED_MAX));
+            return Err(limit_reached("valid certificates of one gateway", ISSUED_MAX));
         }
         self.check_keys(requests, |node| std::ptr::eq(node, &self.nodes[&id]))?;
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
@@ -220,7 +238,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    pub(super) fn issue(
+    pub(super) fn issue_certificates(
         &mut self,
         origin: &ClusterName,
         id: NodeId,
@@ -228,17 +246,10 @@ impl Registry {
         certificates: &Certificates,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
-        let issuer = self.trust().ok_or(Refusal::NotFounded)?.issuer();
-        let may = match &issuer.custody {
-            Custody::Sealed { envelopes } => {
-                envelopes.0.keys().any(|keeper| self.nodes.get(keeper).is_some_and(|node| node.cluster == *origin))
-            }
-            Custody::Offline => self.is_administrator(origin),
-        };
-        if !may {
+        let root = self.trust().ok_or(Refusal::NotFounded)?.issuer().key;
+        if !self.can_issue(origin) {
             return Err(Refusal::NotKeeper { origin: origin.clone() });
         }
-        let root = issuer.key;
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         let answers = node.pending.take_if(|pending| pending.requests.authority_key == *authority_key);
         // The request was already answered or superseded.
@@ -246,7 +257,7 @@ impl Registry {
         let flaw = if certificates.root != root {
             Some(Refusal::WrongIssuer)
         } else if certificates.gateway.0.len().max(certificates.intermediate.0.len()) > DER_LEN_MAX {
-            Some(limit("bytes of a certificate", DER_LEN_MAX))
+            Some(limit_reached("bytes of a certificate", DER_LEN_MAX))
         } else {
             None
         };
@@ -255,7 +266,7 @@ impl Registry {
             return Err(refusal);
         }
         let cluster = node.cluster.clone();
-        node.certify(pending, certificates.clone(), at);
+        node.record_certificates(pending, certificates.clone(), at);
         self.record(at, origin, Event::Certified { node: id, cluster, authority_key: *authority_key, root });
         Ok(Outcome::Changed)
     }
@@ -263,5 +274,5 @@ impl Registry {
 
 fn check_requests(requests: &Requests) -> Result<(), Refusal> {
     let longest = requests.gateway.0.len().max(requests.authority.0.len());
-    if longest > DER_LEN_MAX { Err(limit("bytes of a certificate request", DER_LEN_MAX)) } else { Ok(()) }
+    if longest > DER_LEN_MAX { Err(limit_reached("bytes of a certificate request", DER_LEN_MAX)) } else { Ok(()) }
 }

@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 
-use super::exporters::ExportScope;
+use super::command::ExportScope;
 use super::node::NodeId;
-use super::token::{Digest, TokenId};
+use super::token::{ClusterRole, TokenId};
 use super::trust::Phase;
 use crate::name::{ClusterName, Label};
-use crate::time::UnixMillis;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 /// Maximum number of records (some kilobytes). Older events are found in the gateways' logs, which report the same.
 pub const RECORDS_MAX: usize = 1_000;
@@ -28,6 +29,27 @@ pub enum Event {
         node: NodeId,
         /// The time of the backup.
         taken_at: UnixMillis,
+    },
+    /// A gateway took the registry over.
+    TakenOver {
+        /// The gateway.
+        node: NodeId,
+        /// The last revision that it knew to be committed.
+        revision: u64,
+    },
+    /// A gateway gave up its registry for this one.
+    Returned {
+        /// The gateway's cluster.
+        cluster: ClusterName,
+        /// The gateway's name.
+        gateway: Label,
+    },
+    /// A cluster's role was set.
+    RoleSet {
+        /// The cluster.
+        cluster: ClusterName,
+        /// Its role.
+        role: ClusterRole,
     },
     /// A token was minted.
     TokenMinted {
@@ -74,7 +96,7 @@ pub enum Event {
     },
     /// The clusters that keep the roots' keys were set.
     KeepersSet {
-        /// The clusters; empty for the default, the voters.
+        /// The clusters; empty if their roles decide.
         clusters: BTreeSet<ClusterName>,
     },
     /// An export rule was set or removed.
@@ -147,7 +169,9 @@ impl Record {
     /// The cluster that caused the record. Other clusters propose redemptions and certificates on its behalf.
     fn caused_by(&self) -> &ClusterName {
         match &self.event {
-            Event::TokenRedeemed { cluster, .. } | Event::Certified { cluster, .. } => cluster,
+            Event::TokenRedeemed { cluster, .. }
+            | Event::Returned { cluster, .. }
+            | Event::Certified { cluster, .. } => cluster,
             _ => &self.origin,
         }
     }

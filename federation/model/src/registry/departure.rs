@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::time::UnixMillis;
 
 use super::admission::PENDING_DENIED;
 use super::audit::Event;
 use super::node::{Node, NodeId};
-use super::token::{Digest, Grant, Token, TokenId};
+use super::token::{Grant, Token, TokenId};
 use super::trust::{Custody, Root, Trust};
-use super::{Registry, limit, retain};
+use super::{Registry, limit_reached, retain};
+use crate::value::digest::Digest;
 
 /// Maximum size of the deny list: enough for the recorded keys of every gateway of the largest federation.
 pub const DENIED_MAX: usize = 10_000;
@@ -105,7 +106,7 @@ impl Registry {
         !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == DepartureKind::Left)
     }
 
-    pub(super) fn leave(
+    pub(super) fn leave_federation(
         &mut self,
         origin: &ClusterName,
         cluster: &ClusterName,
@@ -115,12 +116,12 @@ impl Registry {
         if self.has_left(cluster) {
             return Ok(Outcome::Unchanged);
         }
-        self.depart(origin, cluster, DepartureKind::Left, at)?;
+        self.remove_cluster(origin, cluster, DepartureKind::Left, at)?;
         self.record(at, origin, Event::Left { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
 
-    pub(super) fn fence(
+    pub(super) fn fence_cluster(
         &mut self,
         origin: &ClusterName,
         cluster: &ClusterName,
@@ -132,17 +133,17 @@ impl Registry {
             return Err(Refusal::FencesItself);
         }
         if why.len() > WHY_LEN_MAX {
-            return Err(limit("bytes of a reason", WHY_LEN_MAX));
+            return Err(limit_reached("bytes of a reason", WHY_LEN_MAX));
         }
         if !self.is_member(cluster) && self.departed.get(cluster).is_some_and(Departure::is_fence) {
             return Ok(Outcome::Unchanged);
         }
-        self.depart(origin, cluster, DepartureKind::Fenced { why: why.to_owned() }, at)?;
+        self.remove_cluster(origin, cluster, DepartureKind::Fenced { why: why.to_owned() }, at)?;
         self.record(at, origin, Event::Fenced { cluster: cluster.clone(), why: why.to_owned() });
         Ok(Outcome::Changed)
     }
 
-    pub(super) fn unfence(
+    pub(super) fn unfence_cluster(
         &mut self,
         origin: &ClusterName,
         cluster: &ClusterName,
@@ -187,7 +188,7 @@ impl Registry {
     }
 
     /// Removes a cluster with its gateways, exports, roles and join tokens, and denies its keys.
-    fn depart(
+    fn remove_cluster(
         &mut self,
         by: &ClusterName,
         cluster: &ClusterName,
@@ -207,7 +208,9 @@ impl Registry {
         };
         let is_named_alone =
             |trust: &Trust| trust.keepers().is_some_and(|named| named.iter().all(|one| one == cluster));
-        if !self.trust().is_some_and(|trust| trust.roots().iter().all(kept_by_others) && !is_named_alone(trust)) {
+        let is_kept =
+            self.trust().is_some_and(|trust| trust.roots().iter().all(kept_by_others) && !is_named_alone(trust));
+        if !is_kept || (self.roles().is_some() && self.is_last_keeper(cluster)) {
             return Err(Refusal::LastKeeper { cluster: cluster.clone() });
         }
         let ids: Vec<NodeId> =
@@ -215,10 +218,13 @@ impl Registry {
         let nodes: BTreeMap<NodeId, Node> =
             ids.into_iter().filter_map(|id| Some((id, self.remove_node(id)?))).collect();
         for node in nodes.values() {
-            self.deny(node, at);
+            self.deny_keys(node, at);
         }
         self.withdraw_all(cluster);
         self.draining.remove(cluster);
+        // Lifting a fence does not hand out the root's key.
+        let role = (manner != DepartureKind::Left).then(|| self.role_of(cluster).without_key());
+        self.record_role(cluster, role);
         if let Some(federation) = self.federation_mut() {
             federation.administrators.remove(cluster);
             federation.trust.forget_cluster(cluster);
@@ -227,7 +233,12 @@ impl Registry {
         self.revoke_joins(at, |token| token.is_of(cluster));
         if self.departed.len() >= DEPARTED_MAX {
             let oldest = self.departed.iter().min_by_key(|(_, gone)| gone.at).map(|(name, _)| name.clone());
-            oldest.map(|name| self.departed.remove(&name));
+            if let Some(name) = oldest {
+                self.departed.remove(&name);
+                if !self.is_member(&name) {
+                    self.record_role(&name, None);
+                }
+            }
         }
         // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
         let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
@@ -237,13 +248,13 @@ impl Registry {
 
     pub(super) fn remove_node(&mut self, id: NodeId) -> Option<Node> {
         if let Some(federation) = self.federation_mut() {
-            federation.trust.forget(id);
+            federation.trust.forget_gateway(id);
         }
         self.nodes.remove(&id)
     }
 
     /// Denies every key of a gateway until its certificates expire.
-    fn deny(&mut self, node: &Node, at: UnixMillis) {
+    fn deny_keys(&mut self, node: &Node, at: UnixMillis) {
         for issued in &node.issued {
             for key in [issued.gateway_key, issued.authority_key] {
                 self.deny_key(key, &node.cluster, issued.certificates.not_after, at);
@@ -265,7 +276,7 @@ impl Registry {
         if denied < DENIED_BY_ITSELF_MAX {
             return Ok(());
         }
-        Err(limit("keys of one cluster that are not trusted any more", DENIED_BY_ITSELF_MAX))
+        Err(limit_reached("keys of one cluster that are not trusted any more", DENIED_BY_ITSELF_MAX))
     }
 
     /// Denies a key. The list is full only if clusters fill it deliberately; the cluster with the most entries then

@@ -2,61 +2,19 @@
 //! service and so receive a share of its traffic.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
 
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 
 use super::audit::Event;
-use super::{Registry, limit};
-use crate::command::{Outcome, Refusal};
-use crate::name::{ClusterName, Label, NameError, ServiceName};
-use crate::time::UnixMillis;
+use super::command::ExportScope;
+use super::outcome::{Outcome, Refusal};
+use super::token::ClusterRole;
+use super::{Registry, limit_reached};
+use crate::name::{ClusterName, ServiceName};
+use crate::value::time::UnixMillis;
 
 /// Maximum number of rules in a federation.
 const RULES_MAX: usize = 10_000;
-
-/// The namespace or service that a rule covers: `shop`, or `shop/reviews`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub enum ExportScope {
-    /// The services of a namespace that have no rule of their own.
-    Namespace(Label),
-    /// One service.
-    Service(ServiceName),
-}
-
-impl fmt::Display for ExportScope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Namespace(namespace) => namespace.fmt(f),
-            Self::Service(service) => service.fmt(f),
-        }
-    }
-}
-
-impl FromStr for ExportScope {
-    type Err = NameError;
-
-    fn from_str(text: &str) -> Result<Self, NameError> {
-        if text.contains('/') { text.parse().map(Self::Service) } else { text.parse().map(Self::Namespace) }
-    }
-}
-
-impl TryFrom<String> for ExportScope {
-    type Error = NameError;
-
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<ExportScope> for String {
-    fn from(scope: ExportScope) -> Self {
-        scope.to_string()
-    }
-}
 
 /// The clusters that may export, by scope.
 pub type ExportRules = OrdMap<ExportScope, BTreeSet<ClusterName>>;
@@ -82,7 +40,8 @@ impl Registry {
     /// Whether a cluster may export a service.
     #[must_use]
     pub fn may_export(&self, cluster: &ClusterName, service: &ServiceName) -> bool {
-        self.exporters_of(service).is_none_or(|exporters| exporters.contains(cluster))
+        let is_witness = self.roles().is_some() && self.role_of(cluster) == ClusterRole::Witness;
+        !is_witness && self.exporters_of(service).is_none_or(|exporters| exporters.contains(cluster))
     }
 
     pub(super) fn check_exporter(&self, origin: &ClusterName, service: &ServiceName) -> Result<(), Refusal> {
@@ -106,13 +65,20 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         if known.is_none() && self.export_rules.len() >= RULES_MAX {
-            return Err(limit("rules about who may export", RULES_MAX));
+            return Err(limit_reached("rules about who may export", RULES_MAX));
         }
         if clusters.is_empty() {
             self.export_rules.remove(scope);
         } else {
             self.export_rules.insert(scope.clone(), clusters.clone());
         }
+        self.enforce_rule(scope);
+        self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+        Ok(Outcome::Changed)
+    }
+
+    /// Withdraws the exports within `scope` that the rules forbid.
+    pub(super) fn enforce_rule(&mut self, scope: &ExportScope) {
         let offered = self.exports.iter().filter(|(service, _)| match scope {
             ExportScope::Namespace(namespace) => service.namespace == *namespace,
             ExportScope::Service(one) => *service == one,
@@ -121,9 +87,7 @@ impl Registry {
         let against = offered.filter(|(cluster, service)| !self.may_export(cluster, service));
         let against: Vec<_> = against.map(|(cluster, service)| (cluster.clone(), service.clone())).collect();
         for (cluster, service) in against {
-            self.withdraw(&cluster, &service);
+            self.withdraw_export(&cluster, &service);
         }
-        self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
-        Ok(Outcome::Changed)
     }
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::catalog::{Export, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX};
-use crate::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
 use crate::name::{ClusterName, ServiceName};
-use crate::shared::key;
-use crate::time::UnixMillis;
+use crate::service::{Export, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX};
+use crate::value::map::key;
+use crate::value::time::UnixMillis;
 
-use super::{EXPORTS_PER_CLUSTER_MAX, Registry, limit};
+use super::{EXPORTS_PER_CLUSTER_MAX, Registry, limit_reached};
 
 /// An export with the time it began; the oldest export of a service decides conflicts (KEP-1645).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,13 +82,13 @@ impl Offers {
         self.iter().min_by_key(|(cluster, offer)| (offer.since, *cluster)).map(|(_, offer)| offer)
     }
 
-    fn with(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
+    fn with_export(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
         let before = self.0.iter().take_while(|(known, _)| known < cluster).cloned();
         let after = self.0.iter().skip_while(|(known, _)| known <= cluster).cloned();
         Self(before.chain([(cluster.clone(), offer)]).chain(after).collect())
     }
 
-    fn without(&self, cluster: &ClusterName) -> Self {
+    fn without_cluster(&self, cluster: &ClusterName) -> Self {
         Self(self.0.iter().filter(|(known, _)| known != cluster).cloned().collect())
     }
 }
@@ -140,7 +140,7 @@ impl Exports {
 
     /// The exports of `cluster`.
     #[must_use]
-    pub fn of(&self, cluster: &ClusterName) -> Option<&Offered> {
+    pub fn of_cluster(&self, cluster: &ClusterName) -> Option<&Offered> {
         self.by_cluster.get(cluster)
     }
 
@@ -157,7 +157,7 @@ impl Exports {
     }
 
     /// The services whose exports differ in `later`. Shared subtrees are skipped.
-    pub fn changed<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = &'a ServiceName> {
+    pub fn changed_services<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = &'a ServiceName> {
         self.by_service.diff(&later.by_service).map(key)
     }
 
@@ -166,7 +166,7 @@ impl Exports {
         // Reuse the stored names, so that all entries share one allocation however often a name was parsed.
         let cluster = self.by_cluster.get_key_value(cluster).map_or(cluster, |(known, _)| known).clone();
         let service = self.by_service.get_key_value(service).map_or(service, |(known, _)| known).clone();
-        let offers = self.by_service.get(&service).cloned().unwrap_or_default().with(&cluster, offer.clone());
+        let offers = self.by_service.get(&service).cloned().unwrap_or_default().with_export(&cluster, offer.clone());
         self.by_service.insert(service.clone(), offers);
         let size = offer.export.size();
         let before = self.by_cluster.entry(cluster.clone()).or_default().insert(service, offer);
@@ -176,7 +176,8 @@ impl Exports {
 
     /// Removes an export. Returns the number of the service's remaining exports, or `None` if there was no such export.
     fn remove(&mut self, cluster: &ClusterName, service: &ServiceName) -> Option<usize> {
-        let offers = self.by_service.get(service).filter(|offers| offers.get(cluster).is_some())?.without(cluster);
+        let offers =
+            self.by_service.get(service).filter(|offers| offers.get(cluster).is_some())?.without_cluster(cluster);
         let left = offers.len();
         if left == 0 {
             self.by_service.remove(service);
@@ -233,20 +234,20 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         self.check_exporter(origin, service)?;
         if export.ports.len() > PORTS_PER_SERVICE_MAX {
-            return Err(limit("ports of one service", PORTS_PER_SERVICE_MAX));
+            return Err(limit_reached("ports of one service", PORTS_PER_SERVICE_MAX));
         }
         if export.identities.len() > IDENTITIES_PER_EXPORT_MAX {
-            return Err(limit("identities of one export", IDENTITIES_PER_EXPORT_MAX));
+            return Err(limit_reached("identities of one export", IDENTITIES_PER_EXPORT_MAX));
         }
         if let Some(Err((what, max))) = export.settings.as_ref().map(|settings| settings.check_limits()) {
-            return Err(limit(what, max));
+            return Err(limit_reached(what, max));
         }
-        let offered = self.exports.of(origin);
+        let offered = self.exports.of_cluster(origin);
         let since = match offered.and_then(|offered| offered.get(service)) {
             Some(known) if known.export == *export => return Ok(Outcome::Unchanged),
             Some(known) => known.since,
             None if offered.is_some_and(|offered| offered.len() >= EXPORTS_PER_CLUSTER_MAX) => {
-                return Err(limit("exports of one cluster", EXPORTS_PER_CLUSTER_MAX));
+                return Err(limit_reached("exports of one cluster", EXPORTS_PER_CLUSTER_MAX));
             }
             None => at,
         };
@@ -260,7 +261,7 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    pub(super) fn withdraw(&mut self, origin: &ClusterName, service: &ServiceName) -> Outcome {
+    pub(super) fn withdraw_export(&mut self, origin: &ClusterName, service: &ServiceName) -> Outcome {
         match self.exports.remove(origin, service) {
             None => return Outcome::Unchanged,
             Some(0) => self.vips.retire(service),
@@ -277,7 +278,7 @@ impl Registry {
     /// Withdraws all exports of a cluster.
     pub(super) fn withdraw_all(&mut self, cluster: &ClusterName) {
         for service in self.exports_of(cluster).keys() {
-            self.withdraw(cluster, service);
+            self.withdraw_export(cluster, service);
         }
     }
 }

@@ -1,29 +1,42 @@
-//! The keepers of the roots' keys: the voters, or the gateways of the clusters that administrators named.
+//! The gateways that keep the roots' keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::audit::Event;
 use super::node::{Node, NodeId};
-use super::token::Digest;
-use super::trust::{Custody, ENVELOPES_MAX, Envelopes};
-use super::{Registry, limit};
-use crate::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
+use super::token::ClusterRole;
+use super::trust::{Custody, ENVELOPES_MAX, Envelopes, Trust};
+use super::{Registry, limit_reached};
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 impl Registry {
-    /// The gateways to seal a root's key to: the voters, or all gateways of the named clusters, voters first.
-    /// Non-voters are included because a cluster has at most one voter, and losing that one would lose the key.
+    /// The gateways to seal a root's key to: those of the keeper clusters. If they are too many, each cluster has its
+    /// oldest among them.
     #[must_use]
     pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let Some(trust) = self.trust() else { return BTreeSet::new() };
-        let allowed = self.members().filter(|(_, node)| trust.may_keep(&node.cluster)).map(|(id, _)| *id);
-        let (voting, others): (Vec<NodeId>, Vec<NodeId>) = allowed.partition(|id| voters.contains(id));
-        let others = others.into_iter().filter(|_| trust.keepers().is_some());
+        let allowed = self.members().filter(|(_, node)| self.may_keep(&node.cluster));
+        if self.roles().is_some() {
+            let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
+            let ranked = allowed
+                .map(|(id, node)| (*counts.entry(&node.cluster).and_modify(|rank| *rank += 1).or_default(), *id));
+            return ranked.collect::<BTreeSet<_>>().into_iter().map(|(_, id)| id).take(ENVELOPES_MAX).collect();
+        }
+        // Gateways of version 0.2.0 seal it to the voters, or to the named clusters, and would undo any other choice.
+        let (voting, others): (Vec<NodeId>, Vec<NodeId>) =
+            allowed.map(|(id, _)| *id).partition(|id| voters.contains(id));
+        let others = others.into_iter().filter(|_| self.trust().and_then(Trust::keepers).is_some());
         voting.into_iter().chain(others).take(ENVELOPES_MAX).collect()
     }
 
-    /// Sets the clusters that keep the keys. An empty set restores the default, the voters.
+    fn may_keep(&self, cluster: &ClusterName) -> bool {
+        let is_decided = self.roles().is_some() || self.trust().and_then(Trust::keepers).is_some();
+        !is_decided || self.role_of(cluster) == ClusterRole::Keeper
+    }
+
+    /// Sets the clusters that keep the keys. With an empty set, their roles decide.
     pub(super) fn set_keepers(
         &mut self,
         origin: &ClusterName,
@@ -36,7 +49,12 @@ impl Registry {
         if trust.keepers() == keepers.as_ref() {
             return Ok(Outcome::Unchanged);
         }
+        let named = trust.keepers().cloned().unwrap_or_default();
         trust.set_keepers(keepers);
+        // The clusters with that role may have left meanwhile.
+        if self.keeper_clusters().is_empty() {
+            named.iter().for_each(|cluster| self.record_role(cluster, Some(ClusterRole::Keeper)));
+        }
         self.record(at, origin, Event::KeepersSet { clusters: clusters.clone() });
         Ok(Outcome::Changed)
     }
@@ -59,12 +77,12 @@ impl Registry {
     pub(super) fn check_envelopes(&self, custody: &Custody) -> Result<(), Refusal> {
         let Custody::Sealed { envelopes } = custody else { return Ok(()) };
         if envelopes.0.is_empty() || envelopes.0.len() > ENVELOPES_MAX {
-            return Err(limit("gateways that keep the root's key", ENVELOPES_MAX));
+            return Err(limit_reached("gateways that keep the root's key", ENVELOPES_MAX));
         }
         for id in envelopes.0.keys() {
             let node = self.nodes.get(id).filter(|node| node.is_certified());
             let cluster = &node.ok_or(Refusal::NodeUnknown { node: *id })?.cluster;
-            if self.trust().is_some_and(|trust| !trust.may_keep(cluster)) {
+            if !self.may_keep(cluster) {
                 return Err(Refusal::NotKeeper { origin: cluster.clone() });
             }
         }

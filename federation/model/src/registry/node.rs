@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::blob::Blob;
-use crate::command::Introduction;
-use crate::locality::Locality;
+use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
-use crate::registry::token::Digest;
-use crate::time::UnixMillis;
+use crate::value::blob::Blob;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 /// A gateway's number among the registry's replicas. Never reused.
 pub type NodeId = u64;
@@ -41,6 +40,23 @@ impl Requests {
     pub fn same_keys(&self, other: &Self) -> bool {
         self.gateway_key == other.gateway_key && self.authority_key == other.authority_key
     }
+}
+
+/// A gateway as it introduces itself when it founds or joins.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Introduction {
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name within the cluster.
+    pub gateway: Label,
+    /// The cluster's locality.
+    pub locality: Locality,
+    /// The address at which other gateways and sidecars reach its east-west port.
+    pub east_west: SocketAddr,
+    /// The public key to which secrets for this gateway are sealed.
+    pub sealing_key: SealingKey,
+    /// Its certificate requests.
+    pub requests: Requests,
 }
 
 /// Certificate requests that the root has not signed yet.
@@ -113,7 +129,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub(crate) fn admitted(newcomer: &Introduction, at: UnixMillis) -> Self {
+    pub(crate) fn from_introduction(newcomer: &Introduction, at: UnixMillis) -> Self {
         Self {
             cluster: newcomer.cluster.clone(),
             gateway: newcomer.gateway.clone(),
@@ -132,6 +148,10 @@ impl Node {
     #[must_use]
     pub fn is_gateway(&self, newcomer: &Introduction) -> bool {
         self.cluster == newcomer.cluster && self.gateway == newcomer.gateway
+    }
+
+    pub(super) fn has_name_of(&self, other: &Self) -> bool {
+        self.cluster == other.cluster && self.gateway == other.gateway
     }
 
     /// Whether the gateway was ever certified. Until then it cannot act, and no member relies on it.
@@ -172,7 +192,7 @@ impl Node {
 
     /// The authority keys that a replacement of this gateway inherits, so that a lost disk does not invalidate its
     /// workloads' certificates.
-    pub(super) fn inheritance(&self, at: UnixMillis) -> Vec<Inherited> {
+    pub(super) fn inherited_keys(&self, at: UnixMillis) -> Vec<Inherited> {
         let own = self
             .issued
             .iter()
@@ -185,12 +205,16 @@ impl Node {
     }
 
     /// Records the certificates that answer the pending requests.
-    pub(crate) fn certify(&mut self, pending: Pending, certificates: Certificates, at: UnixMillis) {
-        self.issued.retain(|issued| issued.certificates.not_after > at);
+    pub(crate) fn record_certificates(&mut self, pending: Pending, certificates: Certificates, at: UnixMillis) {
+        let Requests { gateway_key, authority_key, .. } = pending.requests;
+        self.push_issued(Issued { gateway_key, authority_key, certificates, at }, at);
+    }
+
+    pub(super) fn push_issued(&mut self, issued: Issued, now: UnixMillis) {
+        self.issued.retain(|issued| issued.certificates.not_after > now);
         if self.issued.len() >= ISSUED_MAX {
             self.issued.remove(0);
         }
-        let Requests { gateway_key, authority_key, .. } = pending.requests;
-        self.issued.push(Issued { gateway_key, authority_key, certificates, at });
+        self.issued.push(issued);
     }
 }

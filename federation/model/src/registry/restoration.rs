@@ -1,19 +1,20 @@
 //! Restoring the registry from a backup, on one gateway, after the replicas were lost.
 //!
-//! Entries committed after the backup are lost and unknown. Node ids that may have been assigned since are therefore
+//! Entries committed after the backup are lost and unknown. Node ids and addresses that may have been assigned since are
 //! skipped, and join tokens that may have been used since are revoked. The restored registry gets a random id, its
 //! lineage, which distinguishes its replicas from those of the lost registry.
 
 use std::collections::BTreeMap;
 
 use super::audit::Event;
-use super::node::{Certificates, Node, NodeId, Pending};
-use super::token::Digest;
+use super::node::{Certificates, Introduction, Node, NodeId, Pending};
+use super::outcome::Refusal;
 use super::trust::{Custody, Envelope, Envelopes, Root};
 use super::{NODES_MAX, Registry};
-use crate::command::{Introduction, Refusal};
 use crate::name::{ClusterName, Label};
-use crate::time::UnixMillis;
+use crate::registry::token::ClusterRole;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 /// Random bytes that uniquely identify a restored registry.
 pub type Lineage = Digest;
@@ -60,39 +61,37 @@ impl Registry {
     }
 
     /// Turns this backup into the live registry, and returns it with the survivor's node id. `seal` seals a root's key
-    /// to the survivor, which is the only keeper until other gateways vote. The survivor's cluster becomes an
+    /// to the survivor, which passes it on to the other keepers. The survivor's cluster becomes an
     /// administrator, because the previous administrators may not return.
     ///
     /// # Errors
     /// When the backup contains no federation, the survivor is not in it, or sealing fails.
-    pub fn restored<E: From<Refusal>>(
+    pub fn into_restored<E: From<Refusal>>(
         mut self,
         restoration: &Restoration,
         seal: impl Fn(NodeId, &Root) -> Result<Envelope, E>,
     ) -> Result<(Self, NodeId), E> {
         let at = restoration.at.max(self.now);
-        // Skip ids: up to `NODES_MAX` gateways may have joined since the backup.
-        self.next_node += NODES_MAX as NodeId;
+        self.begin_lineage(restoration.lineage, at)?;
         let id = match &restoration.survivor {
             Survivor::Known(id) => *id,
             Survivor::Anew { introduction, certificates } => {
-                let id = self.admit(introduction, at);
+                let id = self.admit_gateway(introduction, at);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.pending = None;
                     let answered = Pending { requests: introduction.requests.clone(), since: at };
-                    node.certify(answered, certificates.clone(), at);
+                    node.record_certificates(answered, certificates.clone(), at);
                 }
                 id
             }
         };
         let survivor = self.nodes.get(&id).filter(|node| node.is_certified());
         let cluster = survivor.ok_or(Refusal::NodeUnknown { node: id })?.cluster.clone();
-        self.revoke_joins(at, |_| true);
+        self.record_role(&cluster, Some(ClusterRole::Keeper));
         let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
-        federation.lineage = Some(restoration.lineage);
-        federation.restored_at = Some(at);
+        federation.forks.clear();
         federation.administrators.insert(cluster.clone());
-        federation.trust.entrust(&cluster);
+        federation.trust.add_keeper(&cluster);
         for root in federation.trust.roots().to_vec() {
             if matches!(root.custody, Custody::Sealed { .. }) {
                 let envelopes = Envelopes(BTreeMap::from([(id, seal(id, &root)?)]));
@@ -102,18 +101,29 @@ impl Registry {
         self.record(at, &cluster, Event::Restored { node: id, taken_at: restoration.taken_at });
         // Gateways certified after the backup have keys that it does not contain. They renew their certificates first.
         self.signatures = None;
+        Ok((self, id))
+    }
+
+    /// Parts this registry from its source, and sets aside what the source may have handed out since this state.
+    pub(super) fn begin_lineage(&mut self, lineage: Lineage, at: UnixMillis) -> Result<(), Refusal> {
+        let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
+        federation.lineage = Some(lineage);
+        federation.restored_at = Some(at);
+        self.next_node += NODES_MAX as NodeId;
+        self.vips.reserve_next();
+        self.revoke_joins(at, |_| true);
         self.now = at;
         self.revision += 1;
-        Ok((self, id))
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Entry};
     use crate::fixture::{self, FOUNDER, ROOT};
     use crate::registry::Epoch;
+    use crate::registry::command::{Command, Entry};
     use crate::registry::token::{Grant, TokenId};
 
     const MINTED: UnixMillis = UnixMillis(1);
@@ -156,7 +166,7 @@ mod tests {
     }
 
     fn restore(copy: Registry, survivor: Survivor) -> Result<(Registry, NodeId), Refusal> {
-        copy.restored(&restoration(survivor), |_, _| Ok(envelope()))
+        copy.into_restored(&restoration(survivor), |_, _| Ok(envelope()))
     }
 
     #[test]
@@ -201,7 +211,7 @@ mod tests {
     #[test]
     fn nothing_is_restored_without_a_federation_or_on_a_stranger() {
         let refused = restore(Registry::default(), Survivor::Known(1));
-        assert!(matches!(refused, Err(Refusal::NodeUnknown { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(Refusal::NotFounded)), "{refused:?}");
         let refused = restore(copy(), Survivor::Known(7));
         assert!(matches!(refused, Err(Refusal::NodeUnknown { node: 7 })), "{refused:?}");
     }

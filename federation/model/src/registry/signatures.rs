@@ -6,11 +6,12 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::audit::Event;
+use super::command::Entry;
 use super::node::NodeId;
+use super::outcome::{Outcome, Refusal};
 use super::{NODES_MAX, Registry};
-use crate::command::{Entry, Outcome, Refusal};
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::time::UnixMillis;
 
 /// The accepted signature numbers of one gateway, as a replay window: concurrent writes may arrive in any order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +23,7 @@ pub(super) struct Accepted {
 
 impl Accepted {
     /// Returns the window with `number` added, or `None` if that number was already accepted or is too old.
-    fn with(self, number: u64) -> Option<Self> {
+    fn with_number(self, number: u64) -> Option<Self> {
         let Self { highest, earlier } = self;
         let shift = |bits: u64, by: u64| u32::try_from(by).ok().and_then(|by| bits.checked_shl(by)).unwrap_or(0);
         if let Some(ahead) = number.checked_sub(highest).filter(|ahead| *ahead > 0) {
@@ -74,7 +75,7 @@ impl Registry {
         let signature = entry.signature.as_ref().filter(|signature| own(signature.node));
         let noted = signature.and_then(|signature| {
             let known = accepted.get(&signature.node).copied().unwrap_or_default();
-            Some((signature.node, known.with(signature.number)?))
+            Some((signature.node, known.with_number(signature.number)?))
         });
         noted.map(Some).ok_or_else(|| Refusal::NotSigned { origin: entry.origin.clone() })
     }
@@ -97,7 +98,7 @@ mod tests {
     #[test]
     fn a_number_is_accepted_once_and_in_any_order() {
         let mut accepted = Accepted::default();
-        let mut take = |number| accepted.with(number).map(|next| accepted = next).is_some();
+        let mut take = |number| accepted.with_number(number).map(|next| accepted = next).is_some();
         for (number, is_accepted) in [
             (1, true),
             (1, false),

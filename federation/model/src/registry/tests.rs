@@ -5,19 +5,22 @@ mod departures;
 mod flood;
 mod form;
 mod properties;
+mod roles;
 mod rotation;
 mod rules;
+mod takeovers;
 mod tokens;
 
 use super::exports::Exported;
-use super::node::ISSUED_MAX;
-use super::token::{Grant, TOKEN_USES_MAX};
+use super::trust::Phase;
 use super::*;
-use crate::blob::Blob;
-use crate::catalog::{AppProtocol, Export, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX, ServicePort};
-use crate::command::Signature;
 use crate::fixture::{self, FOUNDER, ROOT, issue, join, requests};
 use crate::name::{Label, ServiceName};
+use crate::registry::command::Signature;
+use crate::registry::node::ISSUED_MAX;
+use crate::registry::token::{Grant, TOKEN_USES_MAX};
+use crate::service::{AppProtocol, Export, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX, ServicePort};
+use crate::value::blob::Blob;
 
 const MINUTE: u64 = 60_000;
 const SECRET: Digest = Digest([7; 32]);
@@ -100,6 +103,7 @@ fn entry(origin: &str, at: u64, command: Command) -> Entry {
 }
 
 /// A registry and the clock of its leader.
+#[derive(Clone)]
 struct Federated {
     registry: Registry,
     now: u64,
@@ -191,6 +195,7 @@ fn a_federation_is_founded_once_and_the_founder_administers_it() {
     let other = fixture::found("evil.mesh".parse().expect("a domain"), introduction("us-east", 1));
     fed.refuses("us-east", other, Refusal::AlreadyFounded { federation: federation.domain.clone() });
     let other_root = Command::Found {
+        with_roles: false,
         federation: federation.domain.clone(),
         root: fixture::root(9, [FOUNDER]),
         founder: introduction("us-east", 1),
@@ -200,7 +205,7 @@ fn a_federation_is_founded_once_and_the_founder_administers_it() {
 }
 
 #[test]
-fn who_is_no_member_proposes_nothing() {
+fn commands_of_a_non_member_are_refused() {
     let mut fed = Federated::new();
     let refusal = || Refusal::NotMember { origin: cluster("nowhere") };
     fed.refuses("nowhere", mint(1, join("nowhere")), refusal());
@@ -210,7 +215,7 @@ fn who_is_no_member_proposes_nothing() {
 }
 
 #[test]
-fn a_key_names_one_gateway_and_a_repeated_redemption_tells_that_ones_id() {
+fn a_repeated_redemption_returns_the_id_of_the_gateway_with_that_key() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", mint(2, join("us-west")));
     fed.changes("us-east", mint(3, join("eu-central")));
@@ -345,16 +350,16 @@ fn time_does_not_run_backwards_when_the_leader_changes() {
 }
 
 #[test]
-fn what_an_export_may_hold_is_limited() {
+fn the_size_of_an_export_is_limited() {
     let mut fed = Federated::new();
     let ports = |count: usize| (0..count).map(|port| u16::try_from(port).expect("few"));
     fed.changes("us-east", set("shop/reviews", export(ports(PORTS_PER_SERVICE_MAX))));
-    let too_many = limit("ports of one service", PORTS_PER_SERVICE_MAX);
+    let too_many = limit_reached("ports of one service", PORTS_PER_SERVICE_MAX);
     fed.refuses("us-east", set("shop/reviews", export(ports(PORTS_PER_SERVICE_MAX + 1))), too_many);
     let mut crowd = export([80]);
     crowd.identities =
         (0..=IDENTITIES_PER_EXPORT_MAX).map(|n| format!("shop/sa-{n}").parse().expect("valid")).collect();
-    let too_many = limit("identities of one export", IDENTITIES_PER_EXPORT_MAX);
+    let too_many = limit_reached("identities of one export", IDENTITIES_PER_EXPORT_MAX);
     fed.refuses("us-east", set("shop/reviews", crowd), too_many);
 }
 
@@ -365,7 +370,7 @@ fn a_cluster_at_its_limit_of_exports_still_changes_and_withdraws_them() {
     for number in 0..EXPORTS_PER_CLUSTER_MAX {
         fed.changes("us-east", set(&name(number).to_string(), export([80])));
     }
-    let too_many = limit("exports of one cluster", EXPORTS_PER_CLUSTER_MAX);
+    let too_many = limit_reached("exports of one cluster", EXPORTS_PER_CLUSTER_MAX);
     fed.refuses("us-east", set("shop/more", export([80])), too_many);
     fed.changes("us-west", set("shop/more", export([80])));
     fed.changes("us-east", set("shop/s0", export([81])));
@@ -384,7 +389,7 @@ fn a_full_federation_still_takes_a_gateway_back() {
     fed.registry.next_node = NODES_MAX as NodeId;
     fed.changes("us-east", mint(1, join("us-west")));
     fed.changes("us-east", mint(2, join("us-east")));
-    fed.refuses("us-east", redeem(1, introduction("us-west", 2)), limit("gateways", NODES_MAX));
+    fed.refuses("us-east", redeem(1, introduction("us-west", 2)), limit_reached("gateways", NODES_MAX));
     let node = NODES_MAX as NodeId + 1;
     assert_eq!(fed.apply("us-east", redeem(2, introduction("us-east", 3))), Ok(Outcome::Admitted { node }));
 }
@@ -429,7 +434,7 @@ fn a_renewal_asks_for_new_keys_and_the_old_ones_stay_known() {
         fed.changes("us-west", renew(2, key));
         fed.changes("us-east", issue(2, key, ROOT));
     }
-    fed.refuses("us-west", renew(2, 99), limit("valid certificates of one gateway", ISSUED_MAX));
+    fed.refuses("us-west", renew(2, 99), limit_reached("valid certificates of one gateway", ISSUED_MAX));
 }
 
 #[test]
@@ -453,7 +458,7 @@ fn a_replaced_gateways_keys_are_denied_unless_it_came_back_with_them() {
 }
 
 #[test]
-fn the_audit_trail_tells_who_did_what_and_is_bounded() {
+fn the_audit_log_has_origins_and_events_and_is_bounded() {
     let mut fed = Federated::of_two();
     let events: Vec<_> =
         fed.registry.audit().iter().map(|record| (record.origin.as_str(), record.event.clone())).collect();

@@ -6,52 +6,17 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::blob::{hex, unhex};
-use crate::command::{Introduction, Refusal};
+use super::node::{Introduction, NodeId};
+use super::outcome::Refusal;
+use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, Label};
-use crate::registry::node::NodeId;
-use crate::spiffe::WorkloadName;
-use crate::time::UnixMillis;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
-/// A SHA-256 digest. Written as 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Digest(pub [u8; 32]);
-
-impl Digest {
-    /// Compares two digests in constant time.
-    #[must_use]
-    pub fn same_as(&self, other: &Self) -> bool {
-        let differing = self.0.iter().zip(&other.0).fold(0_u8, |acc, (a, b)| acc | (a ^ b));
-        std::hint::black_box(differing) == 0
-    }
-}
-
-impl TryFrom<String> for Digest {
-    type Error = &'static str;
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        let bytes = unhex(&text).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or("expected 64 hexadecimal digits")
-    }
-}
-
-impl From<Digest> for String {
-    fn from(digest: Digest) -> String {
-        digest.to_string()
-    }
-}
-
-impl fmt::Display for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // `pad` honours the precision, so `{:.16}` prints a prefix.
-        f.pad(&hex(&self.0))
-    }
-}
-
-impl fmt::Debug for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
+#[cfg(feature = "fixture")]
+thread_local! {
+    /// Injects a bug that the simulation must detect: on this thread, a token admits any number of gateways.
+    pub static NEVER_USED_UP: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 /// The public part of a token: 16 lower-case hexadecimal digits.
@@ -100,6 +65,43 @@ impl fmt::Display for TokenId {
 /// Maximum number of gateways that one token admits: enough for a cluster's replicas, or the rollout of a fleet.
 pub const TOKEN_USES_MAX: u32 = 1_000;
 
+/// The rights that the federation entrusts to a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ClusterRole {
+    /// Keeps the root's key, may vote, and can take the registry over.
+    Keeper,
+    /// May vote.
+    Voter,
+    /// May vote, and exports no services.
+    Witness,
+    /// Gets neither the key nor a vote.
+    Guest,
+}
+
+impl ClusterRole {
+    /// The role that remains when the root's key is taken away.
+    #[must_use]
+    pub fn without_key(self) -> Self {
+        if self == Self::Keeper { Self::Voter } else { self }
+    }
+}
+
+impl fmt::Display for ClusterRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl std::str::FromStr for ClusterRole {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut all = [Self::Keeper, Self::Voter, Self::Witness, Self::Guest].into_iter();
+        all.find(|role| role.to_string() == text).ok_or("a role is keeper, voter, witness or guest")
+    }
+}
+
 /// The restrictions of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -111,10 +113,23 @@ pub struct Invitation {
     pub from: Option<IpNet>,
     /// The number of gateways that may join.
     pub uses: u32,
+    /// The role of a cluster that is not a member yet; a voter if it is not set. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<ClusterRole>,
+    /// Whether a gateway may replace a running one of the same name. Since protocol 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces: bool,
+}
+
+/// One gateway of any cluster.
+impl Default for Invitation {
+    fn default() -> Self {
+        Self { cluster: None, region: None, from: None, uses: 1, role: None, replaces: false }
+    }
 }
 
 impl Invitation {
-    fn check(&self, newcomer: &Introduction, from: Option<IpAddr>) -> Result<(), Refusal> {
+    fn check_newcomer(&self, newcomer: &Introduction, from: Option<IpAddr>) -> Result<(), Refusal> {
         let presented = &newcomer.cluster;
         if let Some(granted) = self.cluster.as_ref().filter(|granted| *granted != presented) {
             return Err(Refusal::TokenWrongCluster { granted: granted.clone(), presented: presented.clone() });
@@ -194,7 +209,7 @@ impl Token {
     ///
     /// # Errors
     /// The reason for the refusal. The secret is checked first, so nothing is revealed without it.
-    pub fn admits(
+    pub fn check_join(
         &self,
         secret_hash: &Digest,
         newcomer: &Introduction,
@@ -203,7 +218,7 @@ impl Token {
     ) -> Result<Admitted, Refusal> {
         self.check_secret(secret_hash)?;
         let Grant::Join(invitation) = &self.grant else { return Err(Refusal::TokenWrongKind) };
-        invitation.check(newcomer, from)?;
+        invitation.check_newcomer(newcomer, from)?;
         if let Some(earlier) = self.redemptions.iter().find(|earlier| earlier.key == newcomer.requests.gateway_key) {
             return Ok(Admitted::Again(earlier.clone()));
         }
@@ -218,7 +233,7 @@ impl Token {
     ///
     /// # Errors
     /// The reason for the refusal. The secret is checked first, so nothing is revealed without it.
-    pub fn vouches(
+    pub fn check_workload(
         &self,
         secret_hash: &Digest,
         cluster: &ClusterName,
@@ -237,7 +252,7 @@ impl Token {
     #[must_use]
     pub fn is_used_up(&self) -> bool {
         #[cfg(feature = "fixture")]
-        if crate::fixture::tokens_never_wear_out() {
+        if NEVER_USED_UP.get() {
             return false;
         }
         match &self.grant {

@@ -1,6 +1,6 @@
 //! The federation's roots of trust, the custody of their keys, and root rotation.
 //!
-//! A root's key is either sealed to each voter, so that any voter can sign and no learner can read it, or kept offline
+//! A root's key is either sealed to its keepers, so that each can sign and no other gateway can read it, or kept offline
 //! by the operator. This module only stores the envelopes; they are sealed and opened elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::RETIRED_ROOT_KEPT;
 use super::node::NodeId;
-use super::token::Digest;
-use crate::blob::Blob;
-use crate::command::Refusal;
+use super::outcome::Refusal;
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::blob::Blob;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
-/// Maximum number of envelopes of one root's key: enough for all voters, including outgoing ones.
+/// Maximum number of envelopes of one root's key: enough for five clusters with three gateways each.
 pub const ENVELOPES_MAX: usize = 16;
 
 /// A secret, sealed to one gateway with HPKE (RFC 9180).
@@ -97,7 +97,7 @@ pub struct Trust {
     rotation: Option<Rotation>,
     /// The key digests of replaced roots, with the time of their retirement.
     retired: BTreeMap<Digest, UnixMillis>,
-    /// The clusters that may keep the roots' keys; `None` for every voting cluster.
+    /// The clusters that may keep the roots' keys; `None` if their roles decide.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
 }
@@ -139,12 +139,6 @@ impl Trust {
         self.keepers = clusters;
     }
 
-    /// Whether gateways of `cluster` may keep a root's key.
-    #[must_use]
-    pub fn may_keep(&self, cluster: &ClusterName) -> bool {
-        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(cluster))
-    }
-
     /// Removes a cluster from the keepers, so that it is not trusted with the key if it rejoins under the same name.
     pub(super) fn forget_cluster(&mut self, cluster: &ClusterName) {
         if let Some(keepers) = &mut self.keepers {
@@ -152,8 +146,8 @@ impl Trust {
         }
     }
 
-    /// Adds a cluster to the keepers, if any are named. After a restore, no other cluster is left to keep the key.
-    pub(super) fn entrust(&mut self, cluster: &ClusterName) {
+    /// Adds a cluster to the keepers, if any are named.
+    pub(super) fn add_keeper(&mut self, cluster: &ClusterName) {
         if let Some(keepers) = &mut self.keepers {
             keepers.insert(cluster.clone());
         }
@@ -203,7 +197,7 @@ impl Trust {
     }
 
     /// Records that a gateway has completed `phase`.
-    pub(super) fn acknowledge(&mut self, node: NodeId, root: &Digest, phase: Phase) -> bool {
+    pub(super) fn acknowledge_phase(&mut self, node: NodeId, root: &Digest, phase: Phase) -> bool {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);
         match &mut self.rotation {
             Some(rotation) if newest && rotation.phase == phase => rotation.done.insert(node),
@@ -213,7 +207,7 @@ impl Trust {
 
     /// Advances the rotation to `root` past the phase `from`. `missing` lists the gateways that have not completed the
     /// current phase.
-    pub(super) fn advance(
+    pub(super) fn advance_rotation(
         &mut self,
         root: &Digest,
         from: Phase,
@@ -247,7 +241,7 @@ impl Trust {
 
     /// Aborts the rotation, unless the new root has signed a certificate. An offline root may never sign: its key may
     /// turn out to be lost.
-    pub(super) fn abort(&mut self, has_signed: bool) -> Result<bool, Refusal> {
+    pub(super) fn abort_rotation(&mut self, has_signed: bool) -> Result<bool, Refusal> {
         match &self.rotation {
             None => Ok(false),
             Some(_) if has_signed => Err(Refusal::RotationUnderWay),
@@ -260,7 +254,7 @@ impl Trust {
     }
 
     /// Drops the envelopes and the rotation acknowledgement of a removed gateway.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn forget_gateway(&mut self, node: NodeId) {
         for root in &mut self.roots {
             if let Custody::Sealed { envelopes } = &mut root.custody {
                 envelopes.0.remove(&node);

@@ -7,10 +7,11 @@
 use std::time::Duration;
 
 use super::node::Node;
-use super::token::{Digest, TokenId};
+use super::token::TokenId;
 use super::{Registry, retain};
 use crate::name::ClusterName;
-use crate::time::UnixMillis;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 /// Maximum number of revocations per cluster. Beyond it, the earliest are dropped.
 pub const WITHDRAWN_PER_CLUSTER_MAX: usize = 2_500;

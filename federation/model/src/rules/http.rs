@@ -8,6 +8,7 @@
 //! A route applies to ingress requests at a gateway, to requests from the local cluster's clients to a service (Gateway
 //! API for mesh, "GAMMA"), or to both.
 
+pub mod authorizer;
 mod backend;
 mod callers;
 mod form;
@@ -26,10 +27,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::authorization::external::ExternalAuthorizer;
 use crate::name::{Label, NamespacedName, ServiceName};
 use crate::rules::text::TextMatch;
 
+use authorizer::ExternalAuthorizer;
 pub use backend::{Backend, BackendHeaders, CALLED_PORT};
 pub use callers::Callers;
 pub use host::{HostError, HostPattern};
@@ -39,7 +40,7 @@ pub use processor::{PROCESSORS_MAX, Processed, Processor};
 pub use redirect::{Redirect, RedirectPort};
 pub use service::{
     ByNamespace, ByService, MATCHES_PER_SERVICE_MAX, PortRoutes, ServiceRoute, ServiceRoutes, TEXT_PER_SERVICE_MAX,
-    TooLarge, changed,
+    TooLarge, changed_routes,
 };
 pub(crate) use table::Attached;
 pub use table::{Matched, Request, Routes};
@@ -96,12 +97,18 @@ pub struct HttpRoute {
     /// The rules for ingress requests, if they differ from `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_rules: Option<Arc<[Rule]>>,
+    /// Whether it is a VirtualService that names gateways, whether or not they exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub names_gateways: bool,
     /// The namespaces whose clients use the route when they call a service; `None` for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Arc<[Label]>>,
     /// Rules for connections, in addition to the rules for requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub connections: Vec<ConnectionRule>,
+    /// The rules for connections at a gateway, if they differ from `connections`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_connections: Option<Vec<ConnectionRule>>,
 }
 
 /// A rule for opaque connections.
@@ -177,7 +184,7 @@ impl HttpRoute {
     }
 
     /// Returns the parent services, possibly with duplicates.
-    pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
+    pub fn parent_services(&self) -> impl Iterator<Item = &ServiceName> {
         self.parents.iter().filter_map(|parent| match parent {
             Parent::Service { service, .. } | Parent::NamedPort(service, _) => Some(service),
             Parent::Gateway { .. } => None,
@@ -275,7 +282,7 @@ impl Rule {
 
     /// Picks a backend by weight, using `random`. `None` if all weights are zero, or the rule does not forward.
     #[must_use]
-    pub fn backend(&self, random: u64) -> Option<&Backend> {
+    pub fn pick_backend(&self, random: u64) -> Option<&Backend> {
         let Action::Forward(backends) = &self.action else { return None };
         let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
         let mut left = random.checked_rem(total)?;

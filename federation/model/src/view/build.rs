@@ -11,16 +11,19 @@ use super::{
     ConsumerTraffic, Coverage, Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant,
     Service, Site, View,
 };
-use crate::catalog::{Endpoint, LocalCatalog, LocalService, PORTS_PER_SERVICE_MAX, ServicePort, Subset, Subsets};
-use crate::external::{self, is_metadata_service};
-use crate::headless::{Instances, NamedInstance, PodNetworks};
-use crate::health::{Agreement, Capacity, FailedEndpoints, PeerHealth, PeerTable, Reach};
+use crate::catalog::LocalCatalog;
+use crate::health::{Agreement, FailedEndpoints, PeerHealth, PeerTable, Reach};
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
 use crate::registry::exports::{Exported, Offers};
+use crate::rules::external::{self, is_metadata_service};
 use crate::rules::http::{ByService, Routes};
-use crate::selection::{Variant, VariantId, Variants};
-use crate::traffic::TrafficPolicy;
+use crate::rules::subsets::{Subset, Subsets};
+use crate::rules::tenancy::TrustedForwarders;
+use crate::rules::traffic::TrafficPolicy;
+use crate::service::headless::{Instances, NamedInstance, PodNetworks};
+use crate::service::selection::{Variant, VariantId, Variants};
+use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
 
 /// The inputs from which a gateway builds its view. Cloning them is cheap.
 #[derive(Clone, Debug)]
@@ -41,6 +44,8 @@ pub struct Sources {
     pub ingress: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
+    /// The callers whose statements about another client are believed.
+    pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
     pub agreement: Agreement,
 }
@@ -49,13 +54,13 @@ impl Sources {
     /// Builds the whole view. A [`Builder`](super::Builder) derives the same view from the previous one.
     #[must_use]
     pub fn build(&self, generation: u64) -> View {
-        self.build_with(generation, &ByService::of(&self.catalog.routes))
+        self.build_with(generation, &ByService::from_catalog(&self.catalog.routes))
     }
 
     /// Like [`build`](Self::build), with the catalog's routes already indexed by service.
     pub(super) fn build_with(&self, generation: u64, routes: &ByService) -> View {
         let registry = &self.registry;
-        let clusters = self.clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
+        let clusters = self.remote_clusters().into_iter().map(|(name, cluster)| (name, Arc::new(cluster))).collect();
         let (outside, by_namespace) = external::by_client(&self.catalog.outside);
         let mut view = View {
             generation,
@@ -65,12 +70,13 @@ impl Sources {
             control_ports: self.control_ports(),
             clusters,
             agreement: self.agreement.clone(),
-            routes: self.routes(),
-            ingress_ports: super::ingress::ports(&self.catalog),
+            routes: self.ingress_routes(),
+            ingress_ports: super::ingress::ingress_ports(&self.catalog),
             outside,
             outside_by_namespace: Arc::new(by_namespace),
             egress_policies: self.catalog.egress.clone(),
             authorizations: self.catalog.authorizations.clone(),
+            forwarders: self.forwarders.clone(),
             authentications: self.catalog.authentications.clone(),
             telemetry: self.catalog.telemetry.clone(),
             plugins: self.catalog.plugins.clone(),
@@ -80,15 +86,15 @@ impl Sources {
         let exported = registry.exports().iter().map(|(name, _)| name);
         let names: BTreeSet<&ServiceName> = exported.chain(self.catalog.services.keys()).collect();
         for name in names {
-            let service = self.service(name, &view.clusters, routes);
+            let service = self.build_service(name, &view.clusters, routes);
             service.into_iter().for_each(|service| view.insert(Arc::new(service)));
         }
         view
     }
 
-    pub(super) fn routes(&self) -> Routes {
+    pub(super) fn ingress_routes(&self) -> Routes {
         let gateway = self.ingress.as_deref();
-        gateway.map(|gateway| Routes::of(&self.catalog.routes, gateway)).unwrap_or_default()
+        gateway.map(|gateway| Routes::for_gateway(&self.catalog.routes, gateway)).unwrap_or_default()
     }
 
     pub(super) fn control_ports(&self) -> Arc<[SocketAddr]> {
@@ -97,7 +103,7 @@ impl Sources {
         ports.into_iter().collect()
     }
 
-    pub(super) fn clusters(&self) -> BTreeMap<ClusterName, RemoteCluster> {
+    pub(super) fn remote_clusters(&self) -> BTreeMap<ClusterName, RemoteCluster> {
         let mut clusters: BTreeMap<ClusterName, RemoteCluster> = BTreeMap::new();
         for (id, node) in self.registry.members() {
             if node.cluster == self.site.cluster {
@@ -109,7 +115,8 @@ impl Sources {
                 proximity: self.site.locality.proximity(&node.locality),
                 gateways: BTreeMap::new(),
             });
-            let (name, east_west) = (node.gateway.clone(), node.east_west);
+            let moved_to = self.peers.get(id).and_then(|peer| peer.moved_to);
+            let (name, east_west) = (node.gateway.clone(), moved_to.unwrap_or(node.east_west));
             let (reach, keeps_clients, knows_sidecars) = self
                 .peers
                 .get(id)
@@ -121,7 +128,7 @@ impl Sources {
     }
 
     /// Builds the service of this name, if it exists in the local cluster's view.
-    pub(super) fn service(
+    pub(super) fn build_service(
         &self,
         name: &ServiceName,
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
@@ -136,8 +143,8 @@ impl Sources {
         if local.is_none() && imports.is_some_and(|imports| !imports.namespaces.contains_key(&name.namespace)) {
             return None;
         }
-        let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed(local));
-        let headless = self.headless(name, offers, clusters, local, &endpoints);
+        let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed_endpoints(local));
+        let headless = self.headless_instances(name, offers, clusters, local, &endpoints);
         let vip = offers.and_then(|_| match imports {
             Some(_) if headless.is_some() => None,
             Some(imports) => imports.services.get(name)?.addresses.first().copied(),
@@ -146,7 +153,7 @@ impl Sources {
         let mut remotes: Vec<RemoteBackend> = offers
             .into_iter()
             .flat_map(Offers::iter)
-            .filter_map(|(cluster, offer)| Some(self.remote(name, clusters.get(cluster)?, offer)))
+            .filter_map(|(cluster, offer)| Some(self.remote_backend(name, clusters.get(cluster)?, offer)))
             .collect();
         remotes.sort_by(|a, b| (a.cluster.proximity, &a.cluster.name).cmp(&(b.cluster.proximity, &b.cluster.name)));
         let settings = match local {
@@ -166,13 +173,14 @@ impl Sources {
             endpoints,
             remotes,
             traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),
-            routes: routes.table(name, &ports, None),
+            routes: routes.routes_for(name, &ports, None),
             consumer_routes: routes.by_namespace(name, &ports).into(),
             ports,
             headless,
             keeps_clients: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
             preference: local.and_then(|local| local.settings.as_ref()).map(|own| own.preference()).unwrap_or_default(),
             fails_over: local.is_some_and(|local| local.fails_over),
+            tunnels: local.and_then(|local| local.tunnels.clone()),
             ..Service::new(name.clone())
         };
         Some(self.with_destinations(service))
@@ -181,7 +189,7 @@ impl Sources {
     /// Adds the subsets, and the policies of client namespaces.
     fn with_destinations(&self, mut service: Service) -> Service {
         let members = |service: &Service, subsets: &Subsets| {
-            subsets.iter().map(|(name, subset)| (name.clone(), self.members(service, subset))).collect()
+            subsets.iter().map(|(name, subset)| (name.clone(), self.subset_members(service, subset))).collect()
         };
         if let Some(consumers) = self.catalog.consumer_traffic.get(&service.name) {
             let consumers = consumers.iter().map(|(namespace, own)| {
@@ -196,7 +204,7 @@ impl Sources {
         }
     }
 
-    fn members(&self, service: &Service, subset: &Subset) -> Members {
+    fn subset_members(&self, service: &Service, subset: &Subset) -> Members {
         let elsewhere = service.remotes.iter().flat_map(|remote| {
             let (cluster, all) = (&remote.cluster, subset.labels.is_empty());
             let whole =
@@ -215,7 +223,7 @@ impl Sources {
     }
 
     /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable.
-    fn reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
+    fn health_reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
         let is_up = cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
         let known = cluster.gateways.keys().filter_map(|id| self.peers.get(id));
         known.filter(move |peer| peer.heard_at.is_some() && (peer.reach == Reach::Up || !is_up))
@@ -224,14 +232,14 @@ impl Sources {
     /// The variants that another cluster reports. Its gateways agree unless one lags behind, so the report with the
     /// most ready instances wins.
     fn variants_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Variants {
-        let reported = self.reports(cluster).filter_map(|peer| peer.variants.get(service));
+        let reported = self.health_reports(cluster).filter_map(|peer| peer.variants.get(service));
         let ready =
             |variants: &&Variants| variants.iter().map(|variant| u64::from(variant.capacity.ready)).sum::<u64>();
         reported.max_by_key(ready).cloned().unwrap_or_default()
     }
 
     /// The instances of a headless service, of the clusters that export it.
-    fn headless(
+    fn headless_instances(
         &self,
         name: &ServiceName,
         offers: Option<&Offers>,
@@ -255,7 +263,7 @@ impl Sources {
 
     /// The instances that another cluster reports. Its gateways agree unless one lags behind, so the longest list wins.
     fn instances_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Instances {
-        let reported = self.reports(cluster).filter_map(|peer| peer.instances.get(service));
+        let reported = self.health_reports(cluster).filter_map(|peer| peer.instances.get(service));
         let reported = reported.max_by_key(|instances| instances.len()).cloned().unwrap_or_default();
         let is_there = |instance: &NamedInstance| {
             let mut networks = self.pod_networks.iter().filter(|(_, owner)| *owner == cluster.name);
@@ -276,10 +284,10 @@ impl Sources {
             .collect()
     }
 
-    fn remote(&self, name: &ServiceName, cluster: &Arc<RemoteCluster>, offer: &Exported) -> RemoteBackend {
+    fn remote_backend(&self, name: &ServiceName, cluster: &Arc<RemoteCluster>, offer: &Exported) -> RemoteBackend {
         // All gateways of a cluster report on the same instances, so the highest ready count wins.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
-        let peer = self.reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
+        let peer = self.health_reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
         let sidecars = peer.and_then(|peer| peer.sidecars.get(name)).cloned().unwrap_or_default();
         RemoteBackend {
             cluster: cluster.clone(),
@@ -294,7 +302,7 @@ impl Sources {
 
     /// The endpoints, with the ports that fail probes marked. Only one address of a dual-stack pod gets traffic, if
     /// possible one that passes its probes.
-    fn probed(&self, local: &LocalService) -> Arc<[Endpoint]> {
+    fn probed_endpoints(&self, local: &LocalService) -> Arc<[Endpoint]> {
         let has_failed = |endpoint: &Endpoint, port: &u16| {
             !self.failed.is_empty() && self.failed.contains(&SocketAddr::new(endpoint.address, *port))
         };

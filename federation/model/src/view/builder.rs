@@ -14,12 +14,12 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{RemoteCluster, Service, Sources, View, names_at};
-use crate::external;
 use crate::health::PeerHealth;
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::registry::exports::Offered;
-use crate::rules::http::{ByService, HttpRoute, changed};
-use crate::shared::key;
+use crate::rules::external;
+use crate::rules::http::{ByService, HttpRoute, changed_routes};
+use crate::value::map::key;
 
 /// Builds views one after the other, for one site and one range of virtual addresses.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Builder {
     /// Builds the first view from scratch.
     #[must_use]
     pub fn new(sources: Sources) -> Self {
-        let routes = ByService::of(&sources.catalog.routes);
+        let routes = ByService::from_catalog(&sources.catalog.routes);
         let view = Arc::new(sources.build_with(1, &routes));
         Self { sources, routes, view }
     }
@@ -47,7 +47,7 @@ impl Builder {
 
     /// Returns the view of `sources`, or `None` if it equals the last one.
     pub fn next(&mut self, sources: Sources) -> Option<Arc<View>> {
-        self.routes.follow(&self.sources.catalog.routes, &sources.catalog.routes);
+        self.routes.apply_changes(&self.sources.catalog.routes, &sources.catalog.routes);
         let next = Change { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
         self.sources = sources;
         self.view = Arc::new(next?);
@@ -74,20 +74,20 @@ impl<'a> Change<'a> {
         let mut next = View {
             roots: reuse_if_equal(&self.view.roots, registry.root_certificates().into()),
             epoch: registry.epoch(),
-            clusters: self.clusters(),
+            clusters: self.current_clusters(),
             agreement: self.now.agreement.clone(),
             draining: registry.draining_since(&site.cluster),
             ..self.view.clone()
         };
         let (before, now) = (&self.before.catalog, &self.now.catalog);
         if !before.routes.ptr_eq(&now.routes) {
-            next.routes = self.now.routes();
+            next.routes = self.now.ingress_routes();
         }
         if !before.routes.ptr_eq(&now.routes)
             || !before.gateways.ptr_eq(&now.gateways)
             || before.ingress_services != now.ingress_services
         {
-            next.ingress_ports = super::ingress::ports(now);
+            next.ingress_ports = super::ingress::ingress_ports(now);
         }
         if !self.before.catalog.outside.ptr_eq(&self.now.catalog.outside) {
             let (outside, by_namespace) = external::by_client(&self.now.catalog.outside);
@@ -114,7 +114,7 @@ impl<'a> Change<'a> {
         if !self.same_denials() {
             next.denied = reuse_if_equal(&self.view.denied, Arc::new(registry.denied_in(&site.cluster)));
         }
-        self.rebuild(&mut next);
+        self.rebuild_services(&mut next);
         if next == *self.view {
             return None;
         }
@@ -132,12 +132,12 @@ impl<'a> Change<'a> {
     }
 
     /// The current clusters. Unchanged ones keep their allocation.
-    fn clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
+    fn current_clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
         let mut clusters = self.view.clusters.clone();
         if self.same_nodes() && Arc::ptr_eq(&self.before.peers, &self.now.peers) {
             return clusters;
         }
-        let now = self.now.clusters();
+        let now = self.now.remote_clusters();
         for gone in self.view.clusters.keys().filter(|name| !now.contains_key(*name)) {
             clusters.remove(gone);
         }
@@ -150,10 +150,10 @@ impl<'a> Change<'a> {
     }
 
     /// Rebuilds the services that the change affects.
-    fn rebuild(&self, next: &mut View) {
+    fn rebuild_services(&self, next: &mut View) {
         let mut rebuilt: Vec<(&ServiceName, Option<Service>)> = Vec::new();
-        for name in self.touched(&next.clusters) {
-            let service = self.now.service(name, &next.clusters, self.routes);
+        for name in self.affected_services(&next.clusters) {
+            let service = self.now.build_service(name, &next.clusters, self.routes);
             if self.view.services.get(name).map(|known| &**known) != service.as_ref() {
                 rebuilt.push((name, service));
             }
@@ -170,19 +170,20 @@ impl<'a> Change<'a> {
         }
     }
 
-    fn touched(&self, clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>) -> Touched<'a> {
+    fn affected_services(&self, clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>) -> Touched<'a> {
         let (before, now) = (self.before, self.now);
         let mut touched = Touched::new();
-        touched.extend(before.registry.exports().changed(now.registry.exports()));
-        touched.extend(before.registry.vips().changed(now.registry.vips()));
+        touched.extend(before.registry.exports().changed_services(now.registry.exports()));
+        touched.extend(before.registry.vips().changed_services(now.registry.vips()));
         if !Arc::ptr_eq(&before.catalog, &now.catalog) {
             touched.extend(before.catalog.services.diff(&now.catalog.services).map(key));
             touched.extend(before.catalog.traffic.diff(&now.catalog.traffic).map(key));
             touched.extend(before.catalog.subsets.diff(&now.catalog.subsets).map(key));
             touched.extend(before.catalog.consumer_traffic.diff(&now.catalog.consumer_traffic).map(key));
             self.touched_by_imports(&mut touched);
-            let routes = changed(&before.catalog.routes, &now.catalog.routes);
-            touched.extend(routes.flat_map(|(_, was, is)| was.into_iter().chain(is)).flat_map(HttpRoute::services));
+            let routes = changed_routes(&before.catalog.routes, &now.catalog.routes);
+            touched
+                .extend(routes.flat_map(|(_, was, is)| was.into_iter().chain(is)).flat_map(HttpRoute::parent_services));
         }
         if !Arc::ptr_eq(&before.failed, &now.failed) {
             let addresses = before.failed.symmetric_difference(&now.failed).map(std::net::SocketAddr::ip);
@@ -192,8 +193,8 @@ impl<'a> Change<'a> {
         self.touched_by_peers(&mut touched);
         // A service holds the clusters that it refers to.
         for cluster in self.view.clusters.diff(clusters).map(key) {
-            touched.extend(before.registry.exports().of(cluster).into_iter().flat_map(Offered::keys));
-            touched.extend(now.registry.exports().of(cluster).into_iter().flat_map(Offered::keys));
+            touched.extend(before.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
+            touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
         }
         touched
     }
@@ -226,9 +227,11 @@ impl<'a> Change<'a> {
                 DiffItem::Remove(id, was) => (id, Some(was), None),
                 DiffItem::Update { old: (id, was), new: (_, is) } => (id, Some(was), Some(is)),
             };
-            // A gateway that joins or leaves changes its cluster, which `touched` handles.
+            // A gateway that joins or leaves changes its cluster, which `affected_services` handles.
             let node = self.now.registry.nodes().get(id);
-            let Some(offered) = node.and_then(|node| self.now.registry.exports().of(&node.cluster)) else { continue };
+            let Some(offered) = node.and_then(|node| self.now.registry.exports().of_cluster(&node.cluster)) else {
+                continue;
+            };
             let reported = |peer: Option<&'a PeerHealth>| peer.filter(|peer| peer.heard_at.is_some());
             match (reported(was), reported(is)) {
                 (None, None) => {}

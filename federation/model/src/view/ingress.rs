@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use crate::catalog::{ClientValidation, IngressListener, ListenerProtocol, LocalCatalog};
+use crate::catalog::LocalCatalog;
 use crate::name::NamespacedName;
 use crate::rules::http::{Attached, HostPattern, HttpRoute, Parent, Routes, Scheme};
+use crate::rules::ingress::{ClientValidation, IngressListener, ListenerProtocol};
 use crate::rules::{RouteKind, RouteName};
 
 /// The difference between the ports 80 and 443 of Istio's ingress and those of its pods. Objects name either.
@@ -64,7 +65,7 @@ impl IngressPort {
     /// Returns the chain with the most specific host that matches `host`, which is in lower case. Its routes decide
     /// alone ("listener isolation" in the Gateway API).
     #[must_use]
-    pub fn chain(&self, host: &str) -> Option<&FilterChain> {
+    pub fn chain_for_host(&self, host: &str) -> Option<&FilterChain> {
         let wildcards = host.match_indices('.').filter(|(at, _)| *at > 0).map(|(at, _)| &host[at..]);
         let exact = Some(host).filter(|host| !host.starts_with('.'));
         exact.into_iter().chain(wildcards).chain([""]).find_map(|name| self.chains.get(name))
@@ -84,7 +85,7 @@ struct Served<'a> {
 }
 
 /// Builds the ports of a catalog's gateways.
-pub(super) fn ports(catalog: &LocalCatalog) -> IngressPorts {
+pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
     let mut by_listener: HashMap<&str, Vec<(&RouteName, &HttpRoute)>> = HashMap::new();
     for (name, route) in catalog.routes.iter().filter(|_| !catalog.gateways.is_empty()) {
         for parent in &route.parents {
@@ -117,7 +118,7 @@ pub(super) fn ports(catalog: &LocalCatalog) -> IngressPorts {
     let mut ports: BTreeMap<IngressPortName, IngressPort> = BTreeMap::new();
     for ((name, host), served) in grouped {
         let (target, chain) =
-            (services.get(&name.gateway).and_then(|ports| ports.get(&name.port)), chain(host, &served));
+            (services.get(&name.gateway).and_then(|ports| ports.get(&name.port)), merge_listeners(host, &served));
         let port = ports.entry(name).or_default();
         (port.target, port.is_tls) = (target.copied(), chain.protocol.is_tls());
         port.chains.insert(chain.name.clone(), chain);
@@ -126,7 +127,7 @@ pub(super) fn ports(catalog: &LocalCatalog) -> IngressPorts {
 }
 
 /// Joins listeners that do not conflict. Those that terminate TLS agree about their clients.
-fn chain(name: String, served: &[Served<'_>]) -> FilterChain {
+fn merge_listeners(name: String, served: &[Served<'_>]) -> FilterChain {
     let terminating = || served.iter().filter(|one| one.protocol.is_terminated());
     let protocol = terminating().chain(served).next().map_or(ListenerProtocol::Passthrough, |one| one.protocol);
     let tls = ChainTls {

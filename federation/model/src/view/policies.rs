@@ -1,16 +1,18 @@
 //! Selects the policies, JWT rules, `Telemetry` objects and plug-ins that apply at a workload or at the ingress.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{Service, View};
-use crate::authentication::JwtRule;
-use crate::authorization::{AccessRules, Selector};
-use crate::external::Egress;
-use crate::name::NamespacedName;
-use crate::plugin::Plugin;
-use crate::spiffe::WorkloadName;
-use crate::telemetry::Telemetry;
+use crate::name::spiffe::{SpiffeId, WorkloadName};
+use crate::name::{NamespacedName, ServiceName};
+use crate::rules::authentication::JwtRule;
+use crate::rules::authorization::AppliedPolicy;
+use crate::rules::external::Egress;
+use crate::rules::plugin::Plugin;
+use crate::rules::selector::Selector;
+use crate::rules::telemetry::Telemetry;
 
 /// The place at which policies are applied to a request.
 #[derive(Clone, Copy, Debug)]
@@ -23,22 +25,43 @@ pub enum PolicyTarget<'a> {
 }
 
 impl View {
-    /// The access rules that apply at `target`, with the names of their policies.
+    /// The access policies that apply at a `port` of `target`.
     pub fn access_rules_for<'a>(
         &'a self,
         target: PolicyTarget<'a>,
-    ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<AccessRules>)> {
-        let about = self.authorizations.iter().filter(move |(_, policy)| self.selects(&policy.selects, target));
-        about.map(|(name, policy)| (name, &policy.says))
+        port: u16,
+    ) -> impl Iterator<Item = AppliedPolicy<'a>> {
+        self.authorizations.iter().filter_map(move |(name, policy)| {
+            let selecting = policy.selects.iter().filter(|selector| self.selects_port(selector, target, port));
+            let waypoint = selecting.map(|selector| selector.split_waypoint().0).max()?;
+            let waypoint = waypoint.map(|account| SpiffeId::workload(self.site.trust_domain(), account.clone()));
+            Some(AppliedPolicy { name, says: &policy.says, waypoint })
+        })
     }
 
-    /// The JWT rules that apply at `target`, with the names of their policies.
-    pub fn jwt_rules_for<'a>(
-        &'a self,
-        target: PolicyTarget<'a>,
-    ) -> impl Iterator<Item = (&'a NamespacedName, &'a Arc<[JwtRule]>)> {
-        let about = self.authentications.iter().filter(move |(_, policy)| self.selects(&policy.selects, target));
-        about.map(|(name, policy)| (name, &policy.rules))
+    /// The JWT rules that apply at a `port` of `target`.
+    pub fn jwt_rules_for<'a>(&'a self, target: PolicyTarget<'a>, port: u16) -> impl Iterator<Item = &'a JwtRule> {
+        let applies = move |selectors: &[Selector]| selectors.iter().any(|one| self.selects_port(one, target, port));
+        self.authentications
+            .values()
+            .filter(move |policy| applies(&policy.selects))
+            .flat_map(|policy| policy.rules.iter())
+    }
+
+    /// Returns the selectors that mean the same to the sidecar at `target`. They are empty if none selects it.
+    #[must_use]
+    pub fn selectors_for_sidecar(&self, selectors: &[Selector], target: PolicyTarget<'_>) -> Vec<Selector> {
+        // The ports by waypoint; `None` for all.
+        let mut scopes: BTreeMap<Option<&WorkloadName>, Option<BTreeSet<u16>>> = BTreeMap::new();
+        for selector in selectors.iter().filter(|selector| self.selects(std::slice::from_ref(selector), target)) {
+            let (waypoint, inner) = selector.split_waypoint();
+            match (scopes.entry(waypoint).or_insert_with(|| Some(BTreeSet::new())), inner) {
+                (Some(ports), Selector::TargetPorts(service)) => ports.extend(self.target_ports(service, target)),
+                (ports, _) => *ports = None,
+            }
+        }
+        let scopes = scopes.into_iter().filter(|(_, ports)| ports.as_ref().is_none_or(|ports| !ports.is_empty()));
+        scopes.map(|(waypoint, ports)| ports.map_or(Selector::All, Selector::Ports).behind(waypoint.cloned())).collect()
     }
 
     /// The `Telemetry` objects that apply at `target`.
@@ -65,15 +88,36 @@ impl View {
         about.min_by_key(|policy| policy.rank()).map(|policy| &policy.egress)
     }
 
+    /// The ports of the instance at `target` that the ports of a service lead to.
+    fn target_ports(&self, service: &ServiceName, target: PolicyTarget<'_>) -> impl Iterator<Item = u16> + use<'_> {
+        let endpoints = match (self.services.get(service), target) {
+            (Some(service), PolicyTarget::Workload(_, address)) => service.endpoints_at(address),
+            _ => &[],
+        };
+        endpoints.iter().flat_map(|endpoint| endpoint.ports.values().copied())
+    }
+
+    fn selects_port(&self, selector: &Selector, target: PolicyTarget<'_>, port: u16) -> bool {
+        self.selects(std::slice::from_ref(selector), target)
+            && match selector.split_waypoint().1 {
+                Selector::TargetPorts(service) => self.target_ports(service, target).any(|own| own == port),
+                Selector::Ports(ports) => ports.contains(&port),
+                _ => true,
+            }
+    }
+
+    /// Whether any of the selectors selects `target`, at whichever port.
     fn selects(&self, selectors: &[Selector], target: PolicyTarget<'_>) -> bool {
         selectors.iter().any(|selector| match (selector, target) {
-            (Selector::All, PolicyTarget::Workload(..)) | (Selector::Ingress, PolicyTarget::Ingress(_)) => true,
+            (Selector::All | Selector::Ports(_), PolicyTarget::Workload(..))
+            | (Selector::Ingress, PolicyTarget::Ingress(_)) => true,
             (Selector::Namespace(namespace), PolicyTarget::Workload(workload, _)) => {
                 workload.is_some_and(|workload| workload.namespace == *namespace)
             }
             (Selector::Workload(name), PolicyTarget::Workload(workload, _)) => workload == Some(name),
-            (Selector::Service(name), PolicyTarget::Workload(workload, address)) => {
-                let owns = |service: &Arc<Service>| service.owns(address, workload.map(|own| &own.namespace));
+            (Selector::Service(name) | Selector::TargetPorts(name), PolicyTarget::Workload(workload, address)) => {
+                let owns =
+                    |service: &Arc<Service>| service.has_instance_at(address, workload.map(|own| &own.namespace));
                 self.has_instance(name, address) && self.services.get(name).is_none_or(owns)
             }
             (Selector::Addresses(namespace, addresses), PolicyTarget::Workload(workload, address)) => {
@@ -82,6 +126,7 @@ impl View {
             (Selector::Without(wider, narrower), _) => {
                 self.selects(std::slice::from_ref(wider), target) && !self.selects(narrower, target)
             }
+            (Selector::Waypoint(_, inner), _) => self.selects(std::slice::from_ref(inner), target),
             (Selector::Gateway(name), PolicyTarget::Ingress(gateways)) => gateways.contains(name),
             _ => false,
         })

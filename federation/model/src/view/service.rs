@@ -5,17 +5,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use super::RemoteBackend;
-use crate::catalog::{Endpoint, Preference, ServicePort};
-use crate::headless::{Instances, NamedInstance};
-use crate::health::Capacity;
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::rules::http::{ByNamespace, ServiceRoutes};
-use crate::selection::{
+use crate::rules::tenancy::OTHER_CLIENTS;
+use crate::rules::traffic::{LocalityShare, TrafficPolicy};
+use crate::service::headless::{Instances, NamedInstance};
+use crate::service::selection::{
     Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, Variant,
     VariantId, Variants,
 };
-use crate::tenancy::OTHER_CLIENTS;
-use crate::traffic::{LocalityShare, TrafficPolicy};
+use crate::service::{Capacity, Endpoint, Preference, ServicePort, TunnelRules};
 
 /// The instances of a headless service.
 pub type InstancesByCluster = BTreeMap<ClusterName, Instances>;
@@ -74,7 +73,7 @@ pub struct RemoteVariant {
 
 impl Members {
     /// The backends of the subset's variants in the cluster of `remote`.
-    fn of<'a>(&'a self, remote: &'a RemoteBackend) -> impl Iterator<Item = RemoteBackend> + 'a {
+    fn backends_in<'a>(&'a self, remote: &'a RemoteBackend) -> impl Iterator<Item = RemoteBackend> + 'a {
         let there = self.elsewhere.iter().filter(|part| part.cluster == remote.cluster.name);
         there.map(|part| RemoteBackend { variant: part.variant, capacity: part.capacity, ..remote.clone() })
     }
@@ -109,7 +108,7 @@ pub struct Service {
     pub federated: bool,
     /// Whether the local cluster exports it, so that other clusters may call it here.
     pub exported_here: bool,
-    /// Instances in the local cluster, ready or not.
+    /// Instances in the local cluster, ready or not, sorted by address.
     pub endpoints: Arc<[Endpoint]>,
     /// Other clusters' exports, nearest first.
     pub remotes: Vec<RemoteBackend>,
@@ -129,6 +128,8 @@ pub struct Service {
     pub preference: Preference,
     /// Whether calls for the local instances go to other clusters while none of these is ready.
     pub fails_over: bool,
+    /// The unread bytes that its local instances take; `None` for the defaults.
+    pub tunnels: Option<Arc<TunnelRules>>,
     /// Set if this is a subset of a service.
     pub subset: Option<Label>,
     /// The service as calls to each of its subsets see it.
@@ -157,6 +158,7 @@ impl Service {
             keeps_clients: false,
             preference: Preference::None,
             fails_over: false,
+            tunnels: None,
             subset: None,
             subsets: Arc::default(),
         }
@@ -171,12 +173,13 @@ impl Service {
             let part = Self {
                 subset: Some(name.clone()),
                 ports: self.ports.clone(),
-                remotes: self.remotes.iter().flat_map(|remote| members.of(remote)).collect(),
+                remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
                 traffic: members.traffic.clone(),
                 keeps_clients: self.keeps_clients,
                 preference: self.preference,
                 // A version that the local cluster does not run must be served by another cluster.
                 fails_over: self.fails_over || (self.exported_here && endpoints.is_empty()),
+                tunnels: self.tunnels.clone(),
                 endpoints,
                 ..Self::new(self.name.clone())
             };
@@ -232,10 +235,10 @@ impl Service {
         self.federated || !self.remotes.is_empty()
     }
 
-    /// The capacity of the local instances that match `fit`.
-    pub(super) fn own_capacity(&self, fit: impl Fn(&Endpoint) -> bool) -> Capacity {
+    /// The capacity of the local instances that match `is_selected`.
+    pub(super) fn own_capacity(&self, is_selected: impl Fn(&Endpoint) -> bool) -> Capacity {
         let count = |fits: &dyn Fn(&Endpoint) -> bool| {
-            let endpoints = self.endpoints.iter().filter(|endpoint| fit(endpoint) && fits(endpoint));
+            let endpoints = self.endpoints.iter().filter(|endpoint| is_selected(endpoint) && fits(endpoint));
             u32::try_from(endpoints.count()).unwrap_or(u32::MAX)
         };
         Capacity { ready: count(&|one| one.answers_any(&self.ports)), total: count(&|one| !one.secondary) }
@@ -273,9 +276,9 @@ impl Service {
 
     /// The service restricted to the instances of the local `cluster` that another cluster selects.
     #[must_use]
-    pub fn selected(&self, cluster: &ClusterName, selection: &Selection) -> Self {
+    pub fn for_selection(&self, cluster: &ClusterName, selection: &Selection) -> Self {
         let named = match selection {
-            Selection::Instance(hostname) => self.named(cluster, hostname).map(|instance| instance.address),
+            Selection::Instance(hostname) => self.instance_named(cluster, hostname).map(|instance| instance.address),
             _ => None,
         };
         let is_of = |endpoint: &Endpoint, variant: &Option<VariantId>| {
@@ -292,14 +295,14 @@ impl Service {
         Self { endpoints: self.endpoints.iter().filter(is_meant).cloned().collect(), ..self.clone() }
     }
 
-    /// Like [`selected`](Self::selected), but falls back to the whole variant if the selected instances accept no
+    /// Like [`for_selection`](Self::for_selection), but falls back to the whole variant if the selected instances accept no
     /// traffic, which the caller may not know yet.
     #[must_use]
     pub fn selected_or_fallback(&self, cluster: &ClusterName, selection: &Selection) -> Self {
-        let selected = self.selected(cluster, selection);
+        let selected = self.for_selection(cluster, selection);
         let is_named = matches!(selection, Selection::Sidecar { .. } | Selection::Plain { .. });
         if is_named && !selected.endpoints.iter().any(Endpoint::accepts_traffic) {
-            self.selected(cluster, &selection.widened())
+            self.for_selection(cluster, &selection.widened())
         } else {
             selected
         }
@@ -336,29 +339,48 @@ impl Service {
     /// Without this check, a namespace could apply its policies and routes to any address by listing it in an
     /// EndpointSlice.
     #[must_use]
-    pub fn owns(&self, address: IpAddr, namespace: Option<&Label>) -> bool {
+    pub fn has_instance_at(&self, address: IpAddr, namespace: Option<&Label>) -> bool {
         namespace.is_none_or(|namespace| *namespace == self.name.namespace)
             || self.endpoints.iter().any(|endpoint| endpoint.address == address && !endpoint.unconfirmed)
     }
 
+    /// Whether the local Service's `appProtocol` for `port` is HTTP.
+    #[must_use]
+    pub fn is_http_only(&self, port: u16) -> bool {
+        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.http_only.contains(&port))
+    }
+
+    /// Whether the local Service is marked as a forward proxy.
+    #[must_use]
+    pub fn is_forward_proxy(&self) -> bool {
+        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.is_forward_proxy)
+    }
+
+    /// The local instances at `address`: one, unless several processes there serve the same port of the service.
+    #[must_use]
+    pub fn endpoints_at(&self, address: IpAddr) -> &[Endpoint] {
+        let from = &self.endpoints[self.endpoints.partition_point(|endpoint| endpoint.address < address)..];
+        &from[..from.partition_point(|endpoint| endpoint.address == address)]
+    }
+
     /// The instance reached at `address`, if it is in a cluster other than `own`.
     #[must_use]
-    pub fn elsewhere(&self, address: IpAddr, own: &ClusterName) -> Option<(&ClusterName, &NamedInstance)> {
+    pub fn remote_instance_at(&self, address: IpAddr, own: &ClusterName) -> Option<(&ClusterName, &NamedInstance)> {
         let mut there = self.instances().filter(|(_, instance)| instance.addressable && instance.address == address);
         there.find(|(cluster, _)| *cluster != own)
     }
 
     /// The instance of that name.
     #[must_use]
-    pub fn named(&self, cluster: &ClusterName, hostname: &Label) -> Option<&NamedInstance> {
+    pub fn instance_named(&self, cluster: &ClusterName, hostname: &Label) -> Option<&NamedInstance> {
         self.headless.as_ref()?.get(cluster)?.iter().find(|instance| instance.hostname == *hostname)
     }
 
     /// The service as calls of that extent see it.
     #[must_use]
-    pub fn within(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
+    pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
         match extent {
-            Extent::Instance(address) => Arc::new(self.at(address)),
+            Extent::Instance(address) => Arc::new(self.for_instance(address)),
             Extent::Cluster if self.fails_over && !self.endpoints.iter().any(|own| own.ready) => self.clone(),
             Extent::Cluster if self.spans_clusters() => {
                 let own = || Arc::new(Self { remotes: Vec::new(), federated: false, ..Self::clone(self) });
@@ -370,7 +392,7 @@ impl Service {
 
     /// The service restricted to one instance. A local instance gets its traffic whether it is ready or not, because
     /// the members of a database find each other before they are ready.
-    fn at(&self, address: IpAddr) -> Self {
+    fn for_instance(&self, address: IpAddr) -> Self {
         let chosen = self.endpoints.iter().filter(|endpoint| endpoint.address == address);
         let chosen = chosen.map(|endpoint| Endpoint {
             ready: true,
@@ -411,15 +433,15 @@ impl Service {
 
     /// The traffic policy for this port.
     #[must_use]
-    pub fn policy(&self, port: u16) -> &Arc<TrafficPolicy> {
+    pub fn traffic_policy(&self, port: u16) -> &Arc<TrafficPolicy> {
         self.traffic.ports.get(&port).unwrap_or(&self.traffic)
     }
 
     /// The weights by which requests to this port are divided among localities. Empty for calls to the local cluster
     /// only, or to one instance.
     #[must_use]
-    pub fn shares(&self, port: u16) -> &[LocalityShare] {
-        if self.instance.is_some() || !self.spans_clusters() { &[] } else { &self.policy(port).shares }
+    pub fn locality_shares(&self, port: u16) -> &[LocalityShare] {
+        if self.instance.is_some() || !self.spans_clusters() { &[] } else { &self.traffic_policy(port).shares }
     }
 
     /// The port that callers use under `number`.

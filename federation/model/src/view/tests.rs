@@ -5,17 +5,19 @@ mod incremental;
 use ipnet::IpNet;
 
 use super::*;
-use crate::catalog::{
-    AppProtocol, Endpoint, Export, LocalCatalog, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings,
-};
-use crate::command::{Command, Entry, Introduction, Outcome};
+use crate::catalog::LocalCatalog;
+use crate::decision::plan::{Lookup, UpstreamKey, plan};
 use crate::fixture::{self, ROOT, introduction};
 use crate::health::{FailedEndpoints, PeerHealth, PeerTable};
-use crate::locality::plan::{Lookup, UpstreamKey, plan};
 use crate::registry::Registry;
-use crate::registry::token::{Digest, TokenId};
-use crate::selection::Selection;
-use crate::time::UnixMillis;
+use crate::registry::command::{Command, Entry};
+use crate::registry::node::Introduction;
+use crate::registry::outcome::Outcome;
+use crate::registry::token::TokenId;
+use crate::service::selection::Selection;
+use crate::service::{AppProtocol, Endpoint, Export, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings};
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
 
 const NEVER: UnixMillis = UnixMillis(u64::MAX);
 
@@ -151,6 +153,7 @@ impl World {
             vip_range: self.vip_range,
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
+            forwarders: Arc::default(),
             agreement: self.agreement.clone(),
         }
     }
@@ -184,7 +187,7 @@ fn remotes_come_nearest_first_and_by_name_where_equally_near() {
 }
 
 #[test]
-fn the_oldest_offer_decides_what_a_port_is_and_all_offers_ports_are_there() {
+fn ports_of_all_exports_are_merged_and_the_oldest_wins_a_conflict() {
     let mut world = World::new();
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     // The younger export comes from the cluster whose name sorts first.
@@ -235,7 +238,7 @@ fn calls_to_a_cluster_ip_leave_the_cluster_only_if_the_service_says_so_and_nobod
         world.runs("shop/reviews", true, &[Endpoint { ready, ..endpoint(10) }]);
         let name = service("shop/reviews");
         world.catalog.services.get_mut(&name).expect("it runs").fails_over = fails_over;
-        let reviews = service_of(&world.build(), "shop/reviews").within(Extent::Cluster);
+        let reviews = service_of(&world.build(), "shop/reviews").for_extent(Extent::Cluster);
         assert_eq!(!reviews.remotes.is_empty(), elsewhere, "{fails_over} {ready}");
     }
 }
@@ -245,8 +248,8 @@ fn a_call_to_the_address_of_a_pod_with_istios_sidecar_keeps_its_mutual_tls() {
     let (mut world, pod) = (World::new(), Endpoint { sidecar_port: None, istio_ports: [9080].into(), ..endpoint(10) });
     world.runs("shop/db", false, std::slice::from_ref(&pod));
     let view = world.build();
-    let (db, _) = view.instance((pod.address, 8080).into()).expect("it is in a mesh");
-    assert_eq!(db.within(db.extent_of(pod.address)).endpoints[..], [pod]);
+    let (db, _) = view.instance_at((pod.address, 8080).into()).expect("it is in a mesh");
+    assert_eq!(db.for_extent(db.extent_of(pod.address)).endpoints[..], [pod]);
 }
 
 #[test]
@@ -314,7 +317,7 @@ fn federated_says_that_the_name_exists_and_exported_here_that_others_may_call_he
 }
 
 #[test]
-fn capacity_is_what_the_peers_tell_and_one_before_they_do() {
+fn capacity_is_one_until_peers_report_it() {
     let mut world = World::new();
     let first = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     let second = world.join(introduction("us-west", "gw-2", "us-west-2", 3));
@@ -332,7 +335,7 @@ fn capacity_is_what_the_peers_tell_and_one_before_they_do() {
 }
 
 #[test]
-fn a_heard_gateway_that_does_not_tell_of_a_service_has_none_of_it() {
+fn a_service_missing_from_a_health_report_has_no_capacity() {
     let mut world = World::new();
     let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", http());
@@ -430,12 +433,12 @@ fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
     world.runs("shop/reviews", false, &[endpoint(31)]);
     let view = world.build();
     let address = |number: u8| SocketAddr::from(([127, 0, 11, number], 8080));
-    let (db, port) = view.instance(address(30)).expect("it is there");
+    let (db, port) = view.instance_at(address(30)).expect("it is there");
     assert_eq!((db.name.to_string().as_str(), port.port), ("shop/db", 9080));
     let unknown = Sources { pod_networks: Arc::default(), ..world.sources() }.build(7);
-    assert_eq!(unknown.instance(address(30)), None, "its cluster alone says so");
+    assert_eq!(unknown.instance_at(address(30)), None, "its cluster alone says so");
     assert_eq!(unknown.elsewhere_at(address(30).ip()).count(), 0);
-    let there = db.within(db.extent_of(address(30).ip()));
+    let there = db.for_extent(db.extent_of(address(30).ip()));
     let plan = plan(&there, 9080, None, |_| true);
     let keys: Vec<UpstreamKey> =
         plan.levels.iter().flat_map(|level| &level.destinations).map(|to| to.key(9080)).collect();

@@ -1,4 +1,4 @@
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use tokio::net::TcpListener;
 
 use super::*;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use isthmus_model::decision::voters::is_majority;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
 use isthmus_wire::peer::election_client::ElectionClient;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::state::{DISTANCE_FRESH, Election, voters};
-use crate::raft::leadership::{Leadership, is_voter};
+use crate::raft::leadership::{Leadership, confirms_claim};
 use crate::raft::message;
 use crate::raft::types::LogId;
 use crate::rpc::caller::{self, GatewayCaller};
@@ -24,14 +25,14 @@ use crate::rpc::peer::{Peer, check_sender};
 
 /// Whether `willing` contains a majority of each voter set. During joint consensus there are two sets.
 fn is_quorum(willing: &BTreeSet<NodeId>, configs: &[BTreeSet<NodeId>]) -> bool {
-    configs.iter().all(|config| config.intersection(willing).count() > config.len() / 2)
+    configs.iter().all(|config| is_majority(config, |voter| willing.contains(voter)))
 }
 
 impl Election {
     /// Whether a majority of the voters would vote for this replica.
     pub(super) async fn would_be_elected(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> bool {
         let configs = self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
-        let mut answers = self.canvass(own, voters).await;
+        let mut answers = self.request_pre_votes(own, voters).await;
         let mut willing = BTreeSet::from([own]);
         while !is_quorum(&willing, &configs) {
             match answers.next().await {
@@ -48,7 +49,7 @@ impl Election {
 
     /// Sends a pre-vote request to all other voters. Responses are yielded as they arrive, with `None` for a timeout or
     /// an error.
-    async fn canvass(
+    async fn request_pre_votes(
         &self,
         own: NodeId,
         voters: &BTreeSet<NodeId>,
@@ -58,15 +59,25 @@ impl Election {
         let others = voters.iter().filter(|voter| **voter != own);
         let peers = others.filter_map(|voter| Some((*voter, members.membership().get_node(voter)?.clone())));
         let peers: Vec<(NodeId, Peer)> = peers.collect();
-        peers.into_iter().map(|(voter, peer)| async move { (voter, self.ask(own, voter, &peer, last).await) }).collect()
+        peers
+            .into_iter()
+            .map(|(voter, peer)| async move { (voter, self.request_pre_vote(own, voter, &peer, last).await) })
+            .collect()
     }
 
     pub(super) fn candidacy(&self, own: NodeId, last: Option<LogId>) -> Candidacy {
         let (term, leader, index) = message::position(last);
-        Candidacy { node: own, term, leader, index, lineage: self.lineage.own(), clock_ms: Some(self.clocks.own().0) }
+        Candidacy {
+            node: own,
+            term,
+            leader,
+            index,
+            lineage: self.lineage.local_mark(),
+            clock_ms: Some(self.clocks.local_time().0),
+        }
     }
 
-    async fn ask(&self, own: NodeId, voter: NodeId, peer: &Peer, last: Option<LogId>) -> Option<Opinion> {
+    async fn request_pre_vote(&self, own: NodeId, voter: NodeId, peer: &Peer, last: Option<LogId>) -> Option<Opinion> {
         let mut client = ElectionClient::new(self.dialer.channel(peer.0.as_ref()?));
         let asked = Instant::now();
         let answer =
@@ -75,7 +86,7 @@ impl Election {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
                 self.note_round_trip(voter, asked.elapsed());
-                self.clocks.note(voter, opinion.clock_ms, Some(asked.elapsed()));
+                self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
                     self.note_distance(voter, Duration::from_micros(micros));
                 }
@@ -89,8 +100,8 @@ impl Election {
     }
 
     /// Measures the round trips to the other voters, and collects their median round trips.
-    pub(super) async fn sound(&self, own: NodeId, voters: &BTreeSet<NodeId>) {
-        let mut answers = self.canvass(own, voters).await;
+    pub(super) async fn measure_round_trips(&self, own: NodeId, voters: &BTreeSet<NodeId>) {
+        let mut answers = self.request_pre_votes(own, voters).await;
         while answers.next().await.is_some() {}
     }
 
@@ -134,17 +145,17 @@ impl ElectionService {
     }
 
     /// Checks that a candidacy comes from the member that it names.
-    fn receive(&self, request: Request<Candidacy>) -> Result<(GatewayCaller, Candidacy), Status> {
-        let caller = caller::gateway(&request)?;
+    fn check_candidacy(&self, request: Request<Candidacy>) -> Result<(GatewayCaller, Candidacy), Status> {
+        let caller = caller::calling_gateway(&request)?;
         let candidacy = request.into_inner();
-        self.0.lineage.check(&candidacy.lineage, &caller)?;
+        self.0.lineage.check_peer(&candidacy.lineage, &caller)?;
         let metrics = self.0.raft.metrics().borrow().clone();
         let member = metrics.membership_config.membership().get_node(&candidacy.node);
         if member.is_none() {
             return Err(Status::permission_denied("the registry has no such replica"));
         }
         check_sender(caller.id(), candidacy.node, member)?;
-        self.0.clocks.note(candidacy.node, candidacy.clock_ms, None);
+        self.0.clocks.record_sample(candidacy.node, candidacy.clock_ms, None);
         Ok((caller, candidacy))
     }
 }
@@ -158,40 +169,40 @@ fn last_of(candidacy: &Candidacy) -> Option<LogId> {
 #[tonic::async_trait]
 impl election_server::Election for ElectionService {
     async fn canvass(&self, request: Request<Candidacy>) -> Result<Response<Opinion>, Status> {
-        let (caller, candidacy) = self.receive(request)?;
+        let (caller, candidacy) = self.check_candidacy(request)?;
         let election = &self.0;
         let has_all = last_of(&candidacy) >= election.last_entry().await;
         let metrics = election.raft.metrics().borrow().clone();
         // Start the check during the pre-vote, so that it does not delay the vote itself.
-        let votes = self.1.votes(&caller, candidacy.node, &metrics);
+        let votes = self.1.is_voter(&caller, candidacy.node, &metrics);
         let distance = election.own_distance(metrics.id, &voters(&metrics));
         Ok(Response::new(Opinion {
             would_vote: votes && has_all && election.is_abandoned(),
-            clock_ms: Some(election.clocks.own().0),
+            clock_ms: Some(election.clocks.local_time().0),
             distance_us: distance.map(|distance| u64::try_from(distance.as_micros()).unwrap_or(u64::MAX)),
         }))
     }
 
     async fn stand(&self, request: Request<Candidacy>) -> Result<Response<Standing>, Status> {
-        let (_, candidacy) = self.receive(request)?;
+        let (_, candidacy) = self.check_candidacy(request)?;
         let leader = self.0.raft.metrics().borrow().current_leader;
         if leader != Some(candidacy.node) {
-            return Err(Status::failed_precondition("only the leader gives its place away"));
+            return Err(Status::failed_precondition("only the leader can transfer the leadership"));
         }
-        if !self.0.clocks.is_fit() {
-            return Err(Status::failed_precondition("this gateway's clock is not that of the gateways that vote"));
+        if !self.0.clocks.is_in_sync() {
+            return Err(Status::failed_precondition("this gateway's clock differs from the voters' clocks"));
         }
         tracing::info!(from = candidacy.node, "this gateway is handed the registry's lead: it stands for election");
-        self.0.stand().await;
+        self.0.start_election().await;
         Ok(Response::new(Standing {}))
     }
 
     async fn confirm(&self, request: Request<Claim>) -> Result<Response<Confirmation>, Status> {
-        let caller = caller::gateway(&request)?;
+        let caller = caller::calling_gateway(&request)?;
         let claim = request.into_inner();
-        self.0.lineage.check(&claim.lineage, &caller)?;
+        self.0.lineage.check_peer(&claim.lineage, &caller)?;
         let metrics = self.0.raft.metrics().borrow().clone();
-        let votes = is_voter(&claim, metrics.membership_config.membership());
+        let votes = confirms_claim(&claim, metrics.membership_config.membership());
         Ok(Response::new(Confirmation { votes }))
     }
 }

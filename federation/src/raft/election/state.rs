@@ -40,10 +40,10 @@ pub(crate) struct Election {
     /// While it is set, no entries are sent.
     rest: Suspension,
     pub(super) timing: Timing,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<ElectionState>,
 }
 
-pub(super) struct Shared {
+pub(super) struct ElectionState {
     /// The time at which a leader was last heard, or a vote granted.
     heard: Mutex<Instant>,
     /// The round-trip times to other voters.
@@ -61,7 +61,7 @@ impl Election {
     /// Elections use the same connections and checks as the replica's `network`.
     pub(crate) fn new(raft: Raft, writer: Writer, network: Network, timing: Timing) -> Self {
         let Network { log, dialer, lineage, clocks, quorum, rest, .. } = network;
-        let shared = Shared {
+        let shared = ElectionState {
             heard: Mutex::new(Instant::now()),
             round_trips: Mutex::default(),
             distances: Mutex::default(),
@@ -71,7 +71,7 @@ impl Election {
     }
 
     /// Notes that a leader was heard just now, or a vote given.
-    pub(crate) fn heard(&self) {
+    pub(crate) fn record_contact(&self) {
         *self.shared.heard.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -90,16 +90,16 @@ impl Election {
 
     /// Enables or suspends heartbeats. A suspended leader also accepts no writes and sends no entries, which would act
     /// as heartbeats.
-    pub(super) fn speak(&self, aloud: bool) {
-        if aloud && self.shared.handing_over.load(Ordering::Relaxed) {
+    pub(super) fn set_heartbeats(&self, sends_heartbeats: bool) {
+        if sends_heartbeats && self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
-        self.raft.runtime_config().heartbeat(aloud);
-        self.rest.set(!aloud);
-        self.writer.close(!aloud);
+        self.raft.runtime_config().heartbeat(sends_heartbeats);
+        self.rest.set_suspended(!sends_heartbeats);
+        self.writer.close(!sends_heartbeats);
     }
 
-    pub(super) async fn stand(&self) {
+    pub(super) async fn start_election(&self) {
         // Fails only when the replica has stopped, which its status reports.
         let _ = self.raft.trigger().elect().await;
     }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::{Request, Status};
 
 use super::state::{DISTANCE_FRESH, Election, LOOK_INTERVAL, voters};
-use crate::raft::config::lease;
+use crate::raft::config::leader_lease;
 
 /// The minimum gain in round-trip time that justifies a transfer, which delays writes for about a second.
 const GAIN_MIN: Duration = Duration::from_millis(10);
@@ -29,10 +29,10 @@ pub enum NotHandedOver {
     #[error("this gateway does not lead the registry")]
     DoesNotLead,
     /// No other voter is caught up and responsive.
-    #[error("no other voter is in step and answers")]
+    #[error("no other voter is up to date and responsive")]
     NoSuccessor,
     /// Another transfer is in progress.
-    #[error("it is being handed over already")]
+    #[error("a leadership transfer is in progress already")]
     UnderWay,
     /// The successor was not elected in time. The other voters will elect a leader.
     #[error("the successor was not elected in time")]
@@ -52,17 +52,17 @@ impl<'a> HandingOver<'a> {
 impl Drop for HandingOver<'_> {
     fn drop(&mut self) {
         self.0.shared.handing_over.store(false, Ordering::Relaxed);
-        self.0.speak(true);
+        self.0.set_heartbeats(true);
     }
 }
 
 impl Election {
-    fn candidates(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Candidates {
+    fn transfer_candidates(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Candidates {
         let metrics = self.raft.metrics().borrow().clone();
         let distances = self.shared.distances.lock().unwrap_or_else(PoisonError::into_inner);
         let in_step = |voter: &NodeId| {
             let matched = metrics.replication.as_ref()?.get(voter)?.as_ref()?;
-            let lately = self.clocks.heard(*voter)? <= self.timing.election_min;
+            let lately = self.clocks.last_heard(*voter)? <= self.timing.election_min;
             (lately && Some(matched.index) >= metrics.last_log_index).then_some(*voter)
         };
         let others = voters.iter().filter(|voter| **voter != own).filter_map(in_step);
@@ -76,11 +76,11 @@ impl Election {
     /// Transfers leadership to a much better placed voter, if there is one. Returns whether a transfer was attempted.
     pub(super) async fn make_way(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> bool {
         let Some(distance) = self.own_distance(own, voters) else { return false };
-        if better(distance, &self.candidates(own, voters)).is_none() {
+        if nearer_candidate(distance, &self.transfer_candidates(own, voters)).is_none() {
             return false;
         }
         tracing::info!("another voter is nearer to all others: it is to lead the registry");
-        if let Err(error) = self.hand_over_to(|candidates| better(distance, candidates)).await {
+        if let Err(error) = self.hand_over_to(|candidates| nearer_candidate(distance, candidates)).await {
             tracing::info!(%error, "the registry's leader stays");
         }
         true
@@ -88,7 +88,7 @@ impl Election {
 
     /// Hands over to the voter that is best placed, before this replica stops.
     pub(crate) async fn hand_over(&self) -> Result<NodeId, NotHandedOver> {
-        self.hand_over_to(nearest).await
+        self.hand_over_to(nearest_candidate).await
     }
 
     /// Stops accepting writes, waits for a successor that has all entries, suspends heartbeats until the leader lease
@@ -106,16 +106,16 @@ impl Election {
         self.writer.close(true);
         let chosen = timeout(self.timing.heartbeat, async {
             loop {
-                if let Some(successor) = choose(&self.candidates(own, &voters)) {
+                if let Some(successor) = choose(&self.transfer_candidates(own, &voters)) {
                     return successor;
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         });
         let successor = chosen.await.map_err(|_| NotHandedOver::NoSuccessor)?;
-        self.speak(false);
+        self.set_heartbeats(false);
         // Wait for the leader lease, during which the library's voters refuse other candidates.
-        tokio::time::sleep(lease(self.timing) + LOOK_INTERVAL).await;
+        tokio::time::sleep(leader_lease(self.timing) + LOOK_INTERVAL).await;
         let elected = timeout(self.timing.heartbeat * 3, self.have_stand(own, successor)).await;
         elected.unwrap_or(Err(NotHandedOver::NotElected)).map(|()| successor)
     }
@@ -136,14 +136,14 @@ impl Election {
 }
 
 /// The candidate with the shortest distance to the others; any candidate if none reported a distance.
-fn nearest(candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
+fn nearest_candidate(candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
     let distance = |candidate: &(&NodeId, &Option<Duration>)| candidate.1.unwrap_or(Duration::MAX);
     candidates.iter().min_by_key(distance).map(|(candidate, _)| *candidate)
 }
 
 /// The candidate to which a leader with distance `own` yields: one that is nearer by a third, and by [`GAIN_MIN`].
-fn better(own: Duration, candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
-    let candidate = nearest(candidates)?;
+fn nearer_candidate(own: Duration, candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
+    let candidate = nearest_candidate(candidates)?;
     let distance = (*candidates.get(&candidate)?)?;
     (distance + GAIN_MIN <= own && distance <= own * 2 / 3).then_some(candidate)
 }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_makes_way_only_for_one_that_is_much_nearer() {
+    fn a_leader_yields_only_to_a_much_nearer_voter() {
         for (own, others, expected) in [
             (ms(100), vec![(2, Some(ms(40))), (3, Some(ms(30)))], Some(3)),
             (ms(100), vec![(2, Some(ms(70)))], None),
@@ -166,9 +166,9 @@ mod tests {
             (ms(12), vec![(2, Some(ms(1)))], Some(2)),
             (ms(1), vec![(2, Some(ms(0)))], None),
         ] {
-            assert_eq!(better(own, &others.iter().copied().collect()), expected, "{own:?} and {others:?}");
+            assert_eq!(nearer_candidate(own, &others.iter().copied().collect()), expected, "{own:?} and {others:?}");
         }
-        assert_eq!(nearest(&[(2, None), (3, Some(ms(9)))].into()), Some(3));
-        assert_eq!(nearest(&[(2, None)].into()), Some(2));
+        assert_eq!(nearest_candidate(&[(2, None), (3, Some(ms(9)))].into()), Some(3));
+        assert_eq!(nearest_candidate(&[(2, None)].into()), Some(2));
     }
 }

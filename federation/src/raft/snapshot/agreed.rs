@@ -1,13 +1,14 @@
 //! Snapshots are not signed. Instead, all replicas build them at the same log positions, and a receiver asks other
 //! clusters for their digests.
 //!
-//! | witnesses | the leader's snapshot |
+//! | clusters | the leader's snapshot |
 //! | --- | --- |
 //! | at least as many have the same digest as a different one | is accepted |
 //! | more have a different digest | is refused |
 //! | none has reached that position | is refused, unless fewer than three clusters vote: the leader may then be the only one that has |
 //! | none answers | is accepted: the leader may be the only one that this gateway reaches |
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{LogPosition, SnapshotDigest};
 use openraft::LogIdOptionExt;
@@ -69,14 +71,14 @@ pub(crate) struct Agreement {
     lineage: LineageCheck,
     registry: watch::Receiver<Arc<Registry>>,
     /// The maximum number of voters.
-    seats: usize,
+    voters_max: usize,
     /// The last snapshot that others were asked about, whether it is accepted, and when that was.
     judged: Arc<Mutex<Option<(Digest, bool, Instant)>>>,
     asked: Arc<AtomicUsize>,
 }
 
 /// Another gateway's verdict on a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Answer {
     Same,
     Other,
@@ -89,9 +91,9 @@ impl Agreement {
         dialer: Dialer,
         lineage: LineageCheck,
         registry: watch::Receiver<Arc<Registry>>,
-        seats: usize,
+        voters_max: usize,
     ) -> Self {
-        Self { dialer, lineage, registry, seats, judged: Arc::default(), asked: Arc::default() }
+        Self { dialer, lineage, registry, voters_max, judged: Arc::default(), asked: Arc::default() }
     }
 
     /// Checks that other clusters have the snapshot that `caller` begins to send. Skipped while the local registry
@@ -100,7 +102,12 @@ impl Agreement {
     ///
     /// # Errors
     /// `UNAVAILABLE`, after which the leader tries again: others may have it by then.
-    pub(super) async fn check(&self, raft: &Raft, caller: &GatewayCaller, head: &Head) -> Result<(), Status> {
+    pub(super) async fn verify_with_witnesses(
+        &self,
+        raft: &Raft,
+        caller: &GatewayCaller,
+        head: &Head,
+    ) -> Result<(), Status> {
         let registry = self.registry.borrow().clone();
         if !registry.requires_signatures() {
             return Ok(());
@@ -136,24 +143,27 @@ impl Agreement {
         let count = others.len().min(WITNESSES_MAX);
         let first = self.asked.fetch_add(count, Ordering::Relaxed);
         let witnesses = others.iter().cycle().skip(first % others.len().max(1)).take(count);
-        let mut answers: FuturesUnordered<_> = witnesses.map(|witness| self.ask(witness, head)).collect();
-        let mut all = Vec::new();
+        let mut answers: FuturesUnordered<_> = witnesses
+            .map(|witness| async move { Some((&witness.cluster, self.ask_witness(witness, head).await?)) })
+            .collect();
+        // Siblings count once: they are stolen together.
+        let mut all = BTreeSet::new();
         while let Some(answer) = answers.next().await {
             all.extend(answer);
         }
-        let of = |answer| all.iter().filter(|one| **one == answer).count();
-        let clusters =
-            registry.trust().and_then(|trust| trust.keepers()).map_or(registry.clusters().len(), |named| named.len());
+        let of = |answer| all.iter().filter(|(_, one)| *one == answer).count();
+        let voting = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster) != ClusterRole::Guest);
+        let clusters = registry.trust().and_then(|trust| trust.keepers()).map_or(voting.count(), |named| named.len());
         match (of(Answer::Same), of(Answer::Other)) {
-            (0, 0) => all.is_empty() || clusters.min(self.seats) < SHARED_FROM,
+            (0, 0) => all.is_empty() || clusters.min(self.voters_max) < SHARED_FROM,
             (same, other) => same >= other,
         }
     }
 
     /// Asks one witness. `None` if it does not answer.
-    async fn ask(&self, witness: &PeerAddress, head: &Head) -> Option<Answer> {
+    async fn ask_witness(&self, witness: &PeerAddress, head: &Head) -> Option<Answer> {
         let (term, leader, index) = message::position(head.meta.last_log_id);
-        let position = LogPosition { term, leader, index, lineage: self.lineage.own() };
+        let position = LogPosition { term, leader, index, lineage: self.lineage.local_mark() };
         let mut client = RaftClient::new(self.dialer.channel(witness));
         let answer = timeout(ANSWER_WITHIN, client.digest(position)).await.ok()?.ok()?;
         let SnapshotDigest { sha256, last_applied } = answer.into_inner();

@@ -1,7 +1,7 @@
 //! A partially received snapshot.
 
 use isthmus_identity::sha256;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -9,14 +9,14 @@ use crate::raft::message::Head;
 use crate::raft::types::Encoded;
 
 /// The largest snapshot: a registry of 50,000 exports has some 10 MB, and a federation a few times as much.
-const SNAPSHOT_LEN_MAX: u64 = 512 << 20;
+pub(crate) const SNAPSHOT_LEN_MAX: u64 = 512 << 20;
 
 /// The reason that a chunk is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error("a snapshot of {0} bytes is larger than any registry: {SNAPSHOT_LEN_MAX} at most")]
     TooLong(u64),
-    #[error("the piece ends behind the {0} bytes that the snapshot was said to have")]
+    #[error("the chunk ends beyond the snapshot's announced length of {0} bytes")]
     Beyond(u64),
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Unchecked {
 
 impl Unchecked {
     /// Returns the snapshot if its digest is the announced one, and the actual digest otherwise.
-    pub(super) fn check(self) -> Result<Encoded, Digest> {
+    pub(super) fn verify_digest(self) -> Result<Encoded, Digest> {
         let found = sha256(&self.bytes);
         if found == self.announced { Ok(Encoded::new(self.bytes)) } else { Err(found) }
     }
@@ -89,7 +89,13 @@ pub(super) struct Receiving {
 impl Receiving {
     /// Appends a chunk if it starts at the expected offset. A chunk of another snapshot replaces the partial one: it
     /// comes from the current leader, which supersedes any earlier transfer.
-    pub(super) fn take(&mut self, head: &Head, offset: u64, data: &[u8], now: Instant) -> Result<Taken, Refused> {
+    pub(super) fn accept_chunk(
+        &mut self,
+        head: &Head,
+        offset: u64,
+        data: &[u8],
+        now: Instant,
+    ) -> Result<Taken, Refused> {
         if head.len > SNAPSHOT_LEN_MAX {
             return Err(Refused::TooLong(head.len));
         }
@@ -114,17 +120,17 @@ impl Receiving {
     }
 
     /// Records that the snapshot is installed, because a sender that missed the response may ask again.
-    pub(super) fn installed(&mut self, digest: Digest) {
+    pub(super) fn mark_installed(&mut self, digest: Digest) {
         self.installed = Some(digest);
     }
 
     /// The arrival time of the partial snapshot's last chunk.
-    pub(super) fn touched(&self) -> Option<Instant> {
+    pub(super) fn last_chunk_at(&self) -> Option<Instant> {
         self.partial.as_ref().map(|partial| partial.touched)
     }
 
     /// Drops the partial snapshot. Returns its size in bytes.
-    pub(super) fn forget(&mut self) -> usize {
+    pub(super) fn discard_partial(&mut self) -> usize {
         self.partial.take().map_or(0, |partial| partial.bytes.len())
     }
 }
@@ -146,7 +152,7 @@ mod tests {
     }
 
     fn take(receiving: &mut Receiving, head: &Head, offset: u64, data: &[u8]) -> Result<Taken, Refused> {
-        receiving.take(head, offset, data, Instant::now())
+        receiving.accept_chunk(head, offset, data, Instant::now())
     }
 
     fn next(receiving: &mut Receiving, head: &Head, offset: u64, data: &[u8]) -> u64 {
@@ -167,24 +173,24 @@ mod tests {
         // A new transfer, as by another leader or the same one, starts each time that this one gives up.
         let mut transfer = Transfer::new(head.len);
         loop {
-            let piece = transfer.piece();
+            let piece = transfer.next_range();
             let data = &snapshot[piece.start as usize..piece.end as usize];
             sent += data.len();
             exchanges += 1;
             let fate = lost(exchanges);
             let answer = (fate != Some(false)).then(|| take(receiving, &head, piece.start, data).expect("taken"));
             match (answer, fate) {
-                (Some(Taken::Whole(whole)), _) => return (whole.check().ok(), sent),
+                (Some(Taken::Whole(whole)), _) => return (whole.verify_digest().ok(), sent),
                 (Some(Taken::Next(next)), None) => transfer.go_on(next).expect("goes on"),
                 (Some(Taken::Installed), _) => return (None, sent),
-                _ if transfer.broke().is_err() => transfer = Transfer::new(head.len),
+                _ if transfer.record_failure().is_err() => transfer = Transfer::new(head.len),
                 _ => {}
             }
         }
     }
 
     #[test]
-    fn a_transfer_that_breaks_at_any_place_goes_on_where_it_was() {
+    fn a_transfer_resumes_at_any_offset() {
         let snapshot = bytes(9 * PIECE_LEN + 123, 0);
         for cut in 1..=11 {
             for after in [false, true] {
@@ -204,14 +210,14 @@ mod tests {
         let whole = loop {
             let mut transfer = Transfer::new(head.len);
             transfer.go_on(next(&mut receiving, &head, 0, &[])).expect("resumes");
-            let piece = transfer.piece();
+            let piece = transfer.next_range();
             pieces += 1;
             let taken = take(&mut receiving, &head, piece.start, &snapshot[piece.start as usize..piece.end as usize]);
             if let Ok(Taken::Whole(whole)) = taken {
                 break whole;
             }
         };
-        assert_eq!((pieces, *whole.check().expect("good").bytes == snapshot), (5, true));
+        assert_eq!((pieces, *whole.verify_digest().expect("good").bytes == snapshot), (5, true));
     }
 
     #[test]
@@ -234,16 +240,16 @@ mod tests {
         let mut damaged = snapshot.clone();
         damaged[40] ^= 1;
         let Ok(Taken::Whole(whole)) = take(&mut receiving, &head, 0, &damaged) else { panic!("not whole") };
-        assert_eq!(whole.check().expect_err("damaged"), sha256(&damaged));
+        assert_eq!(whole.verify_digest().expect_err("damaged"), sha256(&damaged));
         assert_eq!(next(&mut receiving, &head, 0, &[]), 0);
         let Ok(Taken::Whole(whole)) = take(&mut receiving, &head, 0, &snapshot) else { panic!("not whole") };
-        let encoded = whole.check().expect("good");
-        receiving.installed(encoded.digest);
+        let encoded = whole.verify_digest().expect("good");
+        receiving.mark_installed(encoded.digest);
         assert!(matches!(take(&mut receiving, &head, 50, &snapshot[50..]), Ok(Taken::Installed)));
     }
 
     #[test]
-    fn another_snapshot_takes_the_place_of_one_that_is_under_way() {
+    fn a_new_snapshot_replaces_a_partial_one() {
         let (one, other, mut receiving) = (bytes(100, 0), bytes(100, 1), Receiving::default());
         assert_eq!(next(&mut receiving, &head(&one), 0, &one[..60]), 60);
         assert_eq!(next(&mut receiving, &head(&other), 60, &other[60..70]), 0, "nothing of it is here");
@@ -256,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_bounded_and_take_no_memory_by_being_told() {
+    fn announced_lengths_are_bounded_and_allocate_nothing() {
         let mut receiving = Receiving::default();
         let huge = Head { len: SNAPSHOT_LEN_MAX, ..head(b"") };
         assert_eq!(next(&mut receiving, &huge, 0, &[1; 1_000]), 1_000);

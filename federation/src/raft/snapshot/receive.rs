@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use openraft::Snapshot;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -42,15 +42,15 @@ impl Receiver {
     }
 
     /// The digest of the local snapshot whose last entry is at `position`.
-    pub(crate) fn digest(&self, position: Position) -> Option<Digest> {
-        self.digests.at(position)
+    pub(crate) fn digest_at(&self, position: Position) -> Option<Digest> {
+        self.digests.digest_at(position)
     }
 
     /// Receives a chunk of a leader's snapshot.
     ///
     /// # Errors
     /// The reason for the refusal, for the sender to log.
-    pub(crate) async fn take(
+    pub(crate) async fn receive_chunk(
         &self,
         caller: &GatewayCaller,
         head: Head,
@@ -62,10 +62,10 @@ impl Receiver {
         if head.vote.partial_cmp(&own).is_none_or(std::cmp::Ordering::is_lt) {
             return Ok(Answer::Settled(own));
         }
-        self.agreement.check(&self.raft, caller, &head).await?;
+        self.agreement.verify_with_witnesses(&self.raft, caller, &head).await?;
         // Chunks wait here while a snapshot is being installed. Their sender retries.
         let mut state = self.state.clone().lock_owned().await;
-        match state.receiving.take(&head, offset, data, Instant::now())? {
+        match state.receiving.accept_chunk(&head, offset, data, Instant::now())? {
             Taken::Next(next) => {
                 if !std::mem::replace(&mut state.watched, true) {
                     tokio::spawn(forget_when_idle(Arc::downgrade(&self.state)));
@@ -75,14 +75,15 @@ impl Receiver {
             Taken::Installed => Ok(Answer::Settled(head.vote)),
             Taken::Whole(whole) => {
                 // A separate task, because the RPC may be cancelled first. The sender then asks again.
-                let installing = tokio::spawn(install(self.raft.clone(), self.disk.clone(), state, head, whole));
+                let installing =
+                    tokio::spawn(install_snapshot(self.raft.clone(), self.disk.clone(), state, head, whole));
                 installing.await.map_err(|error| Status::internal(error.to_string()))?
             }
         }
     }
 }
 
-async fn install(
+async fn install_snapshot(
     raft: Raft,
     disk: Disk,
     mut state: OwnedMutexGuard<State>,
@@ -102,7 +103,7 @@ async fn install(
     let installed = raft.install_full_snapshot(vote, snapshot).await;
     let installed = installed.map_err(|error| Status::unavailable(format!("the replica stopped: {error}")))?;
     if installed.vote == vote {
-        state.receiving.installed(digest);
+        state.receiving.mark_installed(digest);
         tracing::info!(%digest, len, "installed a snapshot of the registry");
     }
     Ok(Answer::Settled(installed.vote))
@@ -110,7 +111,7 @@ async fn install(
 
 /// Verifies and parses a snapshot before the Raft library gets it, because an unreadable one is fatal there.
 fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
-    let encoded = whole.check().map_err(|found| {
+    let encoded = whole.verify_digest().map_err(|found| {
         let announced = head.sha256;
         Status::data_loss(format!(
             "the snapshot was damaged on its way, or is not the one that was announced: SHA-256 {found} instead of \
@@ -119,7 +120,7 @@ fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
     })?;
     let image = encoded.read().map_err(|error| Status::failed_precondition(format!("the snapshot: {error}")))?;
     if image.meta != head.meta {
-        return Err(Status::invalid_argument("the snapshot is of another place in the log than was announced"));
+        return Err(Status::invalid_argument("the snapshot's last log entry differs from the announced one"));
     }
     Ok(Encoded { registry: Some(image.registry), ..encoded })
 }
@@ -131,11 +132,11 @@ async fn forget_when_idle(state: std::sync::Weak<Mutex<State>>) {
         tokio::time::sleep(wait).await;
         let Some(state) = state.upgrade() else { return };
         let mut state = state.lock().await;
-        let idle = state.receiving.touched().map(|touched| touched.elapsed());
+        let idle = state.receiving.last_chunk_at().map(|touched| touched.elapsed());
         match idle {
             Some(idle) if idle < PART_KEPT => wait = PART_KEPT - idle,
             _ => {
-                let len = state.receiving.forget();
+                let len = state.receiving.discard_partial();
                 if len > 0 {
                     tracing::info!(len, "a part of a snapshot was dropped: nothing more came for {PART_KEPT:?}");
                 }
@@ -160,7 +161,7 @@ mod tests {
         let head = Head { vote: Vote::new(1, 1), meta: SnapshotMeta::default(), len: 100, sha256: sha256(&bytes) };
         let take = async |offset: usize, end: usize| {
             let mut state = state.lock().await;
-            let taken = state.receiving.take(&head, offset as u64, &bytes[offset..end], Instant::now());
+            let taken = state.receiving.accept_chunk(&head, offset as u64, &bytes[offset..end], Instant::now());
             matches!(taken, Ok(Taken::Next(next)) if next == end as u64)
         };
         assert!(take(0, 10).await);
@@ -172,6 +173,6 @@ mod tests {
         assert!(take(20, 30).await, "since the last piece it was not long");
         tokio::time::sleep(PART_KEPT * 2).await;
         watching.await.expect("it ended");
-        assert!(state.lock().await.receiving.touched().is_none() && !state.lock().await.watched);
+        assert!(state.lock().await.receiving.last_chunk_at().is_none() && !state.lock().await.watched);
     }
 }

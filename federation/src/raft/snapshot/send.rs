@@ -23,9 +23,9 @@ const TRANSFERS_MAX: usize = 4;
 /// The reason that a transfer is abandoned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum GivenUp {
-    #[error("the receiver wants to go on at byte {next} of {len}, where there is none")]
+    #[error("the receiver asks to resume at byte {next}, but the snapshot has {len} bytes")]
     Beyond { next: u64, len: u64 },
-    #[error("the receiver takes no more of the snapshot than {offset} bytes: see its log")]
+    #[error("the receiver stopped accepting the snapshot at byte {offset}: see its log")]
     Stuck { offset: u64 },
 }
 
@@ -47,7 +47,7 @@ impl Transfer {
     }
 
     /// The byte range to send next. An empty range probes for the receiver's offset.
-    pub(crate) fn piece(&self) -> Range<u64> {
+    pub(crate) fn next_range(&self) -> Range<u64> {
         let start = self.next.unwrap_or(0);
         let len = if self.next.is_some() { PIECE_LEN as u64 } else { 0 };
         start..self.len.min(start + len)
@@ -68,7 +68,7 @@ impl Transfer {
     }
 
     /// Records a missing or unusable response. The next message probes for the offset.
-    pub(crate) fn broke(&mut self) -> Result<(), GivenUp> {
+    pub(crate) fn record_failure(&mut self) -> Result<(), GivenUp> {
         self.next = None;
         self.set_back()
     }
@@ -111,12 +111,12 @@ impl Sending {
     }
 
     /// Waits for a transfer permit.
-    pub(crate) async fn place(&self) -> SemaphorePermit<'_> {
+    pub(crate) async fn acquire_permit(&self) -> SemaphorePermit<'_> {
         self.places.acquire().await.expect("it is never closed")
     }
 
     /// Waits until the rate limit allows `bytes` to be sent.
-    pub(crate) async fn pass(&self, bytes: usize) {
+    pub(crate) async fn wait_for_rate(&self, bytes: usize) {
         let at = self.pace.lock().unwrap_or_else(PoisonError::into_inner).reserve(bytes, Instant::now());
         tokio::time::sleep_until(at).await;
     }
@@ -130,30 +130,30 @@ mod tests {
     fn it_asks_first_and_then_goes_piece_by_piece_to_the_end() {
         let len = 2 * PIECE_LEN as u64 + 7;
         let mut transfer = Transfer::new(len);
-        assert!(transfer.piece().is_empty());
+        assert!(transfer.next_range().is_empty());
         transfer.go_on(0).expect("goes on");
         let mut pieces = Vec::new();
-        while transfer.piece().start < len {
-            pieces.push(transfer.piece().end - transfer.piece().start);
-            transfer.go_on(transfer.piece().end).expect("goes on");
+        while transfer.next_range().start < len {
+            pieces.push(transfer.next_range().end - transfer.next_range().start);
+            transfer.go_on(transfer.next_range().end).expect("goes on");
         }
         assert_eq!(pieces, [PIECE_LEN as u64, PIECE_LEN as u64, 7]);
     }
 
     #[test]
-    fn after_a_failure_it_asks_again_and_who_takes_nothing_is_given_up() {
+    fn a_sender_resumes_after_a_failure_and_gives_up_without_progress() {
         let mut transfer = Transfer::new(1_000_000);
         transfer.go_on(100_000).expect("resumes");
-        transfer.broke().expect("tries again");
-        assert!(transfer.piece().is_empty());
+        transfer.record_failure().expect("tries again");
+        assert!(transfer.next_range().is_empty());
         transfer.go_on(0).expect("it forgot all");
-        assert_eq!(transfer.piece().start, 0);
+        assert_eq!(transfer.next_range().start, 0);
         let stuck = (0..100).find_map(|_| transfer.go_on(0).err());
         assert_eq!(stuck, Some(GivenUp::Stuck { offset: 100_000 }));
-        let broken = (0..100).find_map(|_| Transfer::new(1).broke().err());
+        let broken = (0..100).find_map(|_| Transfer::new(1).record_failure().err());
         assert_eq!(broken, None, "one failure of each");
         let mut transfer = Transfer::new(5);
-        assert_eq!((0..).find_map(|tries| transfer.broke().err().map(|_| tries)), Some(SETBACKS_MAX));
+        assert_eq!((0..).find_map(|tries| transfer.record_failure().err().map(|_| tries)), Some(SETBACKS_MAX));
         assert_eq!(Transfer::new(5).go_on(6), Err(GivenUp::Beyond { next: 6, len: 5 }));
     }
 
@@ -192,9 +192,9 @@ mod tests {
         let transfers = (0..3).map(|_| {
             let sending = sending.clone();
             tokio::spawn(async move {
-                let _place = sending.place().await;
+                let _place = sending.acquire_permit().await;
                 for _ in 0..10 {
-                    sending.pass(100).await;
+                    sending.wait_for_rate(100).await;
                 }
             })
         });

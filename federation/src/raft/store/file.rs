@@ -83,7 +83,7 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    pub(super) fn on(self, subject: ErrorSubject<u64>, verb: ErrorVerb) -> StorageError {
+    pub(super) fn into_storage_error(self, subject: ErrorSubject<u64>, verb: ErrorVerb) -> StorageError {
         StorageError::IO { source: StorageIOError::new(subject, verb, openraft::AnyError::new(&self)) }
     }
 }
@@ -96,7 +96,7 @@ pub(super) async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, StorageError> {
     match disk.run(work).await {
-        Ok(result) => result.map_err(|failure| failure.on(subject, verb)),
+        Ok(result) => result.map_err(|failure| failure.into_storage_error(subject, verb)),
         Err(join) => {
             Err(StorageError::IO { source: StorageIOError::new(subject, verb, openraft::AnyError::new(&join)) })
         }

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::ops::{Range, RangeBounds};
 
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{ErrorSubject, ErrorVerb, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, Vote};
 use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
@@ -13,7 +13,7 @@ use super::snapshot;
 use crate::raft::codec;
 use crate::raft::types::{LogEntry, LogId, RegistryRaft, StorageError};
 
-const VOTE: &str = "vote";
+pub(super) const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 /// Bytes of entries in one message, unless a single entry is larger. No more than a snapshot chunk, so that the
@@ -38,8 +38,8 @@ impl LogStore {
 
     /// The index of the last entry. `None` also when that cannot be read, which the Raft library will notice.
     pub(crate) fn last_index(&self) -> Option<u64> {
-        let last = indexes(&self.file).ok()?.map(|(_, last)| last);
-        last.max(purged(&self.file).ok()?.index())
+        let last = index_range(&self.file).ok()?.map(|(_, last)| last);
+        last.max(last_purged(&self.file).ok()?.index())
     }
 
     /// The file's id.
@@ -52,7 +52,7 @@ impl LogStore {
 }
 
 /// The last purged entry. Rows up to it may still be on disk, and are ignored.
-fn purged(file: &File) -> Result<Option<LogId>, Failure> {
+fn last_purged(file: &File) -> Result<Option<LogId>, Failure> {
     file.get(PURGED)
 }
 
@@ -69,13 +69,13 @@ pub(super) fn drop_purged(transaction: &WriteTransaction, snapshot: Option<LogId
 /// Reverts a purge whose snapshot was not completely written when the process ended. The commit mark moves back to the last entry
 /// that is left; the leader sends the rest again.
 pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> Result<(), Failure> {
-    if purged(file)?.index() <= snapshot.index() {
+    if last_purged(file)?.index() <= snapshot.index() {
         return Ok(());
     }
     // Isthmus 0.1.0 deleted the entries at once. Rows after the gap are useless.
-    let is_contiguous = indexes(file)?.is_none_or(|(first, _)| first <= snapshot.next_index());
+    let is_contiguous = index_range(file)?.is_none_or(|(first, _)| first <= snapshot.next_index());
     let last = last_row(file)?.filter(|_| is_contiguous).or(snapshot);
-    let committed = committed(file)?.filter(|committed| Some(committed.index) <= last.index()).or(snapshot);
+    let committed = last_committed(file)?.filter(|committed| Some(committed.index) <= last.index()).or(snapshot);
     let (purged, committed) = (serde_json::to_vec(&snapshot)?, serde_json::to_vec(&committed)?);
     file.write(|transaction| {
         let mut meta = transaction.open_table(META)?;
@@ -92,7 +92,7 @@ pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> R
 }
 
 pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Vec<LogEntry>, Failure> {
-    let purged = purged(file)?.index();
+    let purged = last_purged(file)?.index();
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
     let mut entries = Vec::new();
@@ -122,13 +122,13 @@ fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, Failure> 
 }
 
 /// The last entry that is known to be committed.
-pub(super) fn committed(file: &File) -> Result<Option<LogId>, Failure> {
+pub(super) fn last_committed(file: &File) -> Result<Option<LogId>, Failure> {
     let committed: Option<Option<LogId>> = file.get(COMMITTED)?;
     Ok(committed.flatten())
 }
 
 /// The indexes of the first and the last row.
-fn indexes(file: &File) -> Result<Option<(u64, u64)>, Failure> {
+fn index_range(file: &File) -> Result<Option<(u64, u64)>, Failure> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
     let (first, last) = (log.first().map_err(redb::Error::from)?, log.last().map_err(redb::Error::from)?);
@@ -164,7 +164,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<RegistryRaft>, StorageError> {
         let file = self.file.clone();
         off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Read, move || {
-            let last_purged_log_id = purged(&file)?;
+            let last_purged_log_id = last_purged(&file)?;
             let last = last_row(&file)?.filter(|last| Some(last.index) > last_purged_log_id.index());
             let last_log_id = last.or(last_purged_log_id);
             Ok(LogState { last_purged_log_id, last_log_id })
@@ -182,7 +182,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError> {
-        self.file.get(VOTE).map_err(|failure| failure.on(ErrorSubject::Vote, ErrorVerb::Read))
+        self.file.get(VOTE).map_err(|failure| failure.into_storage_error(ErrorSubject::Vote, ErrorVerb::Read))
     }
 
     /// Synced before the entries are applied, so that committed state is visible again after a restart, even without a
@@ -193,7 +193,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        committed(&self.file).map_err(|failure| failure.on(ErrorSubject::Logs, ErrorVerb::Read))
+        last_committed(&self.file).map_err(|failure| failure.into_storage_error(ErrorSubject::Logs, ErrorVerb::Read))
     }
 
     /// Entries are on disk, synced, before the callback says so.
@@ -237,7 +237,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
         let file = self.file.clone();
         off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Write, move || {
             let mark = serde_json::to_vec(&log_id)?;
-            let snapshot = snapshot::last(&file)?;
+            let snapshot = snapshot::last_covered(&file)?;
             file.write(|transaction| {
                 transaction.open_table(META)?.insert(PURGED, mark.as_slice())?;
                 drop_purged(transaction, snapshot)

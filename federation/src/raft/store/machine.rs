@@ -21,6 +21,8 @@ pub struct StateMachine {
     last_applied: Option<LogId>,
     membership: StoredMembership,
     registry: watch::Sender<Arc<Registry>>,
+    /// The channel that the rest of the gateway reads, which outlives this state machine.
+    mirror: watch::Sender<Arc<Registry>>,
     /// Entries between two snapshots.
     interval: NonZeroU64,
     /// The state of the next snapshot.
@@ -31,17 +33,18 @@ impl StateMachine {
     /// Starts from the last snapshot, or empty. The log after it is replayed by the Raft library.
     pub(super) fn load(file: File) -> Result<Self, Failure> {
         let snapshots = SnapshotFile::new(file);
-        let image = snapshots.image()?;
+        let image = snapshots.read_image()?;
         let mut machine = Self {
             snapshots,
             last_applied: None,
             membership: StoredMembership::default(),
             registry: watch::Sender::new(Arc::default()),
+            mirror: watch::Sender::default(),
             interval: NonZeroU64::MIN,
             due: watch::Sender::new(Image { meta: SnapshotMeta::default(), registry: Arc::default() }),
         };
         if let Some(image) = image {
-            machine.adopt(image);
+            machine.install_image(image);
         }
         Ok(machine)
     }
@@ -59,6 +62,25 @@ impl StateMachine {
         Self { interval, ..self }
     }
 
+    /// Also publishes to `mirror`, except states that are older than the one there: a reopened replica replays its log.
+    #[must_use]
+    pub(crate) fn with_mirror(self, mirror: watch::Sender<Arc<Registry>>) -> Self {
+        let machine = Self { mirror, ..self };
+        machine.update_mirror();
+        machine
+    }
+
+    fn update_mirror(&self) {
+        let registry = self.registry.borrow().clone();
+        self.mirror.send_if_modified(|known| {
+            let order = registry.epoch().cmp(&known.epoch());
+            if order.is_ge() {
+                *known = registry;
+            }
+            order.is_gt()
+        });
+    }
+
     /// Watches the state from which the next snapshot is to be built.
     pub(crate) fn due(&self) -> watch::Receiver<Image> {
         self.due.subscribe()
@@ -70,13 +92,14 @@ impl StateMachine {
     }
 
     /// Applies a batch and publishes it as one state.
-    pub(super) fn take(&mut self, entries: impl IntoIterator<Item = LogEntry>) -> Vec<Applied> {
+    pub(super) fn apply_batch(&mut self, entries: impl IntoIterator<Item = LogEntry>) -> Vec<Applied> {
         let mut registry = self.registry.borrow().clone();
         let before = registry.revision();
         let mut results = Vec::new();
         for entry in entries {
             let (index, was_signed) = (entry.log_id.index, registry.requires_signatures());
             self.last_applied = Some(entry.log_id);
+            let mut is_return = false;
             results.push(match entry.payload {
                 EntryPayload::Blank => Applied::Nothing,
                 EntryPayload::Membership(membership) => {
@@ -85,12 +108,19 @@ impl StateMachine {
                 }
                 EntryPayload::Normal(batch) => {
                     let registry = Arc::make_mut(&mut registry);
-                    Applied::Each(batch.entries().iter().map(|entry| signature::apply(registry, entry)).collect())
+                    let results: Vec<_> =
+                        batch.entries().iter().map(|entry| signature::apply(registry, entry)).collect();
+                    is_return = batch
+                        .entries()
+                        .iter()
+                        .zip(&results)
+                        .any(|(entry, result)| result.is_ok() && entry.command.ends_return());
+                    Applied::Each(results)
                 }
             });
             // Before commands were signed, replicas may have built their snapshots of different states.
-            if index % self.interval == 0 || registry.requires_signatures() != was_signed {
-                self.due.send_replace(self.image(registry.clone()));
+            if index % self.interval == 0 || registry.requires_signatures() != was_signed || is_return {
+                self.due.send_replace(self.to_image(registry.clone()));
             }
         }
         let changed = registry.revision() != before;
@@ -98,6 +128,7 @@ impl StateMachine {
             *current = registry;
             changed
         });
+        self.update_mirror();
         results
     }
 
@@ -111,7 +142,7 @@ impl StateMachine {
         self.membership.membership().voter_ids().collect()
     }
 
-    fn image(&self, registry: Arc<Registry>) -> Image {
+    fn to_image(&self, registry: Arc<Registry>) -> Image {
         let meta = SnapshotMeta {
             last_log_id: self.last_applied,
             last_membership: self.membership.clone(),
@@ -120,11 +151,12 @@ impl StateMachine {
         Image { meta, registry }
     }
 
-    fn adopt(&mut self, image: Image) {
+    fn install_image(&mut self, image: Image) {
         self.due.send_replace(image.clone());
         self.last_applied = image.meta.last_log_id;
         self.membership = image.meta.last_membership;
         self.registry.send_replace(image.registry);
+        self.update_mirror();
     }
 }
 
@@ -145,7 +177,7 @@ fn as_snapshot((meta, encoded): Stored) -> Snapshot<RegistryRaft> {
 impl RaftSnapshotBuilder<RegistryRaft> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RegistryRaft>, StorageError> {
         let image = self.image.clone();
-        let encode = move || Ok(Encoded::of(&image)?);
+        let encode = move || Ok(Encoded::from_image(&image)?);
         let (subject, verb) = (ErrorSubject::Snapshot(None), ErrorVerb::Write);
         let encoded = off_thread(self.snapshots.disk(), subject, verb, encode).await?;
         let meta = self.image.meta.clone();
@@ -166,7 +198,7 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        Ok(self.take(entries))
+        Ok(self.apply_batch(entries))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -194,7 +226,7 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
         let (subject, verb) = (ErrorSubject::Snapshot(None), ErrorVerb::Write);
         let (registry, snapshot) = off_thread(self.snapshots.disk(), subject, verb, read).await?;
         self.snapshots.write(meta.clone(), *snapshot).await?;
-        self.adopt(Image { meta: meta.clone(), registry });
+        self.install_image(Image { meta: meta.clone(), registry });
         Ok(())
     }
 

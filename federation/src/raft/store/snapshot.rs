@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use openraft::{ErrorSubject, ErrorVerb, SnapshotMeta};
 use redb::{ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
@@ -50,12 +50,12 @@ pub(crate) struct Digests(Arc<Mutex<VecDeque<(Position, Digest)>>>);
 
 impl Digests {
     /// The digest of the snapshot whose last entry is at `position`.
-    pub(crate) fn at(&self, position: Position) -> Option<Digest> {
+    pub(crate) fn digest_at(&self, position: Position) -> Option<Digest> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.iter().find(|(last, _)| *last == position).map(|(_, digest)| *digest)
     }
 
-    fn note(&self, last: Option<LogId>, digest: Digest) {
+    fn record_digest(&self, last: Option<LogId>, digest: Digest) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.truncate(DIGESTS_KEPT - 1);
         known.push_front((position(last), digest));
@@ -68,13 +68,13 @@ pub(super) struct SnapshotFile {
     file: File,
     pub(super) digests: Digests,
     /// The last snapshot's bytes, for as long as a transfer holds them.
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Mutex<SnapshotCache>>,
     /// Serializes writers.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct SnapshotCache {
     digest: Option<Digest>,
     bytes: Weak<Vec<u8>>,
 }
@@ -105,7 +105,7 @@ impl Writing {
     }
 
     /// Writes the next chunk, or activates the snapshot after the last one. Returns whether it is complete.
-    pub(super) fn step(&mut self) -> Result<bool, Failure> {
+    pub(super) fn write_next_chunk(&mut self) -> Result<bool, Failure> {
         let Self { file, meta, encoded, generation, place } = self;
         let start = usize::try_from(*place).unwrap_or(usize::MAX).saturating_mul(PIECE_LEN);
         if let Some(rest) = encoded.bytes.get(start..).filter(|rest| !rest.is_empty()) {
@@ -129,7 +129,7 @@ impl Writing {
 }
 
 /// The last log entry that the stored snapshot covers.
-pub(super) fn last(file: &File) -> Result<Option<LogId>, Failure> {
+pub(super) fn last_covered(file: &File) -> Result<Option<LogId>, Failure> {
     Ok(file.get::<Record>(SNAPSHOT)?.and_then(|record| record.meta.last_log_id))
 }
 
@@ -148,28 +148,31 @@ impl SnapshotFile {
         let _alone = self.writing.lock().await;
         let (file, known) = (self.file.clone(), (encoded.digest, Arc::downgrade(&encoded.bytes)));
         let last = meta.last_log_id;
-        let Some(mut writing) = self.work(move || Writing::begin(file, meta, encoded)).await? else { return Ok(()) };
+        let Some(mut writing) = self.run_blocking(move || Writing::begin(file, meta, encoded)).await? else {
+            return Ok(());
+        };
         loop {
-            let (next, is_last) = self.work(move || writing.step().map(|is_last| (writing, is_last))).await?;
+            let (next, is_last) =
+                self.run_blocking(move || writing.write_next_chunk().map(|is_last| (writing, is_last))).await?;
             if is_last {
                 break;
             }
             writing = next;
             tokio::time::sleep(TURN).await;
         }
-        self.digests.note(last, known.0);
-        *self.shared() = Shared { digest: Some(known.0), bytes: known.1 };
+        self.digests.record_digest(last, known.0);
+        *self.lock_state() = SnapshotCache { digest: Some(known.0), bytes: known.1 };
         Ok(())
     }
 
-    async fn work<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, StorageError> {
         off_thread(self.disk(), ErrorSubject::Snapshot(None), ErrorVerb::Write, work).await
     }
 
-    fn shared(&self) -> MutexGuard<'_, Shared> {
+    fn lock_state(&self) -> MutexGuard<'_, SnapshotCache> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -181,30 +184,30 @@ impl SnapshotFile {
         let Some(record) = meta.get(SNAPSHOT).map_err(redb::Error::from)? else { return Ok(None) };
         let record: Record = serde_json::from_slice(record.value())?;
         let held = {
-            let shared = self.shared();
+            let shared = self.lock_state();
             shared.bytes.upgrade().filter(|_| shared.digest == Some(record.sha256))
         };
         if let Some(bytes) = held {
             return Ok(Some((record.meta, Encoded { bytes, digest: record.sha256, registry: None })));
         }
-        let encoded = Encoded::new(pieces(&transaction, record.generation)?);
+        let encoded = Encoded::new(read_chunks(&transaction, record.generation)?);
         if encoded.digest != record.sha256 || encoded.bytes.len() as u64 != record.len {
             return Err(Failure::Snapshot);
         }
-        *self.shared() = Shared { digest: Some(record.sha256), bytes: Arc::downgrade(&encoded.bytes) };
+        *self.lock_state() = SnapshotCache { digest: Some(record.sha256), bytes: Arc::downgrade(&encoded.bytes) };
         Ok(Some((record.meta, encoded)))
     }
 
     /// Reads and decodes the last snapshot, which this version must fully understand.
-    pub(super) fn image(&self) -> Result<Option<Image>, Failure> {
+    pub(super) fn read_image(&self) -> Result<Option<Image>, Failure> {
         let Some((meta, encoded)) = self.read()? else { return Ok(None) };
-        self.digests.note(meta.last_log_id, encoded.digest);
+        self.digests.record_digest(meta.last_log_id, encoded.digest);
         let image = encoded.read()?;
         Ok(Some(Image { meta, ..image }))
     }
 }
 
-fn pieces(transaction: &ReadTransaction, generation: u64) -> Result<Vec<u8>, Failure> {
+fn read_chunks(transaction: &ReadTransaction, generation: u64) -> Result<Vec<u8>, Failure> {
     let pieces = transaction.open_table(PIECES).map_err(redb::Error::from)?;
     let mut bytes = Vec::new();
     for row in pieces.range((generation, 0)..=(generation, u64::MAX)).map_err(redb::Error::from)? {

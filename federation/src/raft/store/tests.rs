@@ -3,9 +3,9 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use isthmus_model::command::Entry;
 use isthmus_model::fixture;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::command::Entry;
+use isthmus_model::value::time::UnixMillis;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, EntryPayload, RaftSnapshotBuilder};
@@ -112,7 +112,7 @@ async fn written(path: &Path) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_file_that_the_disk_damaged_is_an_error_or_what_was_written_and_never_a_panic() {
+async fn a_damaged_file_reads_correctly_or_fails_without_a_panic() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("registry.redb");
     let whole = written(&path).await;
@@ -145,7 +145,7 @@ async fn a_file_that_the_disk_damaged_is_an_error_or_what_was_written_and_never_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_writes_to_the_log_does_not_wait_for_a_snapshot_that_is_written() {
+async fn a_log_write_does_not_wait_for_a_snapshot_write() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut log, _machine) = open(&dir.path().join("registry.redb"), &Disk::Real).expect("opens");
     let snapshots = snapshot::SnapshotFile::new(log.file().clone());
@@ -194,7 +194,7 @@ async fn replicas_build_snapshots_of_the_same_states() {
             machine.apply(entries.to_vec()).await.expect("applies");
         }
         let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.expect("builds");
-        let digest = machine.digests().at((1, 1, 6)).expect("the last state that is due");
+        let digest = machine.digests().digest_at((1, 1, 6)).expect("the last state that is due");
         assert_eq!(digest, snapshot.snapshot.digest);
         digests.push(digest);
     }
@@ -225,7 +225,7 @@ async fn a_batch_of_entries_fits_a_message_and_is_never_empty() {
         .write(|transaction| {
             let mut table = transaction.open_table(LOG)?;
             for index in 1..=10_u64 {
-                let command = isthmus_model::command::Command::Fence {
+                let command = isthmus_model::registry::command::Command::Fence {
                     cluster: "us-west".parse().expect("valid"),
                     why: if index == 5 { why.repeat(10) } else { why.clone() },
                 };

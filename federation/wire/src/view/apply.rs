@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use isthmus_model::name::ServiceName;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, RemoteBackend, Service, Site, View};
 
 use super::decode::{self, Clusters};
@@ -79,6 +79,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         outside: decode_or_keep(update.external_hosts.as_deref(), external::decode, &view.outside)?,
         egress: decode_or_keep(update.external_hosts.as_deref(), external::decode_egress, &view.egress)?,
         plugins: decode_or_keep(update.plugins.as_ref(), plugins::decode, &view.plugins)?,
+        forwarders: decode_or_keep(update.forwarders.as_deref(), authorization::decode_forwarders, &view.forwarders)?,
         agreement: decode_or_keep(update.agreement.as_ref(), decode::agreement, &view.agreement)?,
         ..View::empty(Site::clone(&view.site), coverage)
     })

@@ -1,20 +1,17 @@
 //! Conversion of the JWT authentication policies of a sidecar's workload.
 
-use std::sync::Arc;
-
-use isthmus_model::authentication::{
+use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::authentication::{
     ClaimHeader, Jwk, JwtRule, KEYS_MAX, Keys, LIST_MAX, PublicKey, RULES_MAX, RequestAuthentication, TEXT_BYTES_MAX,
     TokenPlace,
 };
-use isthmus_model::authorization::Selector;
-use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http::valid;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{PolicyTarget, View};
 
 use super::authorization::{bounded, name};
 use super::routes::checked;
-use super::{AUTHORIZATIONS_MAX, Asked};
+use super::{AUTHORIZATIONS_MAX, Asked, scopes};
 use crate::control::{self, KeyType, token_place};
 use crate::error::WireError;
 use crate::field;
@@ -28,9 +25,11 @@ pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 /// The policies that a sidecar receives. Those past the limit are left out: the sidecar would refuse the whole message.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authentications {
     let Some(own) = asked.own_address else { return Authentications::new() };
-    let about = full.jwt_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own));
-    let policy = |rules: &Arc<[JwtRule]>| RequestAuthentication { selects: vec![Selector::All], rules: rules.clone() };
-    about.take(AUTHORIZATIONS_MAX).map(|(name, rules)| (name.clone(), policy(rules))).collect()
+    let about = full.authentications.iter().filter_map(|(name, RequestAuthentication { selects, rules })| {
+        let selects = full.selectors_for_sidecar(selects, PolicyTarget::Workload(asked.workload.as_ref(), own));
+        (!selects.is_empty()).then(|| (name.clone(), RequestAuthentication { selects, rules: rules.clone() }))
+    });
+    about.take(AUTHORIZATIONS_MAX).collect()
 }
 
 pub(super) fn encode(authentications: &Authentications) -> control::Authentications {
@@ -38,6 +37,7 @@ pub(super) fn encode(authentications: &Authentications) -> control::Authenticati
         namespace: name.namespace.to_string(),
         name: name.name.clone(),
         rules: policy.rules.iter().map(rule_of).collect(),
+        scopes: scopes::encode(&policy.selects),
     });
     control::Authentications { policies: policies.collect() }
 }
@@ -93,7 +93,7 @@ pub(super) fn decode(message: &control::Authentications) -> Result<Authenticatio
         field::count("authentications.rules", record.rules.len(), RULES_MAX)?;
         let rules = record.rules.iter().map(rule).collect::<Result<_, _>>()?;
         let name = name("authentications.name", &record.namespace, &record.name)?;
-        let policy = RequestAuthentication { selects: vec![Selector::All], rules };
+        let policy = RequestAuthentication { selects: scopes::decode(&record.scopes)?, rules };
         if authentications.insert(name, policy).is_some() {
             return Err(WireError::Duplicate { field: "authentications.name", value: record.name.clone() });
         }

@@ -3,24 +3,27 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use isthmus_model::authorization::external::{
+use isthmus_model::name::{NameError, NamespacedName, ServiceName};
+use isthmus_model::rules::authorization::{
+    AccessRules, Action, AuthorizationPolicy, Condition, Operation, Property, Rule, SIZE_MAX, Source, ValueMatch,
+};
+use isthmus_model::rules::http::authorizer::{
     BODY_MAX, BodyCheck, CheckProtocol, ExternalAuthorizer, HEADERS_MAX, HttpCheck, TIMEOUT_MAX,
 };
-use isthmus_model::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Operation, PATTERN_BYTES_MAX, Pattern, PatternError, Property,
-    Rule, SIZE_MAX, Selector, Source, ValueMatch,
-};
-use isthmus_model::name::{NamespacedName, ServiceName};
 use isthmus_model::rules::http::valid;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::rules::pattern::{PATTERN_BYTES_MAX, Pattern, PatternError};
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders};
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{PolicyTarget, View};
 
 use super::routes::{checked, field_of, fields, millis};
-use super::{AUTHORIZATIONS_MAX, Asked, authentication, plugins};
+use super::{AUTHORIZATIONS_MAX, Asked, authentication, plugins, scopes};
 use crate::control;
 use crate::control::access_condition::About;
 use crate::error::WireError;
@@ -34,7 +37,7 @@ pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 #[must_use]
 pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
     asked.own_address.is_some_and(|own| {
-        about(full, asked, own).any(|(_, says)| says.form() > asked.rules_form)
+        about(full, asked, own).any(|(_, policy)| policy.says.form() > asked.rules_form)
             || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
             || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
     })
@@ -62,15 +65,16 @@ fn without_templates(says: &AccessRules) -> Arc<AccessRules> {
 /// Returns the policies that apply to the sidecar's workload, or a single deny-all policy if there are too many.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     let about = asked.own_address.into_iter().flat_map(|own| about(full, asked, own));
-    let about = about
-        .map(|(name, says)| (name, if asked.rules_form < TEMPLATES_FORM { without_templates(&says) } else { says }));
-    let policy = |says| AuthorizationPolicy { selects: vec![Selector::All], says };
-    let mut policies: Authorizations = about.map(|(name, says)| (name.clone(), policy(says))).collect();
+    let adapted = |policy: AuthorizationPolicy| match asked.rules_form {
+        ..TEMPLATES_FORM => AuthorizationPolicy { says: without_templates(&policy.says), ..policy },
+        _ => policy,
+    };
+    let mut policies: Authorizations = about.map(|(name, policy)| (name.clone(), adapted(policy))).collect();
     if policies.len() > AUTHORIZATIONS_MAX {
         // The sidecar would refuse the whole message, and later denials with it.
-        let deny_all = AccessRules { action: Action::Deny, rules: vec![Rule::default()] };
-        let first = policies.keys().next().cloned();
-        policies = first.into_iter().map(|name| (name, policy(Arc::new(deny_all.clone())))).collect();
+        let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });
+        let deny_all = AuthorizationPolicy { selects: vec![Selector::All], says };
+        policies = policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect();
     }
     policies
 }
@@ -79,10 +83,12 @@ fn about<'a>(
     full: &'a View,
     asked: &'a Asked,
     own: IpAddr,
-) -> impl Iterator<Item = (&'a NamespacedName, Arc<AccessRules>)> {
-    let about = full.access_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own));
+) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
     let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
-    about.filter(move |(_, says)| is_known(says)).map(|(name, says)| (name, says.clone()))
+    full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says })| {
+        let selects = full.selectors_for_sidecar(selects, PolicyTarget::Workload(asked.workload.as_ref(), own));
+        (!selects.is_empty() && is_known(says)).then(|| (name, AuthorizationPolicy { selects, says: says.clone() }))
+    })
 }
 
 pub(super) fn encode(authorizations: &Authorizations) -> control::Authorizations {
@@ -109,6 +115,7 @@ fn policy_of(name: &NamespacedName, policy: &AuthorizationPolicy) -> control::Au
         action: action.into(),
         rules: policy.says.rules.iter().map(rule).collect(),
         authorizer,
+        scopes: scopes::encode(&policy.selects),
     }
 }
 
@@ -198,12 +205,31 @@ pub(super) fn decode(message: &control::Authorizations) -> Result<Authorizations
     for record in &message.policies {
         let says = Arc::new(ruleset(record)?);
         let name = name("authorizations.name", &record.namespace, &record.name)?;
-        let policy = AuthorizationPolicy { selects: vec![Selector::All], says };
+        let policy = AuthorizationPolicy { selects: scopes::decode(&record.scopes)?, says };
         if authorizations.insert(name, policy).is_some() {
             return Err(WireError::Duplicate { field: "authorizations.name", value: record.name.clone() });
         }
     }
     Ok(authorizations)
+}
+
+pub(super) fn encode_forwarders(forwarders: &TrustedForwarders) -> control::Forwarders {
+    control::Forwarders {
+        namespaces: forwarders.namespaces.clone().into(),
+        clusters: forwarders.clusters.clone().into(),
+    }
+}
+
+pub(super) fn decode_forwarders(message: &control::Forwarders) -> Result<Arc<TrustedForwarders>, WireError> {
+    let namespaces = trusted("forwarders.namespaces", &message.namespaces)?;
+    Ok(Arc::new(TrustedForwarders { namespaces, clusters: trusted("forwarders.clusters", &message.clusters)? }))
+}
+
+fn trusted<T: Ord + FromStr<Err = NameError>>(field: &'static str, texts: &[String]) -> Result<Trusted<T>, WireError> {
+    field::count(field, texts.len(), TRUSTED_MAX)?;
+    let entry =
+        |text| Trusted::<T>::read_entry(field::text(field, text)?).map_err(|source| WireError::Name { field, source });
+    texts.iter().map(String::as_str).map(entry).collect()
 }
 
 /// The longest RFC 1123 subdomain.
@@ -232,12 +258,12 @@ fn ruleset(record: &control::Authorization) -> Result<AccessRules, WireError> {
         }
     };
     let says = AccessRules { action, rules: record.rules.iter().map(rule).collect::<Result<_, _>>()? };
-    let too_large = |too_large: isthmus_model::authorization::TooLarge| WireError::TooMany {
+    let too_large = |too_large: isthmus_model::rules::authorization::TooLarge| WireError::TooMany {
         field: "authorizations.rules",
         count: too_large.0,
         limit: SIZE_MAX,
     };
-    says.check().map_err(too_large)?;
+    says.check_size().map_err(too_large)?;
     Ok(says)
 }
 

@@ -5,19 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use isthmus_model::catalog::{
-    AppProtocol, ENDPOINTS_PER_SERVICE_MAX, Endpoint, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX, Preference,
-    SUBSETS_MAX, ServicePort,
-};
-use isthmus_model::health::{Agreement, Capacity, Reach};
-use isthmus_model::locality::Locality;
+use isthmus_model::health::{Agreement, Reach};
+use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::departure::DENIED_MAX;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::{Epoch, NODES_MAX};
-use isthmus_model::selection::{VARIANTS_PER_SERVICE_MAX, VariantId};
-use isthmus_model::shared::OrdMap;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::rules::subsets::SUBSETS_MAX;
+use isthmus_model::service::selection::{VARIANTS_PER_SERVICE_MAX, VariantId};
+use isthmus_model::service::{
+    AppProtocol, Capacity, ENDPOINTS_PER_SERVICE_MAX, Endpoint, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX,
+    Preference, ServicePort, TunnelRules,
+};
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::map::OrdMap;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
     Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
 };
@@ -142,11 +143,19 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
             Ok(control::Preference::OnlyNode) => Preference::OnlyNode,
         },
         fails_over: record.fails_over,
+        tunnels: tunnels(record)?,
         ..Service::new(name)
     };
     field::count("services.subsets", record.subsets.len(), SUBSETS_MAX)?;
     let subsets = record.subsets.iter().map(subset).collect::<Result<BTreeMap<Label, Members>, WireError>>()?;
     Ok(service.with_subsets(&subsets))
+}
+
+fn tunnels(record: &control::Service) -> Result<Option<Arc<TunnelRules>>, WireError> {
+    let http_only = record.http_only.iter().map(|port| field::port("services.http_only", *port));
+    let rules =
+        TunnelRules { http_only: http_only.collect::<Result<_, _>>()?, is_forward_proxy: record.is_forward_proxy };
+    Ok((rules != TunnelRules::default()).then(|| Arc::new(rules)))
 }
 
 fn headless(record: &control::Headless) -> Result<InstancesByCluster, WireError> {

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::Endpoint;
-use isthmus_model::external::ExternalHosts;
-use isthmus_model::headless::NamedInstance;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::rules::external::ExternalHosts;
 use isthmus_model::rules::http::ServiceRoutes;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::service::Endpoint;
+use isthmus_model::service::headless::NamedInstance;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, PolicyTarget, RemoteBackend, Service, Site, View};
 
 use super::{Asked, authentication, authorization, encode, external, plugins};
@@ -68,8 +68,8 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     }
     let too_old = authorization::is_sidecar_too_old(full, asked);
     if let Some(own_address) = asked.own_address {
-        for service in full.at(own_address) {
-            let is_own = service.owns(own_address, namespace);
+        for service in full.services_at(own_address) {
+            let is_own = service.has_instance_at(own_address, namespace);
             if is_own || services.contains_key(&service.name) {
                 let visible =
                     if is_own && !too_old { service.clone() } else { without_endpoints_at(own_address, service) };
@@ -96,6 +96,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         authorizations: if too_old { OrdMap::new() } else { authorization::for_sidecar(full, asked) },
         authentications: if too_old { OrdMap::new() } else { authentication::for_sidecar(full, asked) },
         plugins: if too_old { OrdMap::new() } else { plugins::for_sidecar(full, asked) },
+        forwarders: full.forwarders.clone(),
         outside: external_hosts(full, asked),
         egress,
         ..View::empty(Site::clone(&full.site), coverage)
@@ -112,9 +113,13 @@ fn with_instance_at<'a>(
     let is_needed = move |service: &&Arc<Service>| {
         let has_sidecar = |one: &Endpoint| one.address == address && one.is_in_mesh();
         // A sidecar that restricts external hosts has to know which addresses are not external.
-        if service.endpoints.iter().any(has_sidecar) { service.owns(address, namespace) } else { is_restricted }
+        if service.endpoints.iter().any(has_sidecar) {
+            service.has_instance_at(address, namespace)
+        } else {
+            is_restricted
+        }
     };
-    full.at(address).filter(is_needed).chain(full.elsewhere_at(address))
+    full.services_at(address).filter(is_needed).chain(full.elsewhere_at(address))
 }
 
 /// Gives the services the rules that apply to a sidecar's workload, and that the sidecar can follow.
@@ -198,6 +203,8 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         external_hosts: (from.outside != to.outside || from.egress != to.egress)
             .then(|| Box::new(external::encode(to))),
         plugins: (from.plugins != to.plugins).then(|| plugins::encode(&to.plugins)),
+        forwarders: (from.forwarders != to.forwarders)
+            .then(|| Box::new(authorization::encode_forwarders(&to.forwarders))),
     };
     (update != control::Update::default()).then_some(control::Update { generation: to.generation, ..update })
 }
@@ -227,6 +234,7 @@ fn same(a: &Service, b: &Service) -> bool {
     (a.vip, a.federated, a.exported_here) == (b.vip, b.federated, b.exported_here)
         && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
         && a.ports == b.ports
+        && a.tunnels == b.tunnels
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
         && a.routes == b.routes
         && a.cluster_ips == b.cluster_ips

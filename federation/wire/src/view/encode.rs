@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use isthmus_model::catalog::{AppProtocol, Endpoint, Preference, ServicePort};
 use isthmus_model::health::{Agreement, Reach};
 use isthmus_model::name::Label;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::selection::VariantId;
+use isthmus_model::service::selection::VariantId;
+use isthmus_model::service::{AppProtocol, Endpoint, Preference, ServicePort};
 use isthmus_model::view::{Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::Clusters;
@@ -84,6 +84,8 @@ pub(super) fn service(service: &Service) -> control::Service {
         }
         .into(),
         fails_over: service.fails_over,
+        http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
+        is_forward_proxy: service.is_forward_proxy(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }
 }

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::{PORTS_PER_SERVICE_MAX, SUBSETS_MAX};
-use isthmus_model::external::{
+use isthmus_model::rules::external::{
     ADDRESSES_MAX, EGRESS_HOSTS_MAX, ENTRIES_MAX, Egress, EgressHost, ExternalEndpoint, ExternalHost, ExternalHosts,
     ExternalPort, HOSTS_MAX, LAYERS_MAX,
 };
 use isthmus_model::rules::http::valid;
+use isthmus_model::rules::subsets::SUBSETS_MAX;
+use isthmus_model::service::PORTS_PER_SERVICE_MAX;
 use isthmus_model::view::View;
 
 use super::authorization::network;

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use isthmus_model::authorization::Selector;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::plugin::{
+use isthmus_model::rules::plugin::{
     CONFIGURATION_LEN_MAX, Module, PLUGINS_MAX, Phase, Plugin, PortSelector, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
     WasmPlugin,
 };
-use isthmus_model::registry::token::Digest;
-use isthmus_model::shared::OrdMap;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{PolicyTarget, View};
 
 use super::Asked;

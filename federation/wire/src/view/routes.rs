@@ -13,7 +13,7 @@ use isthmus_model::rules::http::{
     MATCHES_PER_SERVICE_MAX, Match, PARENTS_MAX, PROCESSORS_MAX, PathMatch, PathRewrite, RateLimit, Retry, Rule,
     ServiceRoute, ServiceRoutes, VIRTUAL_RULES_MAX,
 };
-use isthmus_model::rules::text::TextMatch;
+use isthmus_model::rules::text::{TextMatch, escape};
 
 use super::authorization::{authorizer, authorizer_of, network};
 use super::processors::{processor, processor_of};
@@ -108,8 +108,14 @@ fn match_of(condition: &Match) -> control::HttpMatch {
             PathMatch::Exact(path) => http_match::Path::Exact(path.clone()),
             PathMatch::Prefix(path) => http_match::Path::Prefix(path.clone()),
             PathMatch::Start(path) => http_match::Path::Start(path.clone()),
+            PathMatch::StartInAnyCase(path) => http_match::Path::Regex(format!("(?i:{}).*", escape(path))),
             PathMatch::Regex(regex) => http_match::Path::Regex(regex.to_string()),
         }),
+        start_in_any_case: if let PathMatch::StartInAnyCase(path) = &condition.path {
+            path.clone()
+        } else {
+            String::new()
+        },
         method: condition.method.clone().unwrap_or_default(),
         headers: condition.headers.iter().map(condition_of).collect(),
         query: condition.query.iter().map(condition_of).collect(),
@@ -343,6 +349,9 @@ fn condition(record: &control::HttpMatch) -> Result<Match, WireError> {
     const HEADERS: &str = "services.routes.rules.matches.headers";
     const QUERY: &str = "services.routes.rules.matches.query";
     let path = match &record.path {
+        _ if !record.start_in_any_case.is_empty() => {
+            PathMatch::StartInAnyCase(valid_path(PATH, &record.start_in_any_case)?)
+        }
         Some(http_match::Path::Exact(path)) => PathMatch::Exact(valid_path(PATH, path)?),
         Some(http_match::Path::Prefix(path)) => PathMatch::Prefix(valid_path(PATH, path)?),
         Some(http_match::Path::Start(path)) => PathMatch::Start(valid_path(PATH, path)?),

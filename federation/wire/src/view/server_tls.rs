@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use isthmus_model::rules::http::valid::{self, Invalid};
-use isthmus_model::server_tls::{NAMES_MAX, ROOTS_BYTES_MAX, ServerTls};
+use isthmus_model::rules::server_tls::{NAMES_MAX, ROOTS_BYTES_MAX, ServerTls};
 
 use super::routes::checked;
 use crate::control;

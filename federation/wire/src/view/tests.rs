@@ -9,18 +9,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::catalog::{AppProtocol, Endpoint, Preference, ServicePort};
-use isthmus_model::headless::NamedInstance;
-use isthmus_model::health::{Agreement, Capacity, Reach};
+use isthmus_model::health::{Agreement, Reach};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Epoch;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::rules::FORM;
 use isthmus_model::rules::http::ServiceRoutes;
-use isthmus_model::selection::{SidecarGroup, SidecarId, VariantId};
-use isthmus_model::shared::OrdMap;
-use isthmus_model::time::UnixMillis;
-use isthmus_model::traffic::{Affinity, LocalityShare, TrafficPolicy};
+use isthmus_model::rules::traffic::{Affinity, LocalityShare, TrafficPolicy};
+use isthmus_model::service::headless::NamedInstance;
+use isthmus_model::service::selection::{SidecarGroup, SidecarId, VariantId};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort};
+use isthmus_model::value::digest::Digest;
+use isthmus_model::value::map::OrdMap;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
     Coverage, Gateway, InstancesByCluster, Members, PolicyTarget, RemoteBackend, RemoteCluster, RemoteVariant, Service,
     Site, View,
@@ -32,7 +32,7 @@ use prost::Message;
 use super::*;
 use policies::{authentications, authorizations};
 
-type Clusters = isthmus_model::shared::OrdMap<ClusterName, Arc<RemoteCluster>>;
+type Clusters = isthmus_model::value::map::OrdMap<ClusterName, Arc<RemoteCluster>>;
 
 const OWN_ADDRESS: [u8; 4] = [127, 1, 0, 1];
 
@@ -113,7 +113,7 @@ fn traffic() -> impl Strategy<Value = Arc<TrafficPolicy>> {
             0 => policy.outliers.server_errors = u32::try_from(value).expect("small"),
             1 => policy.limits.requests = value,
             2 => policy.retries.saved_max = 0,
-            3 => policy.arrival.slow_start = Duration::from_millis(value as u64),
+            3 => policy.warmup.slow_start = Duration::from_millis(value as u64),
             4 => policy.affinity = Some(Affinity::Header("x-user".to_owned())),
             5 => {
                 let given = (value == 1).then(|| ("/a".to_owned(), Duration::from_secs(60)));
@@ -260,7 +260,7 @@ fn full() -> impl Strategy<Value = View> {
             let (roots, denied) = (roots.into(), Arc::new(denied.into_iter().map(|key| Digest([key; 32])).collect()));
             let (control_ports, epoch) = (ports.into(), Epoch { restored_at: UnixMillis(restored_at), revision });
             let known = View { generation, clusters, roots, denied, agreement, ..empty };
-            View { control_ports, epoch, authorizations, authentications, ..known }.with(services)
+            View { control_ports, epoch, authorizations, authentications, ..known }.with_services(services)
         },
     )
 }
@@ -297,16 +297,15 @@ fn check_answers(view: &View, full: &View, asked: &Asked) -> Result<(), TestCase
         let own = service.endpoints.iter().any(|endpoint| Some(endpoint.address) == asked.own_address);
         prop_assert!(!own || view.services.contains_key(name));
     }
-    let about = asked
-        .own_address
-        .into_iter()
-        .flat_map(|own| full.access_rules_for(PolicyTarget::Workload(asked.workload.as_ref(), own)));
-    let sent = view.access_rules_for(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
-    prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
-    let about = asked.own_address.map(|own| PolicyTarget::Workload(asked.workload.as_ref(), own));
-    let about = about.into_iter().flat_map(|target| full.jwt_rules_for(target));
-    let sent = view.jwt_rules_for(PolicyTarget::Workload(None, OWN_ADDRESS.into()));
-    prop_assert_eq!(sent.collect::<Vec<_>>(), about.collect::<Vec<_>>());
+    let here = PolicyTarget::Workload(None, OWN_ADDRESS.into());
+    let there = asked.own_address.map(|own| PolicyTarget::Workload(asked.workload.as_ref(), own));
+    let own = full.services.values().flat_map(|service| service.endpoints.iter().flat_map(|one| one.ports.values()));
+    for port in own.copied().chain([1]) {
+        let about = there.into_iter().flat_map(|target| full.access_rules_for(target, port));
+        prop_assert_eq!(view.access_rules_for(here, port).collect::<Vec<_>>(), about.collect::<Vec<_>>());
+        let about = there.into_iter().flat_map(|target| full.jwt_rules_for(target, port));
+        prop_assert_eq!(view.jwt_rules_for(here, port).collect::<Vec<_>>(), about.collect::<Vec<_>>());
+    }
     for (name, service) in &view.services {
         prop_assert_eq!(full.services.get(name), Some(service));
         for remote in &service.remotes {
@@ -374,7 +373,7 @@ fn two_services(reach: Reach) -> View {
         link(service, number, 0, &BTreeMap::from([(0, (false, 1))]), &clusters)
     };
     let services = [service(1), service(2)];
-    View { generation: 7, clusters, ..start() }.with(services)
+    View { generation: 7, clusters, ..start() }.with_services(services)
 }
 
 fn asking(numbers: &[u8]) -> Asked {

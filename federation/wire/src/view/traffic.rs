@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::valid;
-use isthmus_model::traffic::{
+use isthmus_model::rules::traffic::{
     Affinity, CircuitBreaker, LocalityShare, OutlierDetection, PARTS_MAX, RetryBudget, TrafficPolicy, Warmup,
 };
 
@@ -50,7 +50,7 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
             pause: millis(retries.pause),
             pause_max: millis(retries.pause_max),
         }),
-        arrival: non_default(&policy.arrival).map(|arrival| control::Arrival {
+        arrival: non_default(&policy.warmup).map(|arrival| control::Arrival {
             slow_start: millis(arrival.slow_start),
             failback_after: millis(arrival.failback_after),
             failback_within: millis(arrival.failback_within),
@@ -162,7 +162,7 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         outliers: outliers.unwrap_or_default(),
         limits: limits.unwrap_or_default(),
         retries: retries.unwrap_or_default(),
-        arrival: arrival.unwrap_or_default(),
+        warmup: arrival.unwrap_or_default(),
         affinity: record.affinity.as_ref().map(affinity).transpose()?,
         next_region: optional("services.traffic.next_region", &record.next_region)?,
         shares: record.shares.iter().map(share).collect::<Result<_, _>>()?,

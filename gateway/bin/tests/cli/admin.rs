@@ -92,7 +92,7 @@ async fn tables_read_well() {
     let ends = "clusters    2 up, 0 down\n\
                 exports     1 of this cluster, 1 in the federation\n\
                 addresses   0 virtual, 1 more cannot be listened on: 10.11.0.1:80: not available\n\
-                problems    1: see `isthmus problem list`\n";
+                problems    3: see `isthmus problem list`\n";
     assert!(status.ends_with(ends), "{status}");
 
     let services = served.run("service list").await;
@@ -118,7 +118,14 @@ other-region  30.0%  us-west/gw-1  127.0.0.1:25443    3/4    up         spiffe:/
     );
     assert!(clusters.contains("us-west-1  gw-1     2     127.0.0.1:25443  up     learner"), "{clusters}");
     let problems = served.run("problem list").await;
-    assert!(problems.starts_with("shop.yaml:3: error: broken\nexports: notice: "), "{problems}");
+    let lines = [
+        "registry: error: there is no quorum",
+        "shop.yaml:3: error: broken",
+        "federation: warning: only us-east is a keeper",
+        "exports: notice: ",
+    ];
+    assert_eq!(problems.lines().count(), lines.len(), "{problems}");
+    assert!(problems.lines().zip(lines).all(|(line, start)| line.starts_with(start)), "{problems}");
     served.stop().await;
 }
 

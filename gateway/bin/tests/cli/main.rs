@@ -37,7 +37,7 @@ fn commands() -> Vec<String> {
 }
 
 #[test]
-fn former_spellings_work_and_only_the_long_help_lists_them() {
+fn former_spellings_work_and_are_in_no_help_or_completion() {
     for (former, present) in [
         ("clusters", "cluster list"),
         ("audit", "audit list"),
@@ -57,9 +57,32 @@ fn former_spellings_work_and_only_the_long_help_lists_them() {
         assert_ne!(output.status.code(), Some(2), "{former}: {}", stderr(&output));
         assert_eq!(output, expected, "{former}");
     }
-    assert!(stdout(&isthmus("--help")).contains("Former spelling of `service show`"));
-    for arguments in ["-h", "completion fish"] {
-        assert!(!stdout(&isthmus(arguments)).contains("Former spelling"), "{arguments}");
+    for command in commands().into_iter().chain([String::new()]) {
+        let help = stdout(&isthmus(&format!("{command} --help")));
+        assert!(!help.to_lowercase().contains("former spelling"), "{command}: {help}");
+    }
+    for shell in ["bash", "zsh", "fish"] {
+        let completions = stdout(&isthmus(&format!("completion {shell}")));
+        assert!(
+            ["unfence", "proxies", "keygen", "--abort"].iter().all(|former| !completions.contains(former)),
+            "{shell}"
+        );
+    }
+}
+
+#[test]
+fn examples_keep_their_lines_in_a_narrow_terminal() {
+    for command in commands().into_iter().chain([String::new()]) {
+        let [narrow, wide] = ["40", "100"].map(|columns| {
+            let mut help = Command::new(env!("CARGO_BIN_EXE_isthmus"));
+            stdout(
+                &help.env("COLUMNS", columns).args(command.split_whitespace()).arg("--help").output().expect("it runs"),
+            )
+        });
+        assert_ne!(narrow, wide, "the rest of the help of `{command}` follows the terminal");
+        let [narrow, wide] = [&narrow, &wide].map(|help| help.split_once("Examples:\n").expect("examples").1);
+        assert_eq!(narrow, wide);
+        assert!(wide.lines().all(|line| line.len() <= 100), "continue the line with a backslash: {wide}");
     }
 }
 

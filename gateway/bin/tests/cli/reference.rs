@@ -9,7 +9,7 @@ const INTRODUCTION: &str = "\
 # Commands
 
 This page is the output of `isthmus COMMAND -h`; `just reference` writes it. The options under \"Asking a gateway\" are
-shown once, and can stand anywhere in a command. `--help` also lists the spellings of earlier releases, which still work.
+shown once, and can stand anywhere in a command. The [spellings of earlier releases](upgrades.md#former-spellings) still work.
 ";
 
 /// The help of a command, without the parts that every command has.

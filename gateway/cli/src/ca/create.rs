@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use isthmus_api::time;
 use isthmus_identity::RootAuthority;
 use isthmus_model::name::FederationDomain;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 
 use crate::csr::failed;
 use crate::{CliError, Output, print};

@@ -11,8 +11,8 @@ use isthmus_api::ca::{
 use isthmus_config::duration;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Envelopes, Phase};
+use isthmus_model::value::digest::Digest;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -84,7 +84,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     }
     // Only a gateway that may keep a root's key generates or unseals the new one.
     let asker =
-        &Asker { client: asker.client.at_voter().await?, output: asker.output, namespace: asker.namespace.clone() };
+        &Asker { client: asker.client.at_keeper().await?, output: asker.output, namespace: asker.namespace.clone() };
     let request = RotationRequest { next: next_root(asker, &args.next).await? };
     let started: RotationStarted = {
         let mut patience = Patience::new(args.wait);
@@ -308,7 +308,7 @@ fn blocked(clusters: &[ClusterName]) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::value::time::UnixMillis;
     use serde_json::json;
 
     use super::*;

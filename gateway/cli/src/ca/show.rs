@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use isthmus_api::ca::{Ca, ClusterProgress, Custody, Rotation};
 use isthmus_api::{Member, time};
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Phase;
+use isthmus_model::value::digest::Digest;
 
 use crate::table::Table;
 

@@ -1,6 +1,6 @@
 //! `isthmus cluster list`.
 
-use isthmus_api::{Cluster, Clusters, Gateway, Seat, time};
+use isthmus_api::{Cluster, Clusters, Gateway, RaftRole, time};
 use isthmus_model::health::Reach;
 
 use crate::table::Table;
@@ -11,8 +11,18 @@ Examples:
   isthmus cluster list -o json | jq -r '.clusters[] | select(.reach == \"down\") | .name'";
 
 pub(crate) fn table(clusters: &Clusters) -> String {
-    let mut table =
-        Table::new(&["CLUSTER", "LOCALITY", "GATEWAY", "NODE", "EAST-WEST", "REACH", "REGISTRY", "HEARD", "EXPORTS"]);
+    let mut table = Table::new(&[
+        "CLUSTER",
+        "LOCALITY",
+        "GATEWAY",
+        "NODE",
+        "EAST-WEST",
+        "REACH",
+        "REGISTRY",
+        "HEARD",
+        "EXPORTS",
+        "ROLE",
+    ]);
     for cluster in &clusters.clusters {
         for gateway in &cluster.gateways {
             table.row([
@@ -22,9 +32,10 @@ pub(crate) fn table(clusters: &Clusters) -> String {
                 gateway.node.to_string(),
                 gateway.east_west.to_string(),
                 reach(gateway.reach).to_owned(),
-                seat(gateway).to_owned(),
+                role(gateway).to_owned(),
                 gateway.heard_ago_ms.map(|ago| format!("{} ago", time::span(ago))).unwrap_or_default(),
                 cluster.exports.to_string(),
+                cluster.role.map(|role| role.to_string()).unwrap_or_default(),
             ]);
         }
     }
@@ -56,11 +67,11 @@ pub(super) fn reach(reach: Reach) -> &'static str {
     }
 }
 
-fn seat(gateway: &Gateway) -> &'static str {
-    match gateway.seat {
-        Seat::Leader => "leader",
-        Seat::Voter => "voter",
-        Seat::Learner => "learner",
-        Seat::Absent => "joining",
+fn role(gateway: &Gateway) -> &'static str {
+    match gateway.role {
+        RaftRole::Leader => "leader",
+        RaftRole::Voter => "voter",
+        RaftRole::Learner => "learner",
+        RaftRole::Absent => "joining",
     }
 }

@@ -1,7 +1,6 @@
 //! `isthmus csr sign`: works from files alone, on a machine without a network.
 
 use std::fmt::Write as _;
-use std::io::{self, IsTerminal, Read as _};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -9,10 +8,11 @@ use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_api::time;
 use isthmus_config::duration;
 use isthmus_identity::{INTERMEDIATE_LIFETIME, RootAuthority};
-use isthmus_model::spiffe::SpiffeId;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::value::time::UnixMillis;
 
 use super::{failed, gateways, read, write};
+use crate::asker::confirmed;
 use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
@@ -24,9 +24,6 @@ own keys, are refused; then nothing is signed.
 Examples:
   isthmus csr sign --root-dir root --requests requests.json --out signed.json
   isthmus csr sign --root-dir root --requests requests.json --out signed.json --yes";
-
-/// The longest confirmation: `yes` and the line ending.
-const ANSWER_BYTES_MAX: u64 = 8;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -61,7 +58,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         return Err(refused(format!("it asks another root: {asked}, and this is {own}")));
     }
     notify(summary(&root, &requests));
-    if !args.yes && !confirmed()? {
+    if !args.yes && !confirmed("Sign?")? {
         return Err(CliError::Failed("nothing was signed".to_owned()));
     }
     let sign = |asking: &GatewayRequests| sign(&root, asking).map_err(|error| refused(error.to_string()));
@@ -94,19 +91,6 @@ fn summary(root: &RootAuthority, requests: &RequestsFile) -> String {
         let _ = write!(text, "\n{cluster}/{gateway}\n  gateway key  {own}\n  cluster key  {authority}\n");
     }
     text
-}
-
-fn confirmed() -> Result<bool, CliError> {
-    notify("Sign? Type yes:");
-    let mut answer = String::new();
-    let input = io::stdin();
-    if input.is_terminal() {
-        input.read_line(&mut answer)?;
-    } else {
-        // A longer input cannot be a yes.
-        input.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
-    }
-    Ok(answer.trim() == "yes")
 }
 
 fn report(args: &Args, signed: &SignedFile, output: Output) -> Result<(), CliError> {

@@ -7,13 +7,15 @@ mod pods;
 mod preflight;
 mod problems;
 mod references;
+mod stranded;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use isthmus_api::{NameLookup, Status};
 use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, WEBHOOK};
+use isthmus_model::decision::voters::VOTERS_MIN;
 use isthmus_proxy::config::INBOUND_PORT;
 use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
@@ -45,8 +47,6 @@ Examples:
 
 /// The Multi-Cluster Services API.
 const MCS_GROUP: &str = "multicluster.x-k8s.io";
-/// With fewer clusters than this, losing one loses the registry's quorum.
-const VOTERS_WANTED: usize = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -176,6 +176,7 @@ impl Installation {
             let what = format!("{ready} of {} gateways are ready, or a change is not complete", status.replicas);
             findings.push(broken(what, format!("kubectl --context {} -n {NAMESPACE} describe pods", self.context)));
         }
+        findings.extend(stranded::gateways(&self.client, &self.context).await);
         findings.extend(self.federation().await?);
         findings.extend(self.names().await);
         findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
@@ -201,17 +202,11 @@ impl Installation {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
             (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry show"))],
         };
-        if status.registry.stale_since.is_some() {
-            findings.push(broken("the registry has no quorum: changes wait", ask("registry show")));
-        }
-        if status.clusters.down > 0 {
-            findings.push(warning(format!("{} clusters do not answer", status.clusters.down), ask("cluster list")));
-        }
         findings.extend(problems::listed(&self.ask("/v1/problems").await?, &ask("problem list")));
-        if status.registry.voters.len() < VOTERS_WANTED {
-            let what = format!(
-                "the registry is lost with one cluster, because fewer than {VOTERS_WANTED} have a copy that counts"
-            );
+        let voting: BTreeSet<_> = status.registry.voters.iter().map(|voter| &voter.cluster).collect();
+        if voting.len() < VOTERS_MIN {
+            let what =
+                format!("fewer than {VOTERS_MIN} clusters vote in the registry, and no backups of it are written");
             let keygen = "isthmus backup create-key --out backup.key";
             let schedule = format!("{} --set config.backup.recipient=\"$({keygen})\"", self.install());
             findings.extend((!self.has_backups().await).then(|| warning(what, schedule)));

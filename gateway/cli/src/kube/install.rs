@@ -9,6 +9,7 @@ use isthmus_api::{Clusters, Grant, Invitation, Status, TokenCreated, TokenReques
 use isthmus_config::duration;
 use isthmus_config::kube::{JOIN_SECRET, NAMESPACE, TOKEN_KEY};
 use isthmus_model::name::{ClusterName, FederationDomain};
+use isthmus_model::registry::token::ClusterRole;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node, Secret};
@@ -22,6 +23,7 @@ use super::settings::Settings;
 use super::{chart, check, check_owner, client, current_context, failed, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::root_source::RootArgs;
+use crate::token::describe_role;
 use crate::{Asker, CliError, ca, cluster, notify, print};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -33,11 +35,13 @@ Examples:
   # Another one
   isthmus install --context us-west --cluster us-west --join-via us-east
   # With a root or intermediate CA of your own
-  isthmus install --context us-east --federation acme.mesh --cluster us-east --found --root-cert ca.crt --root-key ca.key
+  isthmus install --context us-east --federation acme.mesh --cluster us-east --found \\
+    --root-cert ca.crt --root-key ca.key
   # Later: another image, and one more gateway
   isthmus install --context us-west --image registry.example/isthmus:0.3.0 --set replicas=3
   # Without load balancers, as in kind
-  isthmus install --context kind-a --federation acme.mesh --cluster a --found --set eastWest.type=NodePort
+  isthmus install --context kind-a --federation acme.mesh --cluster a --found \\
+    --set eastWest.type=NodePort
   # For a repository that Argo CD or Flux applies
   isthmus install --dry-run --values values.yaml > isthmus.yaml";
 
@@ -63,6 +67,9 @@ pub(crate) struct Args {
     /// Join the federation of this kubeconfig context's cluster
     #[arg(long, value_name = "CONTEXT", conflicts_with = "found")]
     join_via: Option<String>,
+    /// The cluster's role: keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
+    #[arg(long, requires = "join_via")]
+    role: Option<ClusterRole>,
     #[command(flatten)]
     root: RootArgs,
     /// The image of the gateways
@@ -132,7 +139,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     }
     applier.prepare().await?;
     if let Some(via) = via.filter(|_| !is_running) {
-        let token = create_token(&via, &cluster, deadline).await?;
+        let token = create_token(&via, &cluster, args.role, deadline).await?;
         let metadata = json!({ "name": JOIN_SECRET, "namespace": NAMESPACE });
         let data = json!({ TOKEN_KEY: token });
         applier
@@ -290,14 +297,20 @@ async fn has_token(client: &Client) -> Result<bool, CliError> {
 }
 
 /// Creates a join token for one gateway of `cluster`. Retries while `via` lacks the address to put in the token.
-async fn create_token(via: &AdminClient, cluster: &str, deadline: Instant) -> Result<String, CliError> {
+async fn create_token(
+    via: &AdminClient,
+    cluster: &str,
+    role: Option<ClusterRole>,
+    deadline: Instant,
+) -> Result<String, CliError> {
     let cluster = cluster.parse().map_err(|error| CliError::Failed(format!("config.cluster: {error}")))?;
-    let grant = Grant::Join(Invitation { cluster: Some(cluster), region: None, from: None, uses: 1 });
+    let grant = Grant::Join(Invitation { role, ..Invitation::of_cluster(cluster) });
     let request = TokenRequest { grant, ttl_seconds: TOKEN_TTL.as_secs() };
     loop {
         match via.post("/v1/tokens", &request).await {
             Ok(answer) => {
                 let created: TokenCreated = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
+                notify(describe_role(created.role));
                 return Ok(created.token);
             }
             Err(CliError::Unavailable(_)) if Instant::now() < deadline => sleep(ASK_INTERVAL).await,

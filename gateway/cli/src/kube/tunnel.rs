@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use http::StatusCode;
 use isthmus_config::GatewayConfig;
@@ -18,12 +19,18 @@ use kube::client::UpgradeConnectionError;
 use kube::{Api, ResourceExt};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, ReadHalf, SimplexStream, WriteHalf, copy_bidirectional, join};
 use tokio::net::UnixStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{causes, client};
-use crate::CliError;
+use crate::{CliError, notify};
 
 /// The command in the gateways' image.
 const RELAY: [&str; 4] = ["/usr/local/bin/isthmus", "admin-relay", "--config", "/etc/isthmus/gateway.yaml"];
+/// The delay between attempts at two pods. Kubernetes reports a pod as ready for a while after its node lost power.
+const NEXT_AFTER: Duration = Duration::from_secs(2);
+/// The time for all pods: less than the client waits, so that its error can name the nodes.
+const OPEN_WITHIN: Duration = Duration::from_secs(9);
 /// The size of the read-ahead buffer for a response.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -36,29 +43,66 @@ pub(crate) struct Tunnel {
 
 /// Connects to the gateway in a pod of the cluster of `context`, or to any that is ready.
 pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel> {
+    let deadline = Instant::now() + OPEN_WITHIN;
     let client = client(Some(context)).await.map_err(io::Error::other)?;
-    let to_error = |error: kube::Error| {
-        let is_refused = match &error {
-            kube::Error::Api(status) => status.is_forbidden(),
-            kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
-                *status == StatusCode::FORBIDDEN
-            }
-            _ => false,
-        };
-        io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
-    };
     let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
     let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_error)?;
     let is_meant = |known: &&Pod| is_ready(known) && pod.is_none_or(|pod| known.name_any() == pod);
-    let pod = list.items.iter().find(is_meant);
-    let Some(pod) = pod else {
+    let ready: Vec<&Pod> = list.items.iter().filter(is_meant).collect();
+    if ready.is_empty() {
         let why = if list.items.is_empty() { "there is no gateway" } else { "no gateway is ready" };
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
+    }
+    let mut attempts = JoinSet::new();
+    for (turn, pod) in (0..).zip(&ready) {
+        let (pods, name) = (pods.clone(), pod.name_any());
+        attempts.spawn(async move {
+            sleep(NEXT_AFTER * turn).await;
+            start_relay(&pods, &name).await.map(|tunnel| (turn as usize, tunnel))
+        });
+    }
+    let mut cause = String::new();
+    while let Ok(Some(attempt)) = timeout_at(deadline, attempts.join_next()).await {
+        match attempt? {
+            Ok((turn, tunnel)) => {
+                if turn > 0 {
+                    notify(format_args!(
+                        "isthmus: no answer from {}; asking {}",
+                        places(&ready[..turn]),
+                        ready[turn].name_any()
+                    ));
+                }
+                return Ok(tunnel);
+            }
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+            Err(error) => cause = format!(": {error}"),
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::HostUnreachable, format!("no answer from {}{cause}", places(&ready))))
+}
+
+/// The pods' names with their nodes.
+fn places(pods: &[&Pod]) -> String {
+    let node = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
+    pods.iter().map(|pod| format!("{} on node {}", pod.name_any(), node(pod))).collect::<Vec<_>>().join(", ")
+}
+
+fn to_error(error: kube::Error) -> io::Error {
+    let is_refused = match &error {
+        kube::Error::Api(status) => status.is_forbidden(),
+        kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status)) => {
+            *status == StatusCode::FORBIDDEN
+        }
+        _ => false,
     };
+    io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
+}
+
+async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<Tunnel> {
     let buffer = Some(BUFFER_BYTES);
     let streams = AttachParams { stdin: true, stderr: false, ..AttachParams::default() };
     let streams = AttachParams { max_stdin_buf_size: buffer, max_stdout_buf_size: buffer, ..streams };
-    let mut relay = pods.exec(&pod.name_any(), RELAY, &streams).await.map_err(to_error)?;
+    let mut relay = pods.exec(name, RELAY, &streams).await.map_err(to_error)?;
     let (Some(output), Some(input)) = (relay.stdout(), relay.stdin()) else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };

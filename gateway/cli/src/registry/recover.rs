@@ -12,9 +12,10 @@ use crate::{CliError, Output, notify, print};
 
 pub(super) const EXAMPLES: &str = "\
 For when most of the gateways that vote are lost for good. This one goes on alone with the registry that
-it has: what was agreed and did not reach it is lost. It has to have voted, unless the root is offline, and
+it has: what was agreed and did not reach it is lost. It has to be a keeper, unless the root is offline, and
 must not run. Every other gateway that is left comes back with `isthmus registry discard`. With --force left
 out, it tells what it would do. docs/backup.md has the drill.
+For a gateway that runs, use `isthmus registry takeover`.
 
 Examples:
   isthmus registry recover --config gateway.yaml
@@ -40,7 +41,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         let restored = member::recover(&name, &data).map_err(|error| failed(&error))?;
         return recovered(args, &name, &restored, output);
     }
-    let remains = member::remains(&name, &data).map_err(|error| failed(&error))?;
+    let remains = member::read_remains(&name, &data).map_err(|error| failed(&error))?;
     print(&format_survey(&name, &remains, output))?;
     Err(CliError::Failed("nothing was done: --force does it, and there is no way back".to_owned()))
 }

@@ -21,7 +21,8 @@ Examples:
   # An application on this machine
   isthmus service create reviews --port 9080 --health /healthz
   # Two instances with sidecars, and a port for gRPC
-  isthmus service create shop/reviews --port http=9080 --port grpc=9090 --at 10.0.7.21 --at 10.0.7.22 --sidecar
+  isthmus service create shop/reviews --port http=9080 --port grpc=9090 \\
+    --at 10.0.7.21 --at 10.0.7.22 --sidecar
   # A database, for this cluster only
   isthmus service create shop/db --port tcp=5432 --at 10.0.7.30 --health tcp --private";
 

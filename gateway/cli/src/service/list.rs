@@ -1,8 +1,8 @@
 //! `isthmus service list`.
 
 use isthmus_api::{Backend, Service, Services};
-use isthmus_model::catalog::AppProtocol;
 use isthmus_model::health::Reach;
+use isthmus_model::service::AppProtocol;
 
 use crate::table::Table;
 

@@ -1,8 +1,8 @@
 //! `isthmus service show`.
 
 use isthmus_api::{Destination, Endpoints, Level};
-use isthmus_model::locality::Proximity;
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::locality::Proximity;
 
 use crate::CliError;
 use crate::namespace::Namespace;

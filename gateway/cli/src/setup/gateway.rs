@@ -6,7 +6,7 @@ use std::path::Path;
 
 use ipnet::IpNet;
 use isthmus_identity::BearerToken;
-use isthmus_model::locality::Locality;
+use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain};
 
 use super::resolver::{self, Resolver};
@@ -19,7 +19,8 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   # The first gateway of a federation
   isthmus setup gateway --federation acme.mesh --cluster us-east
-  # One that joins, with a token from `isthmus token create --cluster us-west > join.token` at a member
+  # One that joins, with a token that a member creates:
+  # isthmus token create --cluster us-west > join.token
   isthmus setup gateway --join @join.token
   isthmus setup gateway --federation acme.mesh --cluster us-east --dry-run";
 

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use isthmus_api::{Grant, TokenCreated, TokenRequest};
 use isthmus_config::machine::SIDECARS;
 use isthmus_identity::BearerToken;
-use isthmus_model::spiffe::WorkloadName;
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_proxy::config::{METRICS_PORT, OUTBOUND_PORT};
 
 use super::resolver::{self, Resolver};
@@ -24,7 +24,8 @@ Calls of the machine to services go through the sidecar, and calls to the named 
 Examples:
   # On a gateway's machine, which creates the token
   isthmus setup sidecar shop/reviews --port 9080
-  # Elsewhere, with a token from `isthmus token create --workload shop/reviews --ttl 24h` at a gateway
+  # Elsewhere, with a token that a gateway creates:
+  # isthmus token create --workload shop/reviews --ttl 24h
   isthmus setup sidecar shop/reviews --port 9080 --token @reviews.token";
 
 const UNIT: &str = "isthmus-sidecar@.service";
@@ -197,7 +198,7 @@ mod tests {
             "acme.mesh".parse().expect("valid"),
             Some("us-east".parse().expect("valid")),
             vec![([10, 0, 0, 5], 15012).into()],
-            isthmus_model::registry::token::Digest([7; 32]),
+            isthmus_model::value::digest::Digest([7; 32]),
         );
         let written = config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range)
             .replace("token_file: reviews.token", &format!("token: {token}"));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{Callers, HttpRoute};
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 
 use super::scope::Workloads;
 
@@ -15,7 +15,7 @@ use super::scope::Workloads;
 pub(super) fn look_up(routes: &mut OrdMap<RouteName, Arc<HttpRoute>>, workloads: &Workloads<'_>) {
     let owners = LazyCell::new(|| workloads.owners());
     let addresses = |callers: &Callers| -> BTreeSet<IpAddr> {
-        let mut found = workloads.addresses(callers.namespace.as_ref(), &callers.labels);
+        let mut found = workloads.addresses_by_labels(callers.namespace.as_ref(), &callers.labels);
         // An EndpointSlice cannot label the pod of another namespace.
         for (namespace, addresses) in &mut found {
             addresses.retain(|address| owners.get(address).is_none_or(|owner| owner == namespace));

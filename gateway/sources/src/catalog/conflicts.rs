@@ -1,7 +1,8 @@
 //! Conflicts between routes of different kinds for the same port or host. Only one kind applies, because the kinds have
 //! no common order of precedence.
 //!
-//! On a service port, the first kind in the order of [`RouteKind`] wins (GEP-1294). On a gateway, the older route wins.
+//! On a service port, the first kind in the order of [`RouteKind`] wins (GEP-1294). On a gateway, a trusted namespace
+//! wins, and then the older route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{HostPattern, HttpRoute, Parent, Scheme};
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::rules::{RouteKind, RouteName};
 
 use super::ReferenceError;
@@ -21,13 +23,17 @@ type Ports<'a> = BTreeMap<(&'a ServiceName, &'a Label), Vec<(&'a RouteName, Opti
 type Hosts<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<Option<&'a HostPattern>>>;
 
 /// Removes from each route the parents that a route of another kind has taken, and reports the conflict.
-pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
+pub(super) fn resolve_conflicts(
+    catalog: &mut LocalCatalog,
+    trusted: &TrustedNamespaces,
+    errors: &mut Vec<ReferenceError>,
+) {
     let kinds = (catalog.routes.get_min(), catalog.routes.get_max());
     if !matches!(kinds, (Some((first, _)), Some((last, _))) if first.kind != last.kind) {
         return;
     }
     let mut by_age: Vec<(&RouteName, &Arc<HttpRoute>)> = catalog.routes.iter().collect();
-    by_age.sort_by_key(|(name, route)| (route.created, &name.name));
+    by_age.sort_by_key(|(name, route)| (!trusted.contains(&name.name.namespace), route.created, &name.name));
     let mut ports = Ports::new();
     for (name, route) in by_age.iter().filter(|(_, route)| !route.rules.is_empty()) {
         for parent in &route.parents {
@@ -61,7 +67,7 @@ pub(super) fn settle(catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError
                 }
             };
             if left != [parent.clone()] {
-                errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
+                errors.push(ReferenceError::new(ObjectKey::of_route(name), reason));
             }
             parents.extend(left);
         }
@@ -111,7 +117,7 @@ fn listeners_left<'a>(
 ) -> Vec<Parent> {
     let own: Vec<Option<&HostPattern>> = if hosts.is_empty() { vec![None] } else { hosts.iter().map(Some).collect() };
     let overlap = |one: Option<&HostPattern>, other: Option<&HostPattern>| {
-        one.zip(other).is_none_or(|(one, other)| one.and(other).is_some())
+        one.zip(other).is_none_or(|(one, other)| one.intersection(other).is_some())
     };
     let is_taken = |scheme: Scheme| {
         let others = RouteKind::ALL.into_iter().filter(|other| *other != kind);

@@ -1,76 +1,101 @@
 //! Replaces the rules of VirtualServices that `delegate` with the rules of the VirtualServices that they name, as Istio's
 //! `model/virtualservice.go` does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http::{HttpRoute, Rule, VIRTUAL_RULES_MAX};
+use isthmus_model::rules::tenancy::{SharedLimit, is_exported};
 use isthmus_model::rules::{RouteKind, RouteName};
-use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::is_exported;
+use isthmus_model::value::map::OrdMap;
 
 use super::ReferenceError;
+use super::grants::Grants;
 use crate::object::ObjectKey;
 use crate::object::virtual_service::merge::merged;
 
-pub(super) fn resolve(routes: &mut OrdMap<RouteName, Arc<HttpRoute>>, errors: &mut Vec<ReferenceError>) {
+/// A rule of a few bytes stands for all rules of its delegate, and each copy takes a kilobyte or more.
+const COPIES: SharedLimit = SharedLimit { limit: 20_000, unit: "rules of delegates" };
+
+type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
+
+pub(super) fn resolve(routes: &mut Routes, grants: &Grants<'_>, errors: &mut Vec<ReferenceError>) {
     let written = routes.clone();
-    for (name, route) in written.iter().filter(|(_, route)| route.all_rules().any(|rule| rule.delegate.is_some())) {
+    let roots = written.iter().filter(|(_, route)| route.all_rules().any(|rule| rule.delegate.is_some()));
+    let copies = |root: &RouteName, route: &HttpRoute| {
+        let delegates = route.all_rules().filter_map(|rule| find_delegate(&written, root, rule.delegate.as_deref()?));
+        delegates.map(|(_, delegate)| delegate.rules.len()).sum::<usize>()
+    };
+    let admitted = COPIES.admit(roots.clone().map(|(name, route)| (&name.name.namespace, name, copies(name, route))));
+    // A delegate's author needs the permissions too, or it would borrow those of the root.
+    let mut permitted: BTreeMap<&RouteName, Arc<[Rule]>> = BTreeMap::new();
+    for (name, route) in roots {
         let mut reasons = BTreeSet::new();
-        let mut resolve = |of: fn(&HttpRoute) -> &Arc<[Rule]>| {
-            let mut resolved = Vec::new();
-            for root in of(route).iter() {
-                match &root.delegate {
-                    Some(_) => resolved.extend(delegated(name, root, of, &written, &mut reasons)),
-                    None => resolved.push(root.clone()),
+        let mut resolve = |rules: &[Rule], is_at_gateway: bool| {
+            let rules_of = |named: &NamespacedName| {
+                let Some((key, delegate)) = find_delegate(&written, name, named) else {
+                    return Err(format!("{named} is no VirtualService without hosts that is exported here"));
+                };
+                if !admitted.contains(name) {
+                    return Err(COPIES.left_out(&name.name.namespace));
                 }
-                if resolved.len() > VIRTUAL_RULES_MAX {
-                    reasons.insert(format!(
-                        "delegate: only the first {VIRTUAL_RULES_MAX} rules of all delegates are used"
-                    ));
-                    resolved.truncate(VIRTUAL_RULES_MAX);
-                    break;
-                }
-            }
-            Arc::from(resolved)
+                let own = delegate.ingress_rules.as_ref().filter(|_| is_at_gateway).unwrap_or(&delegate.rules);
+                Ok(match is_at_gateway && route.names_gateways {
+                    true => permitted.entry(key).or_insert_with(|| grants.permitted(key, None, own, errors)).clone(),
+                    false => own.clone(),
+                })
+            };
+            expand(rules, rules_of, &mut reasons)
         };
-        let rules: Arc<[Rule]> = resolve(|route| &route.rules);
+        let rules = resolve(&route.rules, false);
         let ingress_rules =
-            Some(resolve(|route| route.ingress_rules.as_ref().unwrap_or(&route.rules))).filter(|own| *own != rules);
+            Some(resolve(route.ingress_rules.as_ref().unwrap_or(&route.rules), true)).filter(|own| *own != rules);
         routes.insert(name.clone(), Arc::new(HttpRoute { rules, ingress_rules, ..HttpRoute::clone(route) }));
-        errors.extend(reasons.into_iter().map(|reason| ReferenceError { key: ObjectKey::of_route(name), reason }));
+        errors.extend(reasons.into_iter().map(|reason| ReferenceError::new(ObjectKey::of_route(name), reason)));
     }
 }
 
-/// Returns the rules that stand for `root`, a rule of the route `own`.
-fn delegated(
-    own: &RouteName,
-    root: &Rule,
-    rules_of: fn(&HttpRoute) -> &Arc<[Rule]>,
-    routes: &OrdMap<RouteName, Arc<HttpRoute>>,
-    reasons: &mut BTreeSet<String>,
-) -> Vec<Rule> {
-    let Some(name) = root.delegate.as_deref() else { return Vec::new() };
-    let delegate = routes.get(&RouteName { kind: RouteKind::Virtual, name: name.clone() });
-    let is_usable = |route: &&Arc<HttpRoute>| {
+/// Returns the VirtualService `name`, if `root` may delegate to it.
+fn find_delegate<'a>(
+    routes: &'a Routes,
+    root: &RouteName,
+    name: &NamespacedName,
+) -> Option<(&'a RouteName, &'a Arc<HttpRoute>)> {
+    routes.get_key_value(&RouteName { kind: RouteKind::Virtual, name: name.clone() }).filter(|(_, route)| {
         route.parents.is_empty()
             && route.external_hosts.is_empty()
-            && is_exported(route.clients.as_deref(), Some(&own.name.namespace))
-    };
-    let Some(delegate) = delegate.filter(is_usable) else {
-        reasons.insert(format!(
-            "delegate: the rule is skipped: {name} is no VirtualService without hosts that is exported here"
-        ));
-        return Vec::new();
-    };
-    let rules = rules_of(delegate).iter().enumerate().filter_map(|(number, rule)| {
-        let rule = merged(root, rule).filter(|rule| rule.delegate.is_none());
-        if rule.is_none() {
-            reasons.insert(format!(
-                "delegate: http[{number}] of {name} is skipped: it delegates, or its match is not within this one's"
-            ));
+            && is_exported(route.clients.as_deref(), Some(&root.name.namespace))
+    })
+}
+
+/// Returns `rules` with those of their delegates. `rules_of` returns a delegate's, or the reason why it cannot be used.
+fn expand(
+    rules: &[Rule],
+    mut rules_of: impl FnMut(&NamespacedName) -> Result<Arc<[Rule]>, String>,
+    reasons: &mut BTreeSet<String>,
+) -> Arc<[Rule]> {
+    let mut resolved = Vec::new();
+    for root in rules {
+        match root.delegate.as_deref().map(|name| (name, rules_of(name))) {
+            None => resolved.push(root.clone()),
+            Some((_, Err(reason))) => drop(reasons.insert(format!("delegate: the rule is skipped: {reason}"))),
+            Some((name, Ok(inner))) => {
+                for (number, rule) in inner.iter().enumerate() {
+                    match merged(root, rule).filter(|rule| rule.delegate.is_none()) {
+                        Some(rule) => resolved.push(rule),
+                        None => drop(reasons.insert(format!(
+                            "delegate: http[{number}] of {name} is skipped: it delegates, or its match is not within this one's"
+                        ))),
+                    }
+                }
+            }
         }
-        rule
-    });
-    rules.collect()
+        if resolved.len() > VIRTUAL_RULES_MAX {
+            reasons.insert(format!("delegate: only the first {VIRTUAL_RULES_MAX} rules of all delegates are used"));
+            resolved.truncate(VIRTUAL_RULES_MAX);
+            break;
+        }
+    }
+    resolved.into()
 }

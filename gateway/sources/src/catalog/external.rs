@@ -1,180 +1,113 @@
 //! Joins ServiceEntries with their workloads, and with the VirtualServices and DestinationRules for their hosts.
 //!
 //! A host with rules becomes an entry of its own, and one more for each namespace whose clients follow other rules. A
-//! data plane then finds everything about a call in the one entry that it looks up.
+//! data plane then finds everything about a call in the one entry that it looks up. A few wildcards and rules multiply
+//! to many entries, so these are counted against their namespace's share before they are made.
+
+mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::external::{ADDRESSES_MAX, ENTRIES_MAX, ExternalEndpoint, ExternalHost, ExternalPort, is_external};
-use isthmus_model::name::{Label, NamespacedName, ServiceName};
-use isthmus_model::rules::http::{HostPattern, HttpRoute, Rule, ServiceRoutes};
-use isthmus_model::rules::{RouteKind, RouteName};
-use isthmus_model::server_tls::ServerTls;
-use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::{SharedLimit, is_exported, is_root, rule_namespaces};
-use isthmus_model::traffic::TrafficPolicy;
+use isthmus_model::name::{Label, NamespacedName};
+use isthmus_model::rules::RouteName;
+use isthmus_model::rules::external::{ADDRESSES_MAX, ENTRIES_MAX, ExternalEndpoint, ExternalHost, is_external};
+use isthmus_model::rules::http::{HostPattern, HttpRoute, Rule};
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::value::map::OrdMap;
+use rules::Rules;
 
 use super::ReferenceError;
-use super::scope::{Workloads, has_all};
-use super::traffic::{DestinationRule, Followed, consumers};
-use crate::object::{EntryRecord, Kind, ObjectKey, RuleHost};
+use super::scope::Workloads;
+use super::traffic::DestinationRule;
+use crate::object::{EntryRecord, ObjectKey, RuleHost};
 
 const ENTRIES: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
+/// The entries that are tried. A rule that changes nothing for a client makes none, which shows only then.
+const TRIED: SharedLimit = SharedLimit { limit: 4 * ENTRIES_MAX, ..ENTRIES };
 
 type Entries = OrdMap<NamespacedName, Arc<ExternalHost>>;
-type Route<'a> = (&'a RouteName, &'a HttpRoute);
 
-/// Objects by the host that they name; `None` for all hosts.
-type ByHost<T> = BTreeMap<Option<HostPattern>, Vec<T>>;
+/// A ServiceEntry as some clients see it. It is used whole or not at all, so that no host is called without its rules.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Expansion<'a> {
+    /// The namespace of the clients; `None` for all that have no rules of their own.
+    client: Option<&'a Label>,
+    key: &'a ObjectKey,
+}
 
-/// The rules that may be for external hosts.
-#[derive(Default)]
-struct Rules<'a> {
-    destinations: ByHost<DestinationRule<'a>>,
-    routes: ByHost<Route<'a>>,
+impl<'a> Expansion<'a> {
+    /// Returns the namespace whose share it uses.
+    fn namespace(&self) -> &'a Label {
+        self.client.unwrap_or(&self.key.namespace)
+    }
+
+    fn left_out(&self) -> ReferenceError {
+        let reason = ENTRIES.left_out(self.namespace());
+        let of_client =
+            self.client.map(|client| format!("a copy has the rules of {client} for its hosts, and {reason}"));
+        ReferenceError::new(self.key.clone(), of_client.unwrap_or(reason))
+    }
 }
 
 /// Returns the entries of a catalog.
-pub(super) fn resolve(
-    entries: &[(&ObjectKey, &EntryRecord)],
-    destinations: &[DestinationRule<'_>],
-    routes: &OrdMap<RouteName, Arc<HttpRoute>>,
+pub(super) fn resolve<'a>(
+    entries: &[(&'a ObjectKey, &'a EntryRecord)],
+    destinations: &[DestinationRule<'a>],
+    routes: &'a OrdMap<RouteName, Arc<HttpRoute>>,
     workloads: &Workloads<'_>,
     errors: &mut Vec<ReferenceError>,
 ) -> Entries {
-    let (rules, mut resolved) = (Rules::of(destinations, routes, workloads), Entries::new());
-    for (key, record) in entries {
-        let Some(record) = with_workloads(record, &key.namespace, workloads) else {
-            let reason = "workloadSelector: no pod or WorkloadEntry of its namespace has the labels".to_owned();
-            errors.push(ReferenceError { key: (*key).clone(), reason });
-            continue;
-        };
-        let mut plain = record.entry.clone();
-        for host in record.entry.hosts.iter().flat_map(|host| rules.hosts_within(host)).collect::<BTreeSet<_>>() {
-            for (client, entry) in rules.apply(&key.namespace, &record, &host) {
-                // No object has such a name. Of two entries for a namespace's clients, the one that is only theirs sorts first.
-                let name = match client {
-                    None => NamespacedName { name: format!("{}#{host}", key.name), ..key.namespaced() },
-                    Some(own) => NamespacedName {
-                        namespace: own.clone(),
-                        name: format!("{}##{}#{host}", key.name, key.namespace),
-                    },
-                };
-                plain.hosts.retain(|other| client.is_some() || *other != host);
-                resolved.insert(name, Arc::new(entry));
+    let rules = Rules::of(destinations, routes, workloads);
+    let mut made = BTreeMap::new();
+    for (expansion, record) in within_limit(entries, &rules, errors) {
+        match with_workloads(record, &expansion.key.namespace, workloads) {
+            Some(record) => drop(made.insert(expansion, rules.expand(expansion.key, &record, expansion.client))),
+            None if expansion.client.is_some() => {}
+            None => {
+                let reason = "workloadSelector: no pod or WorkloadEntry of its namespace has the labels".to_owned();
+                errors.push(ReferenceError::new(expansion.key.clone(), reason));
             }
-        }
-        if !plain.hosts.is_empty() {
-            resolved.insert(key.namespaced(), Arc::new(plain));
         }
     }
     report_unlisted(entries, destinations, routes, errors);
-    within_limit(resolved, errors)
+    let admitted = ENTRIES.admit(made.iter().map(|(expansion, own)| (expansion.namespace(), *expansion, own.len())));
+    let mut resolved = Entries::new();
+    for (expansion, own) in made {
+        if !admitted.contains(&expansion) {
+            errors.push(expansion.left_out());
+        } else if admitted.contains(&Expansion { client: None, ..expansion }) {
+            resolved.extend(own.into_iter().map(|(name, entry)| (name, Arc::new(entry))));
+        }
+    }
+    resolved
 }
 
-impl<'a> Rules<'a> {
-    fn of(
-        destinations: &[DestinationRule<'a>],
-        routes: &'a OrdMap<RouteName, Arc<HttpRoute>>,
-        workloads: &Workloads<'_>,
-    ) -> Self {
-        let mut rules = Self::default();
-        // A ServiceEntry can have the name of a Service that does not exist.
-        let unless_known = |name: &ServiceName| {
-            (!workloads.services.contains_key(name)).then(|| HostPattern::Exact(name.cluster_host()))
-        };
-        for &(key, rule) in destinations {
-            let host = match &rule.host {
-                RuleHost::Matching(host) => Some(host.clone()),
-                RuleHost::Service(name) => unless_known(name).map(Some),
-            };
-            host.into_iter().for_each(|host| rules.destinations.entry(host).or_default().push((key, rule)));
-        }
-        for (name, route) in routes.iter().filter(|(name, _)| name.kind == RouteKind::Virtual) {
-            for host in route.external_hosts.iter().cloned().chain(route.services().filter_map(unless_known)) {
-                rules.routes.entry(Some(host)).or_default().push((name, route));
+/// Returns the expansions that may be tried, by the most entries that each can make. Reports the others.
+fn within_limit<'a>(
+    entries: &[(&'a ObjectKey, &'a EntryRecord)],
+    rules: &Rules<'a>,
+    errors: &mut Vec<ReferenceError>,
+) -> Vec<(Expansion<'a>, &'a EntryRecord)> {
+    let (mut wanted, mut counts) = (Vec::new(), BTreeMap::<&Label, usize>::new());
+    for &(key, record) in entries {
+        for client in [None].into_iter().chain(rules.consumers(&key.namespace, record).into_iter().map(Some)) {
+            let expansion = Expansion { client, key };
+            let count = counts.entry(expansion.namespace()).or_default();
+            *count += 1;
+            if *count <= TRIED.limit {
+                wanted.push((expansion, record, rules.cost(&key.namespace, record, client)));
+            } else if client.is_none() {
+                errors.push(expansion.left_out());
+                break;
             }
         }
-        rules.routes.values_mut().for_each(|routes| routes.sort_by_key(|(name, route)| (route.created, *name)));
-        rules
     }
-
-    /// Returns `host`, and the more specific hosts within it that rules name.
-    fn hosts_within(&self, host: &HostPattern) -> Vec<HostPattern> {
-        let named = self.destinations.keys().chain(self.routes.keys()).flatten().take_while(|_| host.exact().is_none());
-        named.filter_map(|named| named.and(host)).chain([host.clone()]).collect()
-    }
-
-    /// Returns the entries for one host of a ServiceEntry of the namespace `home`, each with the namespace of its clients:
-    /// `None` for all that have no other. A host without rules gets none.
-    fn apply(&self, home: &Label, record: &EntryRecord, host: &HostPattern) -> Vec<(Option<&'a Label>, ExternalHost)> {
-        let (destinations, routes) = (covering(&self.destinations, host), covering(&self.routes, host));
-        let plain = ExternalHost { hosts: vec![host.clone()], ..record.entry.clone() };
-        let for_client = |client: Option<&Label>| {
-            let followed = Followed::by(client, home, &destinations);
-            let mut entry = ExternalHost { ports: ports(record, followed.traffic()), ..plain.clone() };
-            for (name, subset) in followed.subsets() {
-                let endpoints = record.entry.endpoints.iter().zip(&record.labels);
-                let endpoints =
-                    endpoints.filter(|(_, labels)| has_all(&subset.labels, &[labels])).map(|(one, _)| one.clone());
-                let (ports, endpoints) = (ports(record, Some(&subset.traffic)), endpoints.collect::<Vec<_>>());
-                // Without endpoints, the subset would mean all addresses of the host.
-                if !endpoints.is_empty() || record.entry.endpoints.is_empty() {
-                    entry
-                        .subsets
-                        .insert(name.clone(), Arc::new(ExternalHost { ports, endpoints, ..ExternalHost::default() }));
-                }
-            }
-            // As in Istio's sidecars, one VirtualService applies: that with the most specific host, and then the oldest.
-            let route = rule_namespaces(client, home).find_map(|namespace| {
-                let mut there = routes.iter().filter(|(name, _)| name.name.namespace.as_str() == namespace);
-                there.find(|(_, route)| is_exported(route.clients.as_deref(), client))
-            });
-            entry.routes = route.and_then(|(_, route)| ServiceRoutes::for_external(route).ok()).unwrap_or_default();
-            entry
-        };
-        let of_destinations = destinations.iter().map(|(key, rule)| (&key.namespace, rule.clients.as_deref()));
-        let of_routes = routes.iter().map(|(name, route)| (&name.name.namespace, route.clients.as_deref()));
-        let named = consumers(home, of_destinations.chain(of_routes));
-        let usual = for_client(None);
-        let others = named.into_iter().filter(|client| is_exported(record.entry.clients.as_deref(), Some(client)));
-        let others = others.map(|client| (client, for_client(Some(client)))).filter(|(_, own)| *own != usual);
-        let mut entries: Vec<_> = others
-            .map(|(client, own)| (Some(client), ExternalHost { clients: Some([client.clone()].into()), ..own }))
-            .collect();
-        // Within a wildcard, a client's own rule makes an entry only for that client, so that it counts against its share.
-        let (above, exactly) = (|namespace: &Label| namespace == home || is_root(namespace), Some(host.clone()));
-        let is_for_all = record.entry.hosts.contains(host)
-            || self.destinations.get(&exactly).into_iter().flatten().any(|(key, _)| above(&key.namespace))
-            || self.routes.get(&exactly).into_iter().flatten().any(|(name, _)| above(&name.name.namespace));
-        entries.extend((is_for_all && usual != plain).then_some((None, usual)));
-        entries
-    }
-}
-
-/// Returns the objects for `host` and for the wildcards that include it, most specific first.
-fn covering<T: Copy>(objects: &ByHost<T>, host: &HostPattern) -> Vec<T> {
-    host.covering().map(Some).chain([None]).filter_map(|pattern| objects.get(&pattern)).flatten().copied().collect()
-}
-
-/// Returns an entry's ports with the settings of a DestinationRule.
-fn ports(record: &EntryRecord, traffic: Option<&TrafficPolicy>) -> Vec<ExternalPort> {
-    let with_settings = |port: &ExternalPort| {
-        let Some(traffic) = traffic else { return port.clone() };
-        let own = traffic.ports.get(&port.number).map_or(traffic, |own| own);
-        let named = |tls: &Arc<ServerTls>| match tls.names.is_empty() {
-            true => Arc::new(ServerTls { names: record.server_names.clone(), ..ServerTls::clone(tls) }),
-            false => tls.clone(),
-        };
-        let rest = TrafficPolicy { tls: None, ports: BTreeMap::new(), ..own.clone() };
-        ExternalPort {
-            tls: own.tls.as_ref().map(named),
-            traffic: (rest != TrafficPolicy::default()).then(|| Arc::new(rest)),
-            ..port.clone()
-        }
-    };
-    record.entry.ports.iter().map(with_settings).collect()
+    let admitted = TRIED.admit(wanted.iter().map(|(expansion, _, cost)| (expansion.namespace(), *expansion, *cost)));
+    let (tried, others): (Vec<_>, Vec<_>) =
+        wanted.into_iter().partition(|(expansion, ..)| admitted.contains(expansion));
+    errors.extend(others.iter().map(|(expansion, ..)| expansion.left_out()));
+    tried.into_iter().map(|(expansion, record, _)| (expansion, record)).collect()
 }
 
 /// Returns the entry with the workloads that it selects as endpoints; `None` if it has a selector and there are none.
@@ -184,7 +117,7 @@ fn with_workloads(record: &EntryRecord, home: &Label, workloads: &Workloads<'_>)
     let machines = workloads.slices.get(home).into_iter().flatten().filter(|slice| slice.service.is_none());
     let machines: BTreeMap<_, _> =
         machines.flat_map(|slice| slice.instances.iter().map(move |one| (one.address, slice))).collect();
-    let addresses = workloads.addresses(Some(home), &selector).into_values().flatten();
+    let addresses = workloads.addresses_by_labels(Some(home), &selector).into_values().flatten();
     for address in addresses.filter(|address| is_external(*address, record.entry.allow_loopback)).take(ADDRESSES_MAX) {
         let machine = machines.get(&address);
         let own = machine.into_iter().flat_map(|machine| &machine.ports);
@@ -211,13 +144,14 @@ fn report_unlisted(
     errors: &mut Vec<ReferenceError>,
 ) {
     let listed: BTreeSet<&HostPattern> = entries.iter().flat_map(|(_, record)| &record.entry.hosts).collect();
-    let is_unlisted =
-        |host: &HostPattern| host.exact().is_some() && !host.covering().any(|pattern| listed.contains(&pattern));
+    let is_unlisted = |host: &HostPattern| {
+        host.exact_name().is_some() && !host.covering_patterns().any(|pattern| listed.contains(&pattern))
+    };
     let mut report = |key, host: &HostPattern, effect: &str| {
-        errors.push(ReferenceError {
+        errors.push(ReferenceError::new(
             key,
-            reason: format!("{host} is neither a Service nor a host of a ServiceEntry: {effect}"),
-        });
+            format!("{host} is neither a Service nor a host of a ServiceEntry: {effect}"),
+        ));
     };
     for (key, rule) in destinations {
         if let RuleHost::Matching(Some(host)) = &rule.host
@@ -239,24 +173,12 @@ fn report_unlisted(
             .external_hosts
             .iter()
             .find(|host| {
-                host.to_string().ends_with(".local") && !host.covering().any(|pattern| listed.contains(&pattern))
+                host.to_string().ends_with(".local")
+                    && !host.covering_patterns().any(|pattern| listed.contains(&pattern))
             })
             .filter(|_| route.hostnames.is_empty())
         {
             report(ObjectKey::of_route(name), host, "list the Services one by one");
         }
     }
-}
-
-/// Returns the entries that fit the limit. A host with rules counts as one, so that it is never called without them.
-fn within_limit(entries: Entries, errors: &mut Vec<ReferenceError>) -> Entries {
-    let used = ENTRIES.admit(entries.keys().map(|name| (&name.namespace, name, 1)));
-    let mut within = entries.clone();
-    for name @ NamespacedName { namespace, name: written } in entries.keys().filter(|name| !used.contains(name)) {
-        within.remove(name);
-        let name = written.split('#').next().unwrap_or(written).to_owned();
-        let key = ObjectKey { kind: Kind::ServiceEntry, namespace: namespace.clone(), name };
-        errors.push(ReferenceError { key, reason: ENTRIES.left_out(namespace) });
-    }
-    within
 }

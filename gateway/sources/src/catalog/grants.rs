@@ -1,61 +1,97 @@
 //! Cross-namespace backends of routes, which need a ReferenceGrant.
+//!
+//! Istio has no ReferenceGrants. A VirtualService needs one only at a gateway, which would publish the backend and call
+//! it with the identity of the ingress. Sidecars call with their own, and trusted namespaces need none.
 
 use std::sync::Arc;
 
-use isthmus_model::name::Label;
-use isthmus_model::rules::http::{Backend, HttpRoute, Rule};
+use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::rules::http::{Backend, ConnectionRule, HttpRoute, Rule};
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::rules::{RouteKind, RouteName};
 
 use super::ReferenceError;
 use crate::object::{GrantRecord, ObjectKey};
+use crate::problem::Cause;
 
-/// The prefix of the error message for a backend that its namespace does not permit.
-pub const WITHOUT_GRANT: &str = "no ReferenceGrant";
+/// The permissions to use the Services of other namespaces.
+pub(super) struct Grants<'a> {
+    pub(super) trusted: &'a TrustedNamespaces,
+    /// The ReferenceGrants with their namespaces.
+    pub(super) all: Vec<(&'a Label, &'a GrantRecord)>,
+}
 
-/// The ReferenceGrants with their namespaces.
-pub(super) type Grants<'a> = Vec<(&'a Label, &'a GrantRecord)>;
-
-/// Whether a route sends requests to another namespace, and so needs a ReferenceGrant.
+/// Whether a route sends requests to another namespace, and so may need a ReferenceGrant.
 pub(crate) fn needs_grant(RouteName { kind, name }: &RouteName, route: &HttpRoute) -> bool {
-    *kind != RouteKind::Virtual
-        && route.rules.iter().flat_map(Rule::backends).any(|backend| is_elsewhere(&name.namespace, route, backend))
+    let mut backends = route.all_rules().flat_map(Rule::backends);
+    (*kind != RouteKind::Virtual || route.names_gateways)
+        && backends.any(|backend| is_elsewhere(&name.namespace, route.only_parent.as_ref(), backend))
 }
 
-/// Whether a backend needs a ReferenceGrant: it is in another namespace and is not the service that the client called.
-fn is_elsewhere(own: &Label, route: &HttpRoute, backend: &Backend) -> bool {
+/// Whether a backend is a Service of another namespace, and not the one that the client `called`.
+fn is_elsewhere(own: &Label, called: Option<&ServiceName>, backend: &Backend) -> bool {
     backend.service.namespace != *own
+        && backend.external.is_none()
         && *backend != Backend::invalid(backend.weight)
-        && route.only_parent.as_ref() != Some(&backend.service)
+        && called != Some(&backend.service)
 }
 
-/// Returns the route with each backend that is not permitted replaced by an invalid backend.
-pub(super) fn permitted(
-    name: &RouteName,
-    route: &HttpRoute,
-    grants: &Grants<'_>,
-    errors: &mut Vec<ReferenceError>,
-) -> Arc<HttpRoute> {
-    let own = &name.name.namespace;
-    let is_permitted = |backend: &Backend| {
-        let service = &backend.service;
-        !is_elsewhere(own, route, backend)
-            || grants.iter().any(|(of, grant)| **of == service.namespace && grant.permits(name, &service.name))
-    };
-    // Istio has no ReferenceGrants.
-    if name.kind == RouteKind::Virtual || route.rules.iter().flat_map(Rule::backends).all(is_permitted) {
-        return Arc::new(route.clone());
+impl Grants<'_> {
+    /// Replaces each backend of a route that is not permitted by an invalid one.
+    pub(super) fn enforce(&self, name: &RouteName, route: &mut Arc<HttpRoute>, errors: &mut Vec<ReferenceError>) {
+        if !needs_grant(name, route) {
+            return;
+        }
+        let route = Arc::make_mut(route);
+        let called = route.only_parent.as_ref();
+        if name.kind == RouteKind::Virtual {
+            let at_gateway = route.ingress_rules.as_ref().unwrap_or(&route.rules);
+            route.ingress_rules =
+                Some(self.permitted(name, None, at_gateway, errors)).filter(|own| *own != route.rules);
+            let permitted = |one: &ConnectionRule| ConnectionRule {
+                rules: self.permitted(name, None, &one.rules, errors),
+                ..one.clone()
+            };
+            let connections: Vec<_> = route.connections.iter().map(permitted).collect();
+            route.ingress_connections = Some(connections).filter(|own| *own != route.connections);
+        } else {
+            route.rules = self.permitted(name, called, &route.rules, errors);
+        }
     }
-    let mut rules = route.rules.to_vec();
-    for backend in rules.iter_mut().flat_map(Rule::backends_mut).filter(|backend| !is_permitted(backend)) {
-        let service = &backend.service;
-        let reason = format!(
-            "{WITHOUT_GRANT} in namespace {} lets {}s of namespace {own} use Service {}, which gets no requests from this route",
-            service.namespace,
-            name.kind.text(),
-            service.name
-        );
-        errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
-        *backend = Backend::invalid(backend.weight);
+
+    /// Returns `rules`, in which each backend that the route `name` may not use is an invalid one.
+    pub(super) fn permitted(
+        &self,
+        name: &RouteName,
+        called: Option<&ServiceName>,
+        rules: &Arc<[Rule]>,
+        errors: &mut Vec<ReferenceError>,
+    ) -> Arc<[Rule]> {
+        let own = &name.name.namespace;
+        let is_permitted = |backend: &Backend| {
+            let service = &backend.service;
+            !is_elsewhere(own, called, backend)
+                || (name.kind == RouteKind::Virtual && self.trusted.contains(own))
+                || self.all.iter().any(|(of, grant)| **of == service.namespace && grant.permits(name, &service.name))
+        };
+        if rules.iter().flat_map(Rule::backends).all(is_permitted) {
+            return rules.clone();
+        }
+        let mut rules = rules.to_vec();
+        for backend in rules.iter_mut().flat_map(Rule::backends_mut).filter(|backend| !is_permitted(backend)) {
+            let ServiceName { namespace, name: service } = &backend.service;
+            let place = if name.kind == RouteKind::Virtual { " at a gateway" } else { "" };
+            let reason = format!(
+                "no ReferenceGrant in namespace {namespace} lets {}s of namespace {own} use Service {service}, which gets no requests from this route{place}",
+                name.kind.text(),
+            );
+            errors.push(ReferenceError {
+                key: ObjectKey::of_route(name),
+                reason,
+                cause: Some(Cause::BackendNotPermitted),
+            });
+            *backend = Backend::invalid(backend.weight);
+        }
+        rules.into()
     }
-    Arc::new(HttpRoute { rules: rules.into(), ..route.clone() })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::selection::Labels;
+use isthmus_model::service::selection::Labels;
 
 use super::policies::{Scope, is_ignored};
 use super::scope::has_all;
@@ -20,12 +20,12 @@ impl PeerAuthentications<'_> {
         labels: &Labels,
         ports: &BTreeMap<u16, u16>,
     ) -> BTreeSet<u16> {
-        let takes_tls = |target: &u16| sidecar.intercepts(*target) && self.mode(labels, *target) != Mode::Disable;
+        let takes_tls = |target: &u16| sidecar.intercepts(*target) && self.mtls_mode(labels, *target) != Mode::Disable;
         ports.iter().filter(|(_, target)| takes_tls(target)).map(|(port, _)| *port).collect()
     }
 
     /// Returns the mode that the narrowest scope sets for a workload's port.
-    fn mode(&self, labels: &Labels, port: u16) -> Mode {
+    fn mtls_mode(&self, labels: &Labels, port: u16) -> Mode {
         let selecting = self
             .0
             .iter()

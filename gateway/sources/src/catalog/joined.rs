@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::catalog::LocalService;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::{ROOT_NAMESPACES, TrustedNamespaces, is_root};
+use isthmus_model::rules::tenancy::{ROOT_NAMESPACES, TrustedNamespaces, is_root};
+use isthmus_model::service::LocalService;
+use isthmus_model::value::map::OrdMap;
 
 use super::service::ServiceObjects;
 use super::{Pods, ReferenceError, service_of};
@@ -26,7 +26,7 @@ pub(crate) struct JoinedServices {
 
 impl JoinedServices {
     /// Records that an object changed. `versions` holds the old version, then the new one.
-    pub(crate) fn touch(&mut self, key: &ObjectKey, versions: [Option<&Object>; 2]) {
+    pub(crate) fn mark_changed(&mut self, key: &ObjectKey, versions: [Option<&Object>; 2]) {
         let [before, now] = versions.map(|object| service_of(key, object?));
         if key.kind == Kind::EndpointSlice {
             if let Some(service) = &before {
@@ -62,7 +62,7 @@ impl JoinedServices {
 
     /// Joins the changed services again, looking up their objects with `find`. Only `pods` confirm the addresses of
     /// untrusted namespaces.
-    pub(crate) fn join<'a>(
+    pub(crate) fn join_changed<'a>(
         &mut self,
         services: &mut OrdMap<ServiceName, LocalService>,
         pods: &Pods,
@@ -72,7 +72,7 @@ impl JoinedServices {
         for name in std::mem::take(&mut self.changed) {
             let mut errors = Vec::new();
             let objects: ServiceObjects<'_> = self.keys(&name).filter_map(|key| find(&key)).collect();
-            match objects.join(&name, pods, trusted, &mut errors) {
+            match objects.build_service(&name, pods, trusted, &mut errors) {
                 Some(service) if services.get(&name) == Some(&service) => {}
                 Some(service) => drop(services.insert(name.clone(), service)),
                 None => drop(services.remove(&name)),
@@ -92,11 +92,11 @@ impl JoinedServices {
         let slices = self.slices.range((service.clone(), String::new())..).take_while(move |(of, _)| of == service);
         let slices = slices.map(move |(_, name)| key(Kind::EndpointSlice, name.clone()));
         let roots = ROOT_NAMESPACES.iter().filter_map(|root| root.parse().ok());
-        let peers = roots.chain([service.namespace.clone()]).flat_map(|of| self.shared(Kind::PeerAuthentication, of));
-        own.into_iter().chain(slices).chain(self.shared(Kind::WorkloadEntry, service.namespace.clone())).chain(peers)
+        let peers = roots.chain([service.namespace.clone()]).flat_map(|of| self.keys_in(Kind::PeerAuthentication, of));
+        own.into_iter().chain(slices).chain(self.keys_in(Kind::WorkloadEntry, service.namespace.clone())).chain(peers)
     }
 
-    fn shared(&self, kind: Kind, namespace: Label) -> impl Iterator<Item = ObjectKey> {
+    fn keys_in(&self, kind: Kind, namespace: Label) -> impl Iterator<Item = ObjectKey> {
         let first = ObjectKey { kind, namespace: namespace.clone(), name: String::new() };
         self.shared.range(first..).take_while(move |key| key.kind == kind && key.namespace == namespace).cloned()
     }

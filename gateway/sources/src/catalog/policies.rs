@@ -1,17 +1,18 @@
 //! The access policies, token rules, `Sidecar`, `Telemetry` and `WasmPlugin` objects of a catalog, each with its scope.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use isthmus_model::authentication::RequestAuthentication;
-use isthmus_model::authorization::MTLS;
-use isthmus_model::authorization::{AuthorizationPolicy, Selector};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::external::EgressPolicy;
 use isthmus_model::name::{NamespacedName, ServiceName};
-use isthmus_model::plugin::{PullSecret, WasmPlugin};
-use isthmus_model::telemetry::Telemetry;
-use isthmus_model::tenancy::is_root;
+use isthmus_model::rules::authentication::RequestAuthentication;
+use isthmus_model::rules::authorization::{AuthorizationPolicy, MTLS};
+use isthmus_model::rules::external::{Egress, EgressPolicy};
+use isthmus_model::rules::plugin::{PullSecret, WasmPlugin};
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::telemetry::Telemetry;
+use isthmus_model::rules::tenancy::{TrustedNamespaces, is_root};
 
 use super::ReferenceError;
 use super::scope::Workloads;
@@ -52,9 +53,17 @@ impl Scope {
 
 impl Policies<'_> {
     /// Replaces the policies of `catalog`.
-    pub(super) fn add(&self, catalog: &mut LocalCatalog, workloads: &Workloads<'_>, errors: &mut Vec<ReferenceError>) {
+    pub(super) fn write_to(
+        &self,
+        catalog: &mut LocalCatalog,
+        workloads: &Workloads<'_>,
+        trusted: &TrustedNamespaces,
+        errors: &mut Vec<ReferenceError>,
+    ) {
         let mutual_tls = self.mutual_tls(workloads, errors);
-        let mut scope = |key: &ObjectKey, target: &Target| workloads.scope(key, target, errors);
+        let waypoints = workloads.waypoints(self.authorization.iter().map(|(key, one)| (&key.namespace, &one.target)));
+        let mut scope =
+            |key: &ObjectKey, target: &Target| workloads.access_selectors_for(key, target, &waypoints, errors);
         let authorizations = self.authorization.iter().map(|(key, PolicyRecord { target, says })| {
             (key.namespaced(), AuthorizationPolicy { selects: scope(key, target), says: Arc::new(says.clone()) })
         });
@@ -63,6 +72,7 @@ impl Policies<'_> {
             (key.namespaced(), RequestAuthentication { selects: scope(key, target), rules: rules.clone().into() })
         });
         catalog.authentications = authentications.collect();
+        let mut scope = |key: &ObjectKey, target: &Target| workloads.selectors_for(key, target, errors);
         let telemetry = self.telemetry.iter().map(|(key, record)| {
             let (logged, traced, measured) = (record.logged.clone(), record.traced.clone(), record.measured.clone());
             (key.namespaced(), Telemetry { selects: scope(key, &record.target), logged, traced, measured })
@@ -81,6 +91,10 @@ impl Policies<'_> {
         catalog.plugins = plugins.collect();
         catalog.pull_secrets =
             self.secrets.iter().map(|(key, secret)| (key.namespaced(), PullSecret::clone(secret))).collect();
+        // In Istio, a namespace's Sidecar replaces that of the mesh. A team must not lift the operator's restriction so.
+        let of_mesh = self.sidecars.iter().filter(|(key, record)| is_root(&key.namespace) && record.labels.is_empty());
+        let is_restricted =
+            of_mesh.min_by_key(|(_, record)| record.created).is_some_and(|(_, one)| one.egress.registry_only);
         let sidecars = self.sidecars.iter().map(|(key, SidecarRecord { labels, created, egress })| {
             let pods = Some(LabelSelector { match_labels: labels.clone() });
             let mut selects = scope(key, &Target { pods, ..Target::default() });
@@ -91,7 +105,9 @@ impl Policies<'_> {
                 }
                 _ => true,
             });
-            (key.namespaced(), EgressPolicy { selects, created: *created, egress: egress.clone() })
+            let registry_only = egress.registry_only || (is_restricted && !trusted.contains(&key.namespace));
+            let egress = Arc::new(Egress { registry_only, hosts: egress.hosts.clone() });
+            (key.namespaced(), EgressPolicy { selects, created: *created, egress })
         });
         catalog.egress = sidecars.collect();
     }
@@ -106,18 +122,22 @@ impl Policies<'_> {
         for (key, record) in &self.peers {
             if is_ignored(key, record) {
                 let reason = "it has no effect: in this namespace, a PeerAuthentication has no selector".to_owned();
-                errors.push(ReferenceError { key: (*key).clone(), reason });
+                errors.push(ReferenceError::new((*key).clone(), reason));
                 continue;
             }
             let target = Target { pods: Some(record.selector.clone()), ..Target::default() };
-            scopes.push((*key, *record, workloads.scope(key, &target, errors)));
+            scopes.push((*key, *record, workloads.selectors_for(key, &target, errors)));
         }
+        let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
-            let (says, scope) = (record.rules(self.wider(key, record))?, Scope::of(key, record));
-            let narrower = scopes.iter().filter(|(other, narrower, _)| {
-                Scope::of(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)
+            let (says, scope) = (record.rules(self.inherited_mode(key, record))?, Scope::of(key, record));
+            // Shared, or the policies of a namespace would take memory by the square of their number.
+            let narrower = narrower_than.entry((scope, &key.namespace)).or_insert_with(|| {
+                let narrower = scopes.iter().filter(|(other, narrower, _)| {
+                    Scope::of(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)
+                });
+                narrower.flat_map(|(.., selects)| selects).cloned().collect()
             });
-            let narrower: Arc<[Selector]> = narrower.flat_map(|(.., selects)| selects).cloned().collect();
             let without = |wider: &Selector| Selector::Without(Box::new(wider.clone()), narrower.clone());
             let selects = if narrower.is_empty() { selects.clone() } else { selects.iter().map(without).collect() };
             let name = NamespacedName { namespace: key.namespace.clone(), name: policy_name(&key.name) };
@@ -127,7 +147,7 @@ impl Policies<'_> {
     }
 
     /// Returns the mode that `record` inherits from wider scopes where it sets none.
-    fn wider(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Mode {
+    fn inherited_mode(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Mode {
         let scope = Scope::of(key, record);
         let wider = self.peers.iter().filter(|(other, wider)| {
             let other_scope = Scope::of(other, wider);

@@ -7,7 +7,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{Action, DirectResponse, HttpRoute, Parent, Rule};
-use isthmus_model::shared::OrdMap;
+use isthmus_model::value::map::OrdMap;
 
 use super::ReferenceError;
 use crate::object::{LimitRecord, ObjectKey, ProcessorRecord, RouteTargets};
@@ -66,26 +66,27 @@ impl RoutePolicy for ProcessorRecord {
 pub(super) type Policies<'a, P> = Vec<(&'a ObjectKey, &'a P)>;
 
 /// Adds policies to the routes that they target. If several target one route, the oldest applies.
-pub(super) fn add<P: RoutePolicy>(
+pub(super) fn attach_policies<P: RoutePolicy>(
     routes: &mut OrdMap<RouteName, Arc<HttpRoute>>,
     policies: &mut Policies<'_, P>,
     errors: &mut Vec<ReferenceError>,
 ) {
-    sort(policies);
+    sort_policies(policies);
     for (key, policy) in policies {
         for name in &policy.targets().routes {
             let problem = match routes.get(name) {
                 None => format!("{name} does not exist, or is invalid"),
-                Some(route) if has::<P>(route) => format!("{name} has the {} of an older policy", P::WHAT),
+                Some(route) if has_policy::<P>(route) => format!("{name} has the {} of an older policy", P::WHAT),
                 Some(route) => {
-                    let rules = added(&route.rules, *policy, name);
-                    let ingress_rules = route.ingress_rules.as_ref().map(|rules| added(rules, *policy, name));
+                    let rules = rules_with_policy(&route.rules, *policy, name);
+                    let ingress_rules =
+                        route.ingress_rules.as_ref().map(|rules| rules_with_policy(rules, *policy, name));
                     routes
                         .insert(name.clone(), Arc::new(HttpRoute { rules, ingress_rules, ..HttpRoute::clone(route) }));
                     continue;
                 }
             };
-            errors.push(ReferenceError { key: (*key).clone(), reason: problem });
+            errors.push(ReferenceError::new((*key).clone(), problem));
         }
     }
 }
@@ -96,13 +97,13 @@ pub(super) fn add_to_gateways<P: RoutePolicy>(
     mut policies: Policies<'_, P>,
     errors: &mut Vec<ReferenceError>,
 ) {
-    sort(&mut policies);
+    sort_policies(&mut policies);
     let mut taken = BTreeSet::new();
     for (key, policy) in policies {
         for gateway in &policy.targets().gateways {
             if !taken.insert(gateway) {
                 let reason = format!("Gateway {gateway} has the {} of an older policy", P::WHAT);
-                errors.push(ReferenceError { key: key.clone(), reason });
+                errors.push(ReferenceError::new(key.clone(), reason));
                 continue;
             }
             let of_gateway = catalog
@@ -112,22 +113,22 @@ pub(super) fn add_to_gateways<P: RoutePolicy>(
             let of_gateway: Vec<_> = of_gateway.map(|(name, route)| (name.clone(), route.clone())).collect();
             if of_gateway.is_empty() && !catalog.gateways.contains_key(gateway) {
                 let reason = format!("Gateway {gateway} does not exist, or has no routes");
-                errors.push(ReferenceError { key: key.clone(), reason });
+                errors.push(ReferenceError::new(key.clone(), reason));
             }
-            for (name, route) in of_gateway.into_iter().filter(|(_, route)| !has::<P>(route)) {
+            for (name, route) in of_gateway.into_iter().filter(|(_, route)| !has_policy::<P>(route)) {
                 let rules = route.ingress_rules.as_ref().unwrap_or(&route.rules);
-                let ingress_rules = Some(added(rules, policy, &name));
+                let ingress_rules = Some(rules_with_policy(rules, policy, &name));
                 catalog.routes.insert(name, Arc::new(HttpRoute { ingress_rules, ..HttpRoute::clone(&route) }));
             }
         }
     }
 }
 
-fn sort<P: RoutePolicy>(policies: &mut Policies<'_, P>) {
+fn sort_policies<P: RoutePolicy>(policies: &mut Policies<'_, P>) {
     policies.sort_by_key(|(key, policy)| (policy.targets().created, *key));
 }
 
-fn added<P: RoutePolicy>(rules: &[Rule], policy: &P, route: &RouteName) -> Arc<[Rule]> {
+fn rules_with_policy<P: RoutePolicy>(rules: &[Rule], policy: &P, route: &RouteName) -> Arc<[Rule]> {
     let add = |rule: &Rule| {
         let mut rule = rule.clone();
         policy.add(&mut rule, route);
@@ -143,16 +144,16 @@ fn is_taken_by(route: &HttpRoute, gateway: &NamespacedName) -> bool {
 }
 
 /// Whether a route has a policy of kind `P`.
-fn has<P: RoutePolicy>(route: &HttpRoute) -> bool {
+fn has_policy<P: RoutePolicy>(route: &HttpRoute) -> bool {
     route.all_rules().any(P::is_in)
 }
 
 /// Whether a route has a rate limit.
 pub(crate) fn is_limited(route: &HttpRoute) -> bool {
-    has::<LimitRecord>(route)
+    has_policy::<LimitRecord>(route)
 }
 
 /// Whether a route has an external processor.
 pub(crate) fn is_processed(route: &HttpRoute) -> bool {
-    has::<ProcessorRecord>(route)
+    has_policy::<ProcessorRecord>(route)
 }

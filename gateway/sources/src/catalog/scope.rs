@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::authorization::Selector;
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
-use isthmus_model::selection::Labels;
-use isthmus_model::tenancy::is_root;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::tenancy::is_root;
+use isthmus_model::service::selection::Labels;
 
 use super::{Pods, ReferenceError};
 use crate::object::{ObjectKey, ServiceRecord, SliceRecord, Target, Waypoint};
@@ -35,6 +36,9 @@ pub(super) struct Workloads<'a> {
     pub(super) slices: BTreeMap<&'a Label, Vec<&'a SliceRecord>>,
 }
 
+/// The accounts of the waypoints that Services are behind.
+pub(super) type Waypoints = BTreeMap<ServiceName, WorkloadName>;
+
 type Addresses<'a> = BTreeMap<&'a Label, BTreeSet<IpAddr>>;
 
 impl<'a> Workloads<'a> {
@@ -52,8 +56,13 @@ impl<'a> Workloads<'a> {
     }
 
     /// Returns the workloads and gateways that the object of `key` applies to, and reports a target that has none.
-    pub(super) fn scope(&self, key: &ObjectKey, target: &Target, errors: &mut Vec<ReferenceError>) -> Vec<Selector> {
-        let mut report = |reason| errors.push(ReferenceError { key: key.clone(), reason });
+    pub(super) fn selectors_for(
+        &self,
+        key: &ObjectKey,
+        target: &Target,
+        errors: &mut Vec<ReferenceError>,
+    ) -> Vec<Selector> {
+        let mut report = |reason| errors.push(ReferenceError::new(key.clone(), reason));
         let mut selected = target.named.clone();
         for selector in &selected {
             if let Selector::Service(name) = selector
@@ -63,7 +72,7 @@ impl<'a> Workloads<'a> {
             }
         }
         for waypoint in &target.waypoints {
-            selected.extend(self.behind(&key.namespace, waypoint));
+            selected.extend(self.behind_waypoint(&key.namespace, waypoint).into_iter().map(|(selector, _)| selector));
         }
         let is_missing =
             |selector: &Selector| matches!(selector, Selector::Gateway(name) if !self.gateways.contains(&name));
@@ -75,7 +84,7 @@ impl<'a> Workloads<'a> {
                 .iter()
                 .filter(|gateway| Some(&gateway.name) == name && gateway.namespace != key.namespace);
             selected.extend(everywhere.map(|gateway| Selector::Gateway(NamespacedName::clone(gateway))));
-            selected.extend(self.labelled(&key.namespace, &pods.match_labels));
+            selected.extend(self.select_by_labels(&key.namespace, &pods.match_labels));
             if selected.iter().all(is_missing) {
                 report(
                     "it applies to no workload: no pod, Service selector or EndpointSlice has its labels".to_owned(),
@@ -89,8 +98,48 @@ impl<'a> Workloads<'a> {
         selected
     }
 
+    /// As [`selectors_for`](Self::selectors_for), for policies that admit callers. These apply to a Service only at its
+    /// target ports, and belong to its waypoint if it has one.
+    pub(super) fn access_selectors_for(
+        &self,
+        key: &ObjectKey,
+        target: &Target,
+        waypoints: &Waypoints,
+        errors: &mut Vec<ReferenceError>,
+    ) -> Vec<Selector> {
+        let selected = self.selectors_for(key, target, errors);
+        if target.pods.is_some() {
+            return selected;
+        }
+        let named = target.named.iter().map(|selector| match selector {
+            Selector::Service(name) => (selector.clone(), waypoints.get(name).cloned()),
+            other => (other.clone(), None),
+        });
+        let behind = target.waypoints.iter().flat_map(|waypoint| self.behind_waypoint(&key.namespace, waypoint));
+        let at_ports =
+            |selector| if let Selector::Service(name) = selector { Selector::TargetPorts(name) } else { selector };
+        named.chain(behind).map(|(selector, waypoint)| at_ports(selector).behind(waypoint)).collect()
+    }
+
+    /// Returns the waypoints of Services: those that labels name, and those that the `targets` of policies suggest.
+    pub(super) fn waypoints<'t>(&self, targets: impl Iterator<Item = (&'t Label, &'t Target)>) -> Waypoints {
+        let (mut found, mut asked) = (Waypoints::new(), BTreeSet::new());
+        for (own, target) in targets.filter(|(_, target)| target.pods.is_none()) {
+            if asked.is_empty() {
+                asked.insert((own, &Waypoint::All));
+            }
+            asked.extend(target.waypoints.iter().map(|waypoint| (own, waypoint)));
+        }
+        for behind in asked.into_iter().flat_map(|(own, waypoint)| self.behind_waypoint(own, waypoint)) {
+            if let (Selector::Service(name), Some(waypoint)) = behind {
+                found.insert(name, waypoint);
+            }
+        }
+        found
+    }
+
     /// Returns the workloads with these labels: in the namespace `own`, or in all if that is a root namespace.
-    pub(super) fn labelled(&self, own: &Label, labels: &Labels) -> Vec<Selector> {
+    pub(super) fn select_by_labels(&self, own: &Label, labels: &Labels) -> Vec<Selector> {
         let only = Some(own).filter(|own| !is_root(own));
         if labels.is_empty() {
             return vec![only.cloned().map_or(Selector::All, Selector::Namespace)];
@@ -99,11 +148,11 @@ impl<'a> Workloads<'a> {
         let services = self.services.iter().filter(|(name, _)| only.is_none_or(|own| *own == name.namespace));
         let services = services.filter(|(_, service)| has_all(labels, &[&service.pod_labels]));
         let services = services.take(SERVICES_MAX).map(|(name, _)| Selector::Service(name.clone()));
-        services.chain(by_address(self.addresses(only, labels))).collect()
+        services.chain(by_address(self.addresses_by_labels(only, labels))).collect()
     }
 
     /// Returns the addresses of the workloads with these labels, in one namespace or in all.
-    pub(super) fn addresses(&self, only: Option<&Label>, labels: &Labels) -> Addresses<'a> {
+    pub(super) fn addresses_by_labels(&self, only: Option<&Label>, labels: &Labels) -> Addresses<'a> {
         let is_within = |namespace: &Label| only.is_none_or(|own| own == namespace);
         let mut found = Addresses::new();
         let first = only.map(|own| (own.clone(), String::new()));
@@ -115,7 +164,7 @@ impl<'a> Workloads<'a> {
         }
         for (namespace, slices) in self.slices.iter().filter(|(namespace, _)| is_within(namespace)) {
             for slice in slices {
-                found.entry(namespace).or_default().extend(self.instances(namespace, slice, labels));
+                found.entry(namespace).or_default().extend(self.slice_addresses(namespace, slice, labels));
             }
         }
         found.retain(|_, addresses| !addresses.is_empty());
@@ -137,7 +186,7 @@ impl<'a> Workloads<'a> {
     }
 
     /// Returns the addresses of a slice's instances that have these labels.
-    pub(super) fn instances(&self, namespace: &Label, slice: &SliceRecord, labels: &Labels) -> Vec<IpAddr> {
+    pub(super) fn slice_addresses(&self, namespace: &Label, slice: &SliceRecord, labels: &Labels) -> Vec<IpAddr> {
         let service = slice.service.clone().map(|name| ServiceName { namespace: namespace.clone(), name });
         let of_service = service.and_then(|name| self.services.get(&name)).map_or(&slice.labels, |one| &one.pod_labels);
         let is_for_others = has_all(labels, &[&slice.labels, of_service]);
@@ -148,32 +197,48 @@ impl<'a> Workloads<'a> {
         selected.map(|instance| instance.address).collect()
     }
 
-    /// Returns the Services and pods behind a waypoint of the namespace `own`. As in Istio
-    /// (`serviceregistry/ambient/waypoints.go`), an object's own label has precedence over its namespace's.
-    fn behind(&self, own: &Label, waypoint: &Waypoint) -> Vec<Selector> {
-        let uses = |namespace: &Label, labels: &Labels| {
-            let name = labels.get(USE_WAYPOINT)?;
-            let home = labels.get(WAYPOINT_NAMESPACE).map_or(namespace.as_str(), String::as_str);
-            Some(match waypoint {
-                Waypoint::Named(wanted) => name == wanted && home == own.as_str(),
-                Waypoint::All => name != "none",
-            })
+    /// Returns the Services and pods behind a waypoint of the namespace `own`, each with the waypoint's account. As in
+    /// Istio (`serviceregistry/ambient/waypoints.go`), an object's own label has precedence over its namespace's.
+    fn behind_waypoint(&self, own: &Label, waypoint: &Waypoint) -> Vec<(Selector, Option<WorkloadName>)> {
+        let is_wanted = |(home, name): &(&str, &str)| match waypoint {
+            Waypoint::Named(wanted) => name == wanted && *home == own.as_str(),
+            Waypoint::All => *name != "none",
         };
-        let of_namespace = |namespace: &Label| uses(namespace, self.namespaces.get(namespace)?);
-        let is_behind =
-            |name: &ServiceName| uses(&name.namespace, &self.services[name].labels).or(of_namespace(&name.namespace));
-        let mut services: Vec<_> = self.services.keys().filter(|name| is_behind(name) == Some(true)).collect();
+        let of_namespace = |namespace: &Label| {
+            self.namespaces.get_key_value(namespace).and_then(|(namespace, labels)| used_waypoint(namespace, labels))
+        };
+        let all = self.services.iter().map(|(name, service)| {
+            (name, used_waypoint(&name.namespace, &service.labels).or_else(|| of_namespace(&name.namespace)))
+        });
+        let mut services: Vec<_> =
+            all.clone().filter_map(|(name, used)| Some((name, used.filter(is_wanted)?))).collect();
         // `istioctl waypoint apply --enroll-namespace` labels the namespace, and manifests rarely show that.
-        let may_be_enrolled = matches!(waypoint, Waypoint::Named(name) if name.contains("waypoint"));
-        if services.is_empty() && may_be_enrolled && !self.knows_namespaces {
-            services.extend(self.services.keys().filter(|name| name.namespace == *own && is_behind(name).is_none()));
+        if let Waypoint::Named(guessed) = waypoint
+            && guessed.contains("waypoint")
+            && services.is_empty()
+            && !self.knows_namespaces
+        {
+            let enrolled = all.filter(|(name, used)| name.namespace == *own && used.is_none());
+            services.extend(enrolled.map(|(name, _)| (name, (own.as_str(), guessed.as_str()))));
         }
-        let mut pods = Addresses::new();
-        for ((namespace, _), pod) in self.pods.iter().filter(|((of, _), pod)| uses(of, &pod.labels) == Some(true)) {
-            pods.entry(namespace).or_default().extend(&pod.addresses);
+        let mut pods: BTreeMap<_, Addresses<'_>> = BTreeMap::new();
+        for ((namespace, _), pod) in self.pods {
+            if let Some(used) = used_waypoint(namespace, &pod.labels).filter(is_wanted) {
+                pods.entry(used).or_default().entry(namespace).or_default().extend(&pod.addresses);
+            }
         }
-        services.into_iter().cloned().map(Selector::Service).chain(by_address(pods)).collect()
+        let services = services.into_iter().map(|(name, used)| (Selector::Service(name.clone()), used));
+        let pods = pods.into_iter().flat_map(|(used, addresses)| by_address(addresses).map(move |one| (one, used)));
+        // Istio names a waypoint's account after its Gateway. A name that no account can have still makes a layer.
+        let account =
+            |home, name| format!("{home}/{name}").parse().or_else(|_| format!("{own}/isthmus-unnamed").parse()).ok();
+        services.chain(pods).map(|(selector, (home, name))| (selector, account(home, name))).collect()
     }
+}
+
+/// Returns the namespace and the name of the waypoint that the labels of an object of `namespace` name.
+fn used_waypoint<'a>(namespace: &'a Label, labels: &'a Labels) -> Option<(&'a str, &'a str)> {
+    Some((labels.get(WAYPOINT_NAMESPACE).map_or(namespace.as_str(), String::as_str), labels.get(USE_WAYPOINT)?))
 }
 
 /// Whether a workload has all `wanted` labels. The first of `sources` that has a label gives its value.

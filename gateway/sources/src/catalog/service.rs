@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::{ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalService, ServicePort, ServiceSettings};
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, Labels};
-use isthmus_model::spiffe::WorkloadName;
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
+use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, Labels};
+use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalService, ServicePort, ServiceSettings};
 
 use super::istio::PeerAuthentications;
 use super::scope::has_all;
@@ -55,12 +55,12 @@ impl ServiceObjects<'_> {
         let slices = self.slices.iter().map(|(key, _)| *key);
         for key in self.export.into_iter().map(|(key, _)| key).chain(slices) {
             let reason = format!("no Service of this name: it takes effect when Service {name} exists");
-            mismatches.push(ReferenceError { key: key.clone(), reason });
+            mismatches.push(ReferenceError::new(key.clone(), reason));
         }
     }
 
     /// Builds the service. Returns `None` if there is no Service object.
-    pub(super) fn join(
+    pub(super) fn build_service(
         &self,
         name: &ServiceName,
         pods: &Pods,
@@ -77,13 +77,13 @@ impl ServiceObjects<'_> {
             if ports.is_empty() && !slice.instances.is_empty() {
                 let reason =
                     format!("none of its ports has the name of a port of Service {name}: check ports.name in both");
-                mismatches.push(ReferenceError { key: (*key).clone(), reason });
+                mismatches.push(ReferenceError::new((*key).clone(), reason));
             }
-            instances.add(&name.namespace, slice, &ports, pods, record, &self.peers);
+            instances.add_slice(&name.namespace, slice, &ports, pods, record, &self.peers);
         }
         for machine in self.machines.iter().filter(|machine| has_all(&record.pod_labels, &[&machine.labels])) {
             let Some(targets) = &record.targets else { break };
-            instances.add(
+            instances.add_slice(
                 &name.namespace,
                 machine,
                 &machine_ports(&record.ports, targets, machine),
@@ -104,7 +104,7 @@ impl ServiceObjects<'_> {
                 namespace: name.namespace.clone(),
                 name: name.name.as_str().to_owned(),
             };
-            mismatches.push(ReferenceError { key, reason });
+            mismatches.push(ReferenceError::new(key, reason));
             endpoints.truncate(ENDPOINTS_PER_SERVICE_MAX);
         }
         Some(LocalService {
@@ -117,6 +117,7 @@ impl ServiceObjects<'_> {
             hostnames,
             fails_over: record.fails_over,
             health: record.health.clone(),
+            tunnels: record.tunnels.clone(),
         })
     }
 
@@ -172,7 +173,7 @@ struct Instances {
 }
 
 impl Instances {
-    fn add(
+    fn add_slice(
         &mut self,
         namespace: &Label,
         slice: &SliceRecord,
@@ -211,7 +212,7 @@ impl Instances {
                     let (address, ports, silent) = (*address, ports.clone(), BTreeSet::new());
                     let (ready, secondary) = (false, false);
                     let place = place.by(service.settings.preference()).map(Into::into);
-                    let labels = variant(&mut self.variants, service, labels);
+                    let labels = variant_labels(&mut self.variants, service, labels);
                     let endpoint = Endpoint {
                         address,
                         ports,
@@ -250,7 +251,7 @@ impl Instances {
 }
 
 /// Returns the pod labels that other clusters may see. Pods with equal labels share one allocation.
-fn variant(
+fn variant_labels(
     shared: &mut BTreeMap<Labels, Arc<Labels>>,
     service: &ServiceRecord,
     labels: &Labels,

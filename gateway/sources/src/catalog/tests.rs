@@ -1,9 +1,9 @@
 mod rules;
 
-use isthmus_model::authorization::Selector;
-use isthmus_model::catalog::{ENDPOINTS_PER_SERVICE_MAX, LocalService};
 use isthmus_model::rules::http::{Action, Backend};
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
+use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, LocalService};
 
 use super::*;
 use crate::document;
@@ -215,7 +215,7 @@ fn a_route_for_a_service_is_in_the_catalog_as_far_as_there_is_room() {
     let names: Vec<&str> = catalog.routes.keys().map(|name| name.name.name.as_str()).collect();
     assert_eq!(names, ["a", "b", "c"]);
     let service: ServiceName = "shop/reviews".parse().expect("valid");
-    let table = ByService::of(&catalog.routes).table(&service, &[], None);
+    let table = ByService::from_catalog(&catalog.routes).routes_for(&service, &[], None);
     assert_eq!(table.routes().len(), 2);
     assert!(table.for_port(9080).is_some() && table.for_port(9000).is_none());
     assert_eq!(mismatches.len(), 1, "{mismatches:?}");
@@ -223,7 +223,7 @@ fn a_route_for_a_service_is_in_the_catalog_as_far_as_there_is_room() {
 }
 
 #[test]
-fn a_route_for_a_port_that_takes_no_requests_is_told_so() {
+fn an_http_route_for_a_tcp_port_is_reported() {
     let at = |port| route("a", 64).replace("port: 9080", &format!("port: {port}"));
     for (port, expected) in [
         (9080, None),
@@ -283,7 +283,7 @@ fn a_policy_is_about_the_pods_with_its_labels() {
 }
 
 #[test]
-fn the_narrowest_peer_authentication_holds() {
+fn the_narrowest_peer_authentication_applies() {
     let peers = |name, spec: &str| security("PeerAuthentication", name, spec);
     let strict = peers("istio-system/default", "mtls: {mode: STRICT}");
     assert!(selected(&strict).0[0].contains("istio-system/mtls/default: [All]"));
@@ -344,7 +344,7 @@ spec:
         let expected = if is_permitted { "books/ledger" } else { "isthmus-system/invalid-backend" };
         assert_eq!((backends[0].service.to_string().as_str(), backends[0].weight), (expected, 3), "{grant}");
         assert_eq!(backends[1].service.to_string(), "shop/reviews");
-        assert_eq!(errors.iter().any(|error| error.contains(WITHOUT_GRANT)), !is_permitted, "{errors:?}");
+        assert_eq!(errors.iter().any(|error| error.contains("no ReferenceGrant")), !is_permitted, "{errors:?}");
     }
 }
 
@@ -355,7 +355,7 @@ fn parents_of(catalog: &LocalCatalog, route: &str) -> String {
 }
 
 #[test]
-fn only_one_kind_of_routes_holds_for_a_port_or_a_host() {
+fn only_one_kind_of_routes_applies_to_a_port_or_a_host() {
     let route = |kind: &str, created: u8, parent: &str, hosts: &str| {
         format!(
             "---\napiVersion: gateway.networking.k8s.io/v1\nkind: {kind}\n\

@@ -5,16 +5,12 @@ use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{NamespacedName, ServiceName};
-use isthmus_model::server_tls::{ROOTS_BYTES_MAX, ServerTls};
-use isthmus_model::traffic::TrafficPolicy;
+use isthmus_model::rules::server_tls::{ROOTS_BYTES_MAX, ServerTls};
+use isthmus_model::rules::traffic::TrafficPolicy;
 
 use super::ReferenceError;
 use crate::object::{BackendTlsRecord, ObjectKey};
-
-/// The end of the problem of a BackendTLSPolicy that conflicts with another.
-pub const OLDER_TLS_POLICY: &str = "is called as an older policy says";
-/// The end of the problem of one whose ConfigMaps cannot be used.
-pub const WITHOUT_AUTHORITY: &str = "requests get 502";
+use crate::problem::Cause;
 
 /// A service, and one of its ports; `None` for all.
 type Callee = (ServiceName, Option<u16>);
@@ -29,13 +25,13 @@ pub(super) struct BackendTls<'a> {
 impl BackendTls<'_> {
     /// Adds the TLS settings to the traffic policies of services and their subsets. A policy for one port has
     /// precedence, then the oldest policy.
-    pub(super) fn add(mut self, catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
+    pub(super) fn write_to(mut self, catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
         self.policies.sort_by_key(|(key, policy)| (policy.created, *key));
         let mut found: BTreeMap<Callee, (&ObjectKey, Arc<ServerTls>)> = BTreeMap::new();
         for (key, policy) in &self.policies {
-            let mut report = |reason| errors.push(ReferenceError { key: (*key).clone(), reason });
+            let mut report = |cause, reason| errors.push(ReferenceError { key: (*key).clone(), reason, cause });
             let tls = self.with_authorities(key, policy).unwrap_or_else(|reason| {
-                report(format!("{reason}: {WITHOUT_AUTHORITY}"));
+                report(Some(Cause::UnusableAuthority), format!("{reason}: requests get 502"));
                 // Fail closed: no server passes verification, and nothing is sent in plaintext.
                 Arc::new(ServerTls::closed())
             });
@@ -46,9 +42,9 @@ impl BackendTls<'_> {
                 let number = ports.iter().find(|known| port.is_some() && known.name == *port).map(|known| known.port);
                 match (port, number) {
                     (Some(_), None) if known.is_none() => {}
-                    (Some(port), None) => report(format!("Service {service} has no port named {port}")),
+                    (Some(port), None) => report(None, format!("Service {service} has no port named {port}")),
                     _ if found.contains_key(&(service.clone(), number)) => {
-                        report(format!("{service} {OLDER_TLS_POLICY}"));
+                        report(Some(Cause::TlsPolicyConflict), format!("{service} is called as an older policy says"));
                     }
                     _ => drop(found.insert((service, number), (key, tls.clone()))),
                 }
@@ -60,7 +56,7 @@ impl BackendTls<'_> {
             let updated = with_tls(&known, port, &tls);
             if updated.check().is_err() {
                 let reason = format!("{service} has too many ports with a policy of their own: this one has no effect");
-                errors.push(ReferenceError { key: key.clone(), reason });
+                errors.push(ReferenceError::new(key.clone(), reason));
                 continue;
             }
             catalog.traffic.insert(service.clone(), Arc::new(updated));

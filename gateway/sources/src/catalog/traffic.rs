@@ -4,16 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::{Destination, LocalCatalog, SUBSETS_MAX, Subset};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{Backend, HostPattern, Rule};
-use isthmus_model::selection::Labels;
-use isthmus_model::tenancy::{OTHER_CLIENTS, ROOT_NAMESPACES, is_exported, is_root, rule_namespaces};
-use isthmus_model::traffic::TrafficPolicy;
+use isthmus_model::rules::subsets::{Destination, SUBSETS_MAX, Subset};
+use isthmus_model::rules::tenancy::{
+    OTHER_CLIENTS, ROOT_NAMESPACES, SharedLimit, is_exported, is_root, rule_namespaces,
+};
+use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::service::selection::Labels;
 
 use super::ReferenceError;
 use super::scope::Workloads;
 use crate::object::{DestinationRecord, ObjectKey, RuleHost, SubsetRecord};
+
+/// A rule for a wildcard is copied for each Service beside it.
+const COPIES: SharedLimit = SharedLimit { limit: 1_000_000, unit: "copies of DestinationRules for wildcards" };
+/// The copies that each subset of such a rule counts as: it has labels, addresses and a policy of its own.
+const COPIES_PER_SUBSET: usize = 16;
 
 /// A DestinationRule with its key.
 pub(super) type DestinationRule<'a> = (&'a ObjectKey, &'a DestinationRecord);
@@ -25,10 +33,10 @@ pub(super) struct Followed<'a>(Vec<&'a DestinationRecord>);
 impl<'a> Followed<'a> {
     /// Selects from the `rules` for a host of the namespace `home`. The first namespace that has any decides, and in it
     /// the most specific host (Istio's `model/push_context.go`, `destinationRule`).
-    pub(super) fn by(client: Option<&Label>, home: &Label, rules: &[DestinationRule<'a>]) -> Self {
+    pub(super) fn for_client(client: Option<&Label>, home: &Label, rules: &[DestinationRule<'a>]) -> Self {
         let rank = |rule: &DestinationRecord| match &rule.host {
             RuleHost::Service(_) => Some((true, usize::MAX)),
-            RuleHost::Matching(host) => host.as_ref().map(HostPattern::rank),
+            RuleHost::Matching(host) => host.as_ref().map(HostPattern::specificity),
         };
         let of_namespace = |namespace: &str| {
             let there = rules.iter().filter(|(key, _)| key.namespace.as_str() == namespace);
@@ -42,7 +50,7 @@ impl<'a> Followed<'a> {
     }
 
     /// Returns the oldest traffic policy (Istio's `model/destination_rule.go`, `mergeDestinationRule`).
-    pub(super) fn traffic(&self) -> Option<&'a TrafficPolicy> {
+    pub(super) fn traffic_policy(&self) -> Option<&'a TrafficPolicy> {
         self.0.iter().map(|rule| &rule.traffic).find(|traffic| **traffic != TrafficPolicy::default())
     }
 
@@ -60,7 +68,7 @@ impl<'a> Followed<'a> {
 
 /// Returns the client namespaces that may follow other rules than the rest. Each rule comes with its namespace and its
 /// `exportTo`.
-pub(super) fn consumers<'a>(
+pub(super) fn consumer_namespaces<'a>(
     home: &Label,
     rules: impl Iterator<Item = (&'a Label, Option<&'a [Label]>)>,
 ) -> BTreeSet<&'a Label> {
@@ -73,7 +81,7 @@ pub(super) fn consumers<'a>(
 }
 
 /// Replaces the traffic policies and subsets of `catalog`.
-pub(super) fn add(
+pub(super) fn add_traffic_policies(
     catalog: &mut LocalCatalog,
     rules: &[DestinationRule<'_>],
     workloads: &Workloads<'_>,
@@ -83,20 +91,23 @@ pub(super) fn add(
     (catalog.traffic, catalog.subsets, catalog.consumer_traffic) = Default::default();
     for (service, rules) in by_service(rules, workloads, errors) {
         let destination = |client: Option<&Label>| {
-            let followed = Followed::by(client, &service.namespace, &rules);
+            let followed = Followed::for_client(client, &service.namespace, &rules);
             let subsets = followed.subsets().into_iter().map(|(name, SubsetRecord { labels, traffic, .. })| {
-                let (addresses, traffic) = (instances(workloads, service, labels), Arc::new(traffic.clone()));
+                let (addresses, traffic) = (instance_addresses(workloads, service, labels), Arc::new(traffic.clone()));
                 (name.clone(), Subset { labels: labels.clone(), addresses, traffic })
             });
-            let traffic = followed.traffic().map_or_else(TrafficPolicy::shared_default, |own| Arc::new(own.clone()));
+            let traffic =
+                followed.traffic_policy().map_or_else(TrafficPolicy::shared_default, |own| Arc::new(own.clone()));
             Destination { traffic, subsets: subsets.collect() }
         };
         // A gateway stands for Istio's ingress, which may be beside the Service or in a root namespace.
-        let has_rules = |client: &&Label| !Followed::by(Some(client), &service.namespace, &rules).0.is_empty();
+        let has_rules = |client: &&Label| !Followed::for_client(Some(client), &service.namespace, &rules).0.is_empty();
         let usual = destination([&service.namespace].into_iter().chain(&roots).find(has_rules));
         let elsewhere = destination(None);
-        let named =
-            consumers(&service.namespace, rules.iter().map(|(key, rule)| (&key.namespace, rule.clients.as_deref())));
+        let named = consumer_namespaces(
+            &service.namespace,
+            rules.iter().map(|(key, rule)| (&key.namespace, rule.clients.as_deref())),
+        );
         let others = named.into_iter().map(|client| (client.clone(), destination(Some(client))));
         let mut others: BTreeMap<_, _> = others.filter(|(_, own)| *own != elsewhere).collect();
         if elsewhere != usual {
@@ -121,11 +132,26 @@ fn by_service<'a, 'r: 'a>(
     workloads: &'a Workloads<'_>,
     errors: &mut Vec<ReferenceError>,
 ) -> BTreeMap<&'a ServiceName, Vec<DestinationRule<'r>>> {
+    let mut services: BTreeMap<&Label, usize> = BTreeMap::new();
+    workloads.services.keys().for_each(|name| *services.entry(&name.namespace).or_default() += 1);
+    let copies = |key: &ObjectKey, rule: &DestinationRecord| {
+        let near = if is_root(&key.namespace) {
+            Some(workloads.services.len())
+        } else {
+            services.get(&key.namespace).copied()
+        };
+        near.unwrap_or(0) * (1 + COPIES_PER_SUBSET * rule.subsets.len())
+    };
+    let wildcards = rules.iter().filter(|(_, rule)| is_for_services(&rule.host));
+    let admitted = COPIES.admit(wildcards.map(|&(key, rule)| (&key.namespace, key, copies(key, rule))));
     let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for &(key, rule) in rules {
         match &rule.host {
             RuleHost::Service(service) => by_service.entry(service).or_default().push((key, rule)),
-            RuleHost::Matching(Some(HostPattern::Exact(_))) => {}
+            host if !is_for_services(host) => {}
+            RuleHost::Matching(_) if !admitted.contains(key) => {
+                errors.push(ReferenceError::new(key.clone(), COPIES.left_out(&key.namespace)));
+            }
             RuleHost::Matching(hosts) => {
                 let is_covered =
                     |name: &&ServiceName| hosts.as_ref().is_none_or(|hosts| hosts.matches(&name.cluster_host()));
@@ -134,7 +160,7 @@ fn by_service<'a, 'r: 'a>(
                 if let (Some(service), []) = (far.first(), &near[..]) {
                     let reason =
                         format!("host: a wildcard covers only Services of the rule's namespace: name {service} itself");
-                    errors.push(ReferenceError { key: key.clone(), reason });
+                    errors.push(ReferenceError::new(key.clone(), reason));
                 }
                 near.into_iter().for_each(|service| by_service.entry(service).or_default().push((key, rule)));
             }
@@ -143,11 +169,20 @@ fn by_service<'a, 'r: 'a>(
     by_service
 }
 
+/// Whether a host is a wildcard that may cover Services.
+fn is_for_services(host: &RuleHost) -> bool {
+    match host {
+        RuleHost::Service(_) | RuleHost::Matching(Some(HostPattern::Exact(_))) => false,
+        RuleHost::Matching(Some(HostPattern::Below(domain))) => domain.rsplit('.').next() == Some("local"),
+        RuleHost::Matching(None) => true,
+    }
+}
+
 /// Returns the addresses of the instances with these labels.
-fn instances(workloads: &Workloads<'_>, service: &ServiceName, labels: &Labels) -> BTreeSet<IpAddr> {
+fn instance_addresses(workloads: &Workloads<'_>, service: &ServiceName, labels: &Labels) -> BTreeSet<IpAddr> {
     let slices = workloads.slices.get(&service.namespace).into_iter().flatten();
     let slices = slices.filter(|slice| slice.service.as_ref().is_none_or(|name| *name == service.name));
-    slices.flat_map(|slice| workloads.instances(&service.namespace, slice, labels)).collect()
+    slices.flat_map(|slice| workloads.slice_addresses(&service.namespace, slice, labels)).collect()
 }
 
 /// Reports routes that name a subset which no DestinationRule defines.
@@ -164,7 +199,7 @@ pub(super) fn report_unknown_subsets(catalog: &LocalCatalog, errors: &mut Vec<Re
             let reason = format!(
                 "no DestinationRule for {service} has the subset {subset:?}: its share of the requests gets 500"
             );
-            errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
+            errors.push(ReferenceError::new(ObjectKey::of_route(name), reason));
         }
     }
 }

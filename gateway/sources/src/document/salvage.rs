@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use super::{Chunk, parse};
 
 /// Returns a manifest with the document's kind, name, namespace and target, as far as they can be found.
-pub(super) fn manifest(chunk: &Chunk<'_>) -> Value {
-    let lines: Vec<String> = chunk.content().map(|(_, line)| line.replace(['\u{a0}', '\t'], " ")).collect();
+pub(super) fn salvage_manifest(chunk: &Chunk<'_>) -> Value {
+    let lines: Vec<String> = chunk.content_lines().map(|(_, line)| line.replace(['\u{a0}', '\t'], " ")).collect();
     let text = |field: &str| {
         // The object's own fields are indented less than those of its references.
-        let found = lines.iter().filter_map(|line| Some((indentation(line), after(line, field)?)));
+        let found = lines.iter().filter_map(|line| Some((indentation(line), value_after(line, field)?)));
         let (_, value) = found.min_by_key(|(indentation, _)| *indentation)?;
         Some(value.split([',', '}', '#']).next()?.trim().trim_matches(['"', '\'']).to_owned())
     };
@@ -22,7 +22,7 @@ pub(super) fn manifest(chunk: &Chunk<'_>) -> Value {
     for field in
         ["selector", "workloadSelector", "targetRef", "targetRefs", "action", "failStrategy", "outboundTrafficPolicy"]
     {
-        if let Some(value) = block(&lines, field) {
+        if let Some(value) = parse_field(&lines, field) {
             manifest["spec"][field] = value;
         }
     }
@@ -30,8 +30,8 @@ pub(super) fn manifest(chunk: &Chunk<'_>) -> Value {
 }
 
 /// Returns the cause of a syntax error if it is a common one, which the parser's message does not name.
-pub(super) fn cause(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
-    let find = |is_it: fn(&str) -> bool, cause| Some((chunk.content().find(|(_, line)| is_it(line))?.0, cause));
+pub(super) fn common_cause(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
+    let find = |is_it: fn(&str) -> bool, cause| Some((chunk.content_lines().find(|(_, line)| is_it(line))?.0, cause));
     let is_conflict = |line: &str| line.starts_with("<<<<<<<") || line.starts_with(">>>>>>>");
     let is_template = |line: &str| line.split_once("{{").is_some_and(|(_, rest)| rest.contains("}}"));
     find(is_conflict, "this is an unresolved merge conflict: keep one side, and remove the markers")
@@ -47,7 +47,7 @@ fn indentation(line: &str) -> usize {
 }
 
 /// Returns the text after `field:` in a line.
-fn after<'a>(line: &'a str, field: &str) -> Option<&'a str> {
+fn value_after<'a>(line: &'a str, field: &str) -> Option<&'a str> {
     line.match_indices(field).find_map(|(at, _)| {
         let begins = line[..at].ends_with([' ', '{', ',', '"']) || at == 0;
         line[at + field.len()..].trim_start_matches('"').strip_prefix(':').filter(|_| begins)
@@ -55,7 +55,7 @@ fn after<'a>(line: &'a str, field: &str) -> Option<&'a str> {
 }
 
 /// Parses the value of `field` by itself: the rest of its line, and the lines that are indented further.
-fn block(lines: &[String], field: &str) -> Option<Value> {
+fn parse_field(lines: &[String], field: &str) -> Option<Value> {
     let at = lines.iter().position(|line| line.trim_start().starts_with(&format!("{field}:")))?;
     let depth = indentation(&lines[at]);
     let inner = lines[at + 1..].iter().take_while(|line| indentation(line) > depth).count();

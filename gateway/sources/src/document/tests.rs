@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use isthmus_model::authorization::external::{CheckProtocol, ExternalAuthorizer};
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::http::authorizer::{CheckProtocol, ExternalAuthorizer};
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 
 use super::*;
 
-fn read_text(text: &str) -> Reading {
+fn read_text(text: &str) -> ParsedFile {
     read("shop.yaml", text.as_bytes(), &ReadOptions::default())
 }
 
@@ -13,12 +13,12 @@ fn service(name: &str) -> String {
     format!("apiVersion: v1\nkind: Service\nmetadata:\n  name: {name}\nspec:\n  ports:\n  - port: 80\n")
 }
 
-fn names(reading: &Reading) -> Vec<&str> {
+fn names(reading: &ParsedFile) -> Vec<&str> {
     reading.accepted.iter().map(|accepted| accepted.key.name.as_str()).collect()
 }
 
 /// Returns the line and reason of the only problem in a reading.
-fn problem(reading: &Reading) -> (u32, &str) {
+fn problem(reading: &ParsedFile) -> (u32, &str) {
     assert_eq!(reading.problems.list.len(), 1, "{:?}", reading.problems);
     let problem = &reading.problems.list[0];
     (problem.line.expect("has a line"), &problem.reason)
@@ -28,7 +28,7 @@ fn problem(reading: &Reading) -> (u32, &str) {
 fn documents_are_cut_at_their_markers_and_keep_their_lines() {
     let text = "# head\n%YAML 1.2\n---\na: 1\n...\nb: 2\n--- {c: 3}\n---x: 4\n--- # none\n";
     let chunks: Vec<(u32, &str)> =
-        split(text).iter().filter(|c| !c.is_blank()).map(|c| (c.first_line(), c.text)).collect();
+        split_documents(text).iter().filter(|c| !c.is_blank()).map(|c| (c.first_line(), c.text)).collect();
     assert_eq!(chunks, [(4, "---\na: 1\n"), (6, "b: 2\n"), (7, "--- {c: 3}\n---x: 4\n")]);
 }
 
@@ -41,7 +41,7 @@ fn nothing_is_in_an_empty_file() {
 }
 
 #[test]
-fn a_slip_in_a_short_service_is_told_with_its_line() {
+fn a_mistake_in_a_short_service_is_reported_with_its_line() {
     for (text, line, why) in [
         ("service: shop/reviews\nprot: 9080\ninstances: []\n", 2, "unknown field `prot`"),
         ("service: shop/reviews\ninstances: [10.0.0.1]\n", 1, "write `port: 9080`"),
@@ -140,7 +140,7 @@ fn utf16_that_is_cut_off_within_a_unit_is_unreadable() {
 }
 
 #[test]
-fn what_the_api_server_lists_is_read_as_a_list() {
+fn a_list_from_the_api_server_is_read() {
     let text = "apiVersion: v1\nkind: ServiceList\nitems:\n- metadata: {name: a}\n  spec: {ports: [{port: 80}]}\n";
     assert_eq!(names(&read_text(text)), ["a"]);
 }
@@ -266,7 +266,7 @@ fn kinds_without_meaning_here_are_silent_and_unknown_ones_are_not() {
 
 /// A typo in the kind of a Service must not withdraw it, although it looks like a removed document.
 #[test]
-fn a_misspelt_kind_of_the_catalog_keeps_what_was_there() {
+fn a_misspelt_kind_keeps_the_last_valid_object() {
     let reading = read_text(&service("a").replace("kind: Service", "kind: Servce"));
     let (line, reason) = problem(&reading);
     assert!(line == 2 && reason.contains("do you mean Service?"), "{line} {reason}");

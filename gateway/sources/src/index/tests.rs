@@ -49,6 +49,21 @@ fn an_invalid_document_keeps_the_last_good_state_of_its_object_only() {
 }
 
 #[test]
+fn a_namespace_at_its_limit_loses_no_policy_and_leaves_room_for_others() {
+    let (mut index, shop) = (Fixture::default(), "shop".parse().expect("valid"));
+    index.settled("f", &[A]);
+    while index.0.shares.try_add(&shop, false) {}
+    let policy = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: p, namespace: shop}\n";
+    index.settled("g", &[B, &A.replace("shop", "books"), policy]);
+    assert_eq!(index.objects(), ["a@g", "a@f", "p@g"]);
+    assert!(matches!(&index.problems()[..], [one] if one.contains("limit of 200000 objects")));
+    index.0.remove("g");
+    index.0.remove("f");
+    index.settled("g", &[B]);
+    assert_eq!(index.objects(), ["b@g"]);
+}
+
+#[test]
 fn an_unreadable_document_keeps_all_that_the_file_had() {
     let mut index = Fixture::default();
     index.settled("f", &[A, B]);
@@ -60,7 +75,7 @@ fn an_unreadable_document_keeps_all_that_the_file_had() {
 }
 
 #[test]
-fn what_a_settling_file_lost_is_believed_later_and_what_it_gained_at_once() {
+fn removals_from_a_file_apply_after_a_delay_and_additions_at_once() {
     let mut index = Fixture::default();
     index.settled("f", &[A]);
     assert!(index.write("f", &[""], Patience::Settling), "truncated before it is written");
@@ -132,7 +147,7 @@ fn the_same_object_twice_in_a_file_is_reported() {
 }
 
 #[test]
-fn an_access_policy_that_never_was_good_lets_nobody_in() {
+fn an_access_policy_that_never_was_valid_denies_all() {
     let policy = |rules: &str| {
         format!(
             "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {{name: p, namespace: shop}}\nspec: {{rules: {rules}}}\n"

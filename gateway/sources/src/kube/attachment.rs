@@ -6,13 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::catalog::ListenerProtocol;
-use isthmus_model::catalog::{IngressGateway, IngressListener};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::RouteKind;
-use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{Action, HostPattern, HttpRoute, Match, Parent, Redirect, Rule, Scheme};
-use isthmus_model::shared::OrdMap;
+use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol};
+use isthmus_model::rules::{RouteKind, RouteName};
+use isthmus_model::value::map::OrdMap;
 use kube::api::DynamicObject;
 use serde_json::Value;
 
@@ -143,7 +141,7 @@ fn hosts_in_common(listener: &IngressListener, hostnames: &[HostPattern]) -> Opt
     if hostnames.is_empty() {
         return Some(vec![host.clone()]);
     }
-    let hosts: Vec<HostPattern> = hostnames.iter().filter_map(|own| own.and(host)).collect();
+    let hosts: Vec<HostPattern> = hostnames.iter().filter_map(|own| own.intersection(host)).collect();
     (!hosts.is_empty()).then_some(hosts)
 }
 
@@ -221,6 +219,7 @@ pub(super) fn attach(
             let mut copy = HttpRoute { hostnames, gateways, parents: parents.collect(), ..route.clone() };
             if redirects {
                 (copy.rules, copy.ingress_rules, copy.connections) = (Arc::from([to_https()]), None, Vec::new());
+                copy.ingress_connections = None;
             }
             attached.push((name, copy));
         }

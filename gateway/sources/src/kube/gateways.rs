@@ -7,22 +7,22 @@ mod records;
 
 use std::pin::pin;
 
-use isthmus_model::catalog::{IngressListener, IngressService};
 use isthmus_model::name::{Label, NamespacedName};
+use isthmus_model::rules::ingress::{IngressListener, IngressService};
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt, watcher as watch};
 use serde_json::Value;
 
-pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT};
+pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT, claims_of};
 pub use manifest::INVALID_PARAMETERS;
 pub use records::IngressSharing;
 pub(super) use records::{Namespaces, Record, Records};
 
 use super::imports::{GATEWAY_NAMESPACE, IMPORT_NAME_LABEL};
 use super::index::{Change, Watched};
-use super::watch::{Pauses, Watcher, config};
+use super::watch::{Pauses, Watcher, watcher_config};
 use crate::object::{DEFAULT_NAMESPACE, FieldError};
 
 /// The GatewayClass that gateways create.
@@ -33,6 +33,8 @@ pub const CONTROLLER: &str = "isthmus.dev/gateway";
 pub const SHARED_SERVICE: &str = "isthmus-ingress";
 /// The annotation of a Service for clients from outside: `namespace/name` of its Gateway, or [`ISTIO_ONLY`].
 pub const SERVES: &str = "isthmus.dev/serves";
+/// The annotation of such a Service with the claims of its listeners, separated by spaces.
+pub const CLAIMS: &str = "isthmus.dev/hosts";
 /// Says that the shared Service is only for Istio's Gateways.
 pub const ISTIO_ONLY: &str = "istio";
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -98,7 +100,7 @@ impl Part {
                 let serves = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SERVES));
                 let gateway = if name.name == SHARED_SERVICE { None } else { Some(serves?.clone().try_into().ok()?) };
                 let is_for_all = gateway.is_none() && serves.is_none_or(|serves| serves != ISTIO_ONLY);
-                Some(Record::Service { service: service(gateway, &object.data), is_for_all })
+                Some(Record::Service { service: service(gateway, object), is_for_all })
             }
         }
     }
@@ -117,7 +119,10 @@ impl Part {
     }
 }
 
-fn service(gateway: Option<NamespacedName>, object: &Value) -> IngressService {
+fn service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressService {
+    let claims = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CLAIMS));
+    let claims = claims.into_iter().flat_map(|claims| claims.split_whitespace()).map(str::to_owned).collect();
+    let object = &object.data;
     let (spec, number) = (&object["spec"], |port: &Value| u16::try_from(port.as_u64()?).ok());
     let ports = spec["ports"].as_array().into_iter().flatten();
     let ports = ports.filter_map(|port| number(&port["port"]).zip(number(&port["targetPort"]))).collect();
@@ -125,7 +130,7 @@ fn service(gateway: Option<NamespacedName>, object: &Value) -> IngressService {
     let balancers = balancers.filter_map(|one| one["ip"].as_str().or(one["hostname"].as_str()));
     let within = spec["clusterIP"].as_str().filter(|_| spec["type"] == "ClusterIP");
     let addresses = balancers.chain(within).map(str::to_owned).collect();
-    IngressService { gateway, ports, addresses, is_node_port: spec["type"] == "NodePort" }
+    IngressService { gateway, ports, addresses, is_node_port: spec["type"] == "NodePort", claims }
 }
 
 impl Watcher {
@@ -136,15 +141,16 @@ impl Watcher {
             let this = self.clone();
             async move {
                 let events = pin!(watch(api, config).backoff(Pauses::default()));
-                this.follow(watched, events, |event| part.change(event)).await
+                this.forward_events(watched, events, |event| part.change(event)).await
             }
         };
         if part == Part::Service {
             let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Service>(&());
             let api = Api::namespaced_with(self.client.clone(), GATEWAY_NAMESPACE, &resource);
-            let _ = follow(api, config().labels(&format!("!{IMPORT_NAME_LABEL}"))).await;
+            let _ = follow(api, watcher_config().labels(&format!("!{IMPORT_NAME_LABEL}"))).await;
         } else {
-            let follow = |resource: ApiResource| follow(Api::all_with(self.client.clone(), &resource), config());
+            let follow =
+                |resource: ApiResource| follow(Api::all_with(self.client.clone(), &resource), watcher_config());
             self.while_served(watched, (GROUP, &format!("{part:?}"), &["v1beta1", "v1"]), is_expected, follow).await;
         }
     }

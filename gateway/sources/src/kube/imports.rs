@@ -16,7 +16,7 @@ use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt, watcher as watch};
 
 use super::index::{Change, Watched};
-use super::watch::{Pauses, Watcher, config};
+use super::watch::{Pauses, Watcher, watcher_config};
 
 /// The gateways' own namespace. Its Services are not services of the cluster.
 pub const GATEWAY_NAMESPACE: &str = "isthmus-system";
@@ -29,7 +29,7 @@ impl Watcher {
     /// Watches the names and labels of namespaces.
     pub(super) async fn namespaces(self) {
         let api: Api<PartialObjectMeta<Namespace>> = Api::all(self.client.clone());
-        let events = pin!(watch(api, config()).backoff(Pauses::default()));
+        let events = pin!(watch(api, watcher_config()).backoff(Pauses::default()));
         let name = |namespace: &PartialObjectMeta<Namespace>| namespace.metadata.name.as_ref()?.parse::<Label>().ok();
         let change = |event| match event {
             Event::Apply(namespace) | Event::InitApply(namespace) => {
@@ -39,13 +39,13 @@ impl Watcher {
             Event::Init => Some(Change::ListBegins(Watched::Namespaces)),
             Event::InitDone => Some(Change::ListEnds(Watched::Namespaces)),
         };
-        let _ = self.follow(Watched::Namespaces, events, change).await;
+        let _ = self.forward_events(Watched::Namespaces, events, change).await;
     }
 
     /// Watches the addresses of the federation's services.
     pub(super) async fn imports(self) {
         let api: Api<Service> = Api::namespaced(self.client.clone(), GATEWAY_NAMESPACE);
-        let events = pin!(watch(api, config().labels(IMPORT_NAME_LABEL)).backoff(Pauses::default()));
+        let events = pin!(watch(api, watcher_config().labels(IMPORT_NAME_LABEL)).backoff(Pauses::default()));
         let change = |event| match event {
             Event::Apply(service) | Event::InitApply(service) => {
                 Some(Change::Import(imported_name(&service)?, import(&service)))
@@ -54,7 +54,7 @@ impl Watcher {
             Event::Init => Some(Change::ListBegins(Watched::Imports)),
             Event::InitDone => Some(Change::ListEnds(Watched::Imports)),
         };
-        let _ = self.follow(Watched::Imports, events, change).await;
+        let _ = self.forward_events(Watched::Imports, events, change).await;
     }
 }
 

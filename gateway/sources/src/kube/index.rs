@@ -3,24 +3,27 @@
 //! Only services with a changed object or pod are joined again. Routes and policies, if there are any, are resolved
 //! after each change.
 
+mod problems;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use isthmus_model::catalog::{Import, Imports, LocalCatalog};
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
-use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::HttpRoute;
-use isthmus_model::shared::OrdMap;
-use isthmus_model::tenancy::{SharedLimit, TrustedNamespaces};
+use isthmus_model::rules::tenancy::TrustedNamespaces;
+use isthmus_model::rules::{RouteKind, RouteName};
+use isthmus_model::value::map::OrdMap;
 
-use super::attachment::{Gateways, ParentGateway, attach, counted, is_foreign};
+use super::attachment::{Gateways, ParentGateway, attach, counted};
 use super::gateways::{IngressSharing, Namespaces, Part, Record, Records, of_istio};
-use super::route_hosts;
+use super::overflow::Overflow;
+use super::route_hosts::RouteHosts;
 use crate::catalog::{self, JoinedServices, Pod, Pods, ReferenceError, service_of};
-use crate::index::OBJECTS_MAX;
 use crate::object::{FieldError, Kind, Object, ObjectKey, check_name};
-use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
+use crate::problem::Severity;
+use crate::shares::Shares;
 
 /// The subject of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +53,7 @@ impl fmt::Display for Watched {
 #[derive(Debug)]
 pub(super) enum Change {
     /// An object was added or changed, or is in a new list.
-    Object(ObjectKey, Box<Reading>),
+    Object(ObjectKey, Box<ParsedObject>),
     Pod(PodName, Pod),
     /// A namespace with its labels.
     Namespace(Label, BTreeMap<String, String>),
@@ -74,7 +77,7 @@ pub(super) type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
 
 /// The result of parsing an object.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct ParsedObject {
     pub(super) object: Result<Object, FieldError>,
     pub(super) warnings: Vec<FieldError>,
     /// The gateways that a route references.
@@ -83,8 +86,8 @@ pub(super) struct Reading {
     pub(super) stand_in: Option<Object>,
 }
 
-impl Reading {
-    pub(super) fn of(read: impl FnOnce(&mut Vec<FieldError>) -> Result<Object, FieldError>) -> Self {
+impl ParsedObject {
+    pub(super) fn from_parser(read: impl FnOnce(&mut Vec<FieldError>) -> Result<Object, FieldError>) -> Self {
         let mut warnings = Vec::new();
         Self { object: read(&mut warnings), warnings, parents: Vec::new(), stand_in: None }
     }
@@ -92,13 +95,13 @@ impl Reading {
 
 /// An object of the API server.
 #[derive(Debug, Default)]
-struct Known {
+struct IndexedObject {
     /// The last valid version, if there was one.
     object: Option<Arc<Object>>,
     /// Whether there was one. Otherwise `object` is the fallback for the current version.
     was_valid: bool,
     /// The errors and warnings of the current version.
-    remarks: Vec<(Severity, String)>,
+    remarks: Vec<(Severity, FieldError)>,
     /// The gateways that a route references.
     parents: Vec<ParentGateway>,
 }
@@ -107,7 +110,7 @@ struct Known {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     trusted: TrustedNamespaces,
-    objects: BTreeMap<ObjectKey, Known>,
+    objects: BTreeMap<ObjectKey, IndexedObject>,
     services: JoinedServices,
     pods: Pods,
     /// The kinds that are being listed, each with the objects or pods listed so far.
@@ -115,11 +118,14 @@ pub(super) struct Index {
     imports: Imports,
     namespaces: Namespaces,
     ingress: Records,
+    route_hosts: RouteHosts,
     /// Whether a route, gateway, external host or policy changed.
     rules_changed: bool,
     failures: BTreeMap<Watched, String>,
-    /// Whether objects or pods were dropped because of the limit.
-    is_full: bool,
+    /// The objects, including those of the ingress.
+    shares: Shares,
+    pod_shares: Shares,
+    overflow: Overflow,
     catalog: Arc<LocalCatalog>,
     rule_errors: Vec<ReferenceError>,
 }
@@ -130,9 +136,14 @@ impl Index {
     }
 
     /// Sets the operator's choice of addresses for Gateways.
-    pub(super) fn sharing(mut self, sharing: Option<IngressSharing>) -> Self {
+    pub(super) fn with_sharing(mut self, sharing: Option<IngressSharing>) -> Self {
         self.ingress.sharing = sharing;
         self
+    }
+
+    /// Leaves the hosts of routes with the namespaces that had them in the catalog of the last run.
+    pub(super) fn after(self, before: &LocalCatalog) -> Self {
+        Self { route_hosts: RouteHosts::served_by(&before.routes), ..self }
     }
 
     pub(super) fn apply(&mut self, change: Change) {
@@ -140,18 +151,21 @@ impl Index {
             Change::Object(key, reading) => self.set(key, *reading),
             Change::ObjectGone(key) => self.remove(&key),
             Change::Pod(name, pod) => {
+                if !self.pods.contains_key(&name) && !self.pod_shares.try_add(&name.0, false) {
+                    self.overflow.record(&name.0, Watched::Pods);
+                    return;
+                }
                 if let Some(listed) = self.listing.get_mut(&Watched::Pods) {
                     listed.insert(name.clone());
                 }
-                let is_known = self.pods.contains_key(&name);
-                self.is_full |= !is_known && self.pods.len() >= OBJECTS_MAX;
-                if self.pods.get(&name) != Some(&pod) && (is_known || self.pods.len() < OBJECTS_MAX) {
+                if self.pods.get(&name) != Some(&pod) {
                     self.pods.insert(name.clone(), pod);
                     self.touch_pod(&name);
                 }
             }
             Change::PodGone(name) => {
                 if self.pods.remove(&name).is_some() {
+                    self.pod_shares.remove(&name.0, false);
                     self.touch_pod(&name);
                 }
             }
@@ -177,38 +191,61 @@ impl Index {
                 }
             }
             Change::ImportGone(name) => drop(self.imports.services.remove(&name)),
-            Change::Ingress(part, name, Some(record)) => {
-                if let Some(listed) = self.listing.get_mut(&Watched::Ingress(part)) {
-                    listed.insert((name.namespace.clone(), name.name.clone()));
-                }
-                self.rules_changed |= self.ingress.all.get(&(part, name.clone())) != Some(&record);
-                self.ingress.all.insert((part, name), record);
+            Change::Ingress(part, name, record) => self.set_ingress((part, name), record),
+            Change::ListBegins(watched) => {
+                self.listing.insert(watched, BTreeSet::new());
+                self.overflow.begin_list(watched);
             }
-            Change::Ingress(part, name, None) => self.rules_changed |= self.ingress.all.remove(&(part, name)).is_some(),
-            Change::ListBegins(watched) => drop(self.listing.insert(watched, BTreeSet::new())),
-            Change::ListEnds(watched) => self.forget_unlisted(watched),
+            Change::ListEnds(watched) => {
+                self.forget_unlisted(watched);
+                self.rules_changed |= self.overflow.end_list(watched);
+            }
             Change::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
             Change::Failed(watched, None) => drop(self.failures.remove(&watched)),
         }
     }
 
+    /// Stores or removes an object of the ingress.
+    fn set_ingress(&mut self, key: (Part, NamespacedName), record: Option<Record>) {
+        let (watched, NamespacedName { namespace, name }) = (Watched::Ingress(key.0), key.1.clone());
+        let known = self.ingress.all.get(&key);
+        self.rules_changed |= known != record.as_ref();
+        match (known.is_some(), record) {
+            (false, None) => {}
+            (true, None) => {
+                self.ingress.all.remove(&key);
+                self.shares.remove(&namespace, false);
+            }
+            (false, Some(_)) if !self.shares.try_add(&namespace, false) => {
+                self.overflow.record(&namespace, watched);
+            }
+            (_, Some(record)) => {
+                self.ingress.all.insert(key, record);
+                if let Some(listed) = self.listing.get_mut(&watched) {
+                    listed.insert((namespace, name));
+                }
+            }
+        }
+    }
+
     /// Stores an object's current version. If it is invalid, the last valid version stays in use.
-    fn set(&mut self, key: ObjectKey, Reading { object, warnings, parents, stand_in }: Reading) {
+    fn set(&mut self, key: ObjectKey, ParsedObject { object, warnings, parents, stand_in }: ParsedObject) {
+        if !self.objects.contains_key(&key) && !self.shares.try_add(&key.namespace, key.kind.is_policy()) {
+            self.rules_changed |= self.overflow.record(&key.namespace, Watched::Objects(key.kind));
+            return;
+        }
         if let Some(listed) = self.listing.get_mut(&Watched::Objects(key.kind)) {
             listed.insert((key.namespace.clone(), key.name.clone()));
         }
-        if self.objects.len() >= OBJECTS_MAX && !self.objects.contains_key(&key) {
-            self.is_full = true;
-            return;
-        }
         let known = self.objects.entry(key.clone()).or_default();
-        let warning = |warning: FieldError| (Severity::Warning, warning.reason);
-        let mut remarks: Vec<_> = warnings.into_iter().map(warning).collect();
+        let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (Severity::Warning, warning)).collect();
+        // The last valid version keeps its own gateways: its backends were not checked for others.
+        let parents = if object.is_err() && known.was_valid { known.parents.clone() } else { parents };
         known.was_valid |= object.is_ok();
         let next = match object {
             Ok(object) => Some(Arc::new(object)),
             Err(error) => {
-                remarks.push((Severity::Error, error.reason));
+                remarks.push((Severity::Error, error));
                 // Sidecars refuse an update that has a policy with an invalid name.
                 let is_named = check_name(key.kind, &key.name).is_ok();
                 known.object.clone().filter(|_| known.was_valid).or_else(|| stand_in.filter(|_| is_named).map(Arc::new))
@@ -219,19 +256,20 @@ impl Index {
         known.parents = parents;
         if known.object != next {
             let before = std::mem::replace(&mut known.object, next.clone());
-            self.touch(&key, [before, next]);
+            self.mark_changed(&key, [before, next]);
         }
     }
 
     fn remove(&mut self, key: &ObjectKey) {
         if let Some(known) = self.objects.remove(key) {
-            self.touch(key, [known.object, None]);
+            self.shares.remove(&key.namespace, key.kind.is_policy());
+            self.mark_changed(key, [known.object, None]);
         }
     }
 
     /// Marks the services and rules that must be joined again after an object changed.
-    fn touch(&mut self, key: &ObjectKey, versions: [Option<Arc<Object>>; 2]) {
-        self.services.touch(key, versions.each_ref().map(Option::as_deref));
+    fn mark_changed(&mut self, key: &ObjectKey, versions: [Option<Arc<Object>>; 2]) {
+        self.services.mark_changed(key, versions.each_ref().map(Option::as_deref));
         self.rules_changed |= !key.kind.is_of_service() || key.kind == Kind::WorkloadEntry;
     }
 
@@ -276,7 +314,8 @@ impl Index {
             }
             Watched::Ingress(part) => {
                 let is_listed = |name: &NamespacedName| listed.contains(&(name.namespace.clone(), name.name.clone()));
-                self.ingress.all.retain(|(of, name), _| *of != part || is_listed(name));
+                let gone = self.ingress.all.keys().filter(|(of, name)| *of == part && !is_listed(name));
+                gone.cloned().collect::<Vec<_>>().into_iter().for_each(|key| self.set_ingress(key, None));
                 self.rules_changed = true;
             }
             Watched::Imports => {
@@ -294,7 +333,7 @@ impl Index {
             return self.catalog.clone();
         }
         let mut next = LocalCatalog { imports: Some(self.imports.clone()), ..LocalCatalog::clone(&self.catalog) };
-        self.services.join(&mut next.services, &self.pods, &self.trusted, |key| {
+        self.services.join_changed(&mut next.services, &self.pods, &self.trusted, |key| {
             let (key, known) = self.objects.get_key_value(key)?;
             Some((key, known.object.as_deref()?))
         });
@@ -303,13 +342,22 @@ impl Index {
             let mut errors = Vec::new();
             let objects = self.objects.iter().filter_map(|(key, known)| Some((key, known.object.as_deref()?)));
             let gateways: Vec<_> = self.ingress.names().collect();
-            catalog::add_rules(&mut next, objects.clone(), &self.pods, Some(&self.namespaces), &gateways, &mut errors);
-            errors.extend(route_hosts::settle(&mut next.routes, &self.trusted));
-            (next.gateways, next.routes) = self.attached(&next.routes);
+            catalog::add_rules(
+                &mut next,
+                objects.clone(),
+                &self.pods,
+                Some(&self.namespaces),
+                &gateways,
+                &self.trusted,
+                &mut errors,
+            );
+            next.authorizations.extend(self.overflow.closing_policies(&gateways));
+            errors.extend(self.route_hosts.settle(&mut next.routes, &self.trusted));
+            (next.gateways, next.routes) = self.attach_routes(&next.routes);
             next.ingress_services = self.ingress.services();
             next.is_ingress_shared = self.ingress.sharing() != IngressSharing::Separate;
-            errors.extend(self.disputes(&next.gateways));
-            catalog::settle(&mut next, objects, &mut errors);
+            errors.extend(self.host_conflicts(&next.gateways));
+            catalog::resolve_routes(&mut next, objects, &self.trusted, &mut errors);
             (self.rule_errors, self.rules_changed) = (errors, false);
         }
         if *self.catalog != next {
@@ -323,11 +371,13 @@ impl Index {
     }
 
     /// Returns the gateways, and the routes with the hosts and schemes of the listeners that they are attached to.
-    fn attached(&self, routes: &Routes) -> (Gateways, Routes) {
+    fn attach_routes(&self, routes: &Routes) -> (Gateways, Routes) {
         let asking = || {
             routes.iter().filter_map(|(name, route)| {
                 let parents = self.objects.get(&ObjectKey::of_route(name))?.parents.as_slice();
-                (!parents.is_empty()).then_some((name, &**route, parents))
+                // Sidecars follow the rules for an egress gateway themselves.
+                let is_for_gateways = name.kind != RouteKind::Virtual || route.names_gateways;
+                (is_for_gateways && !parents.is_empty()).then_some((name, &**route, parents))
             })
         };
         let (mut attached, gateways) = (routes.clone(), self.all_gateways());
@@ -349,12 +399,12 @@ impl Index {
             Some(Object::IstioGateway(gateway)) => Some((of_istio(&key.namespace, &key.name), gateway.clone())),
             _ => None,
         });
-        self.ingress.gateways(of_istio, &self.namespaces, &grants)
+        self.ingress.gateways(of_istio, &self.namespaces, &grants, &self.trusted, &self.catalog.gateways)
     }
 
     /// Reports hosts of Istio Gateways that belong to other gateways. The Gateway API reports this in each listener's
     /// status instead.
-    fn disputes(&self, gateways: &Gateways) -> Vec<ReferenceError> {
+    fn host_conflicts(&self, gateways: &Gateways) -> Vec<ReferenceError> {
         let of_istio = self.objects.iter().filter_map(|(key, known)| match known.object.as_deref() {
             Some(Object::IstioGateway(gateway)) => {
                 Some((key, gateway, gateways.get(&of_istio(&key.namespace, &key.name))?))
@@ -365,14 +415,14 @@ impl Index {
             let both = written.listeners.iter().zip(&served.listeners).filter(|(written, _)| written.protocol.is_ok());
             both.filter_map(|(_, served)| {
                 let reason = format!("{}: {}", served.name, served.protocol.as_ref().err()?);
-                Some(ReferenceError { key: key.clone(), reason })
+                Some(ReferenceError::new(key.clone(), reason))
             })
         });
         disputes.collect()
     }
 
     /// Returns the ConfigMaps that BackendTLSPolicies name, and the Secrets that WasmPlugins name.
-    pub(super) fn named(&self) -> BTreeSet<ObjectKey> {
+    pub(super) fn referenced_objects(&self) -> BTreeSet<ObjectKey> {
         let named = self.objects.iter().flat_map(|(key, known)| {
             let (kind, names) = match known.object.as_deref() {
                 Some(Object::BackendTlsPolicy(policy)) => (Kind::ConfigMap, policy.authorities.as_slice()),
@@ -387,74 +437,6 @@ impl Index {
     /// Whether a watch has failed and not yet recovered.
     pub(super) fn is_failing(&self, watched: Watched) -> bool {
         self.failures.contains_key(&watched)
-    }
-
-    /// Returns the current problems. Problems of Services and their slices are included only for exported services,
-    /// because a cluster has many others.
-    pub(super) fn problems(&self) -> Problems {
-        self.problems_up_to(PROBLEMS_MAX)
-    }
-
-    /// As [`problems`](Self::problems), with another limit, which must not be lower.
-    pub(super) fn problems_up_to(&self, limit: usize) -> Problems {
-        let mut problems = Problems::default();
-        let mut failures: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-        for (watched, reason) in &self.failures {
-            failures.entry(reason).or_default().push(watched.to_string());
-        }
-        for (reason, watched) in failures {
-            let watched = watched.join(", ");
-            let reason = format!("the Kubernetes API does not list {watched}: {reason}; the last known state stays");
-            problems.push(limit, Problem::of_source(&reason));
-        }
-        if self.is_full {
-            let reason = format!("the limit of {OBJECTS_MAX} objects or pods is reached: further ones are not used");
-            problems.push(limit, Problem::of_source(&reason));
-        }
-        let about = |key: &ObjectKey, severity, reason: &str| Problem {
-            object: Some(key.clone()),
-            severity,
-            ..Problem::of_source(&printable(reason))
-        };
-        let mut of_objects = Vec::new();
-        for (key, known) in self.objects.iter().filter(|(_, known)| !known.remarks.is_empty()) {
-            let is_of_service = matches!(key.kind, Kind::Service | Kind::EndpointSlice);
-            let route = match known.object.as_deref() {
-                Some(Object::HttpRoute(route)) => Some(route),
-                _ => None,
-            };
-            if is_of_service && !self.is_exported(key, known)
-                || is_foreign(&known.parents, route, |gateway| self.catalog.gateways.contains_key(gateway))
-            {
-                continue;
-            }
-            of_objects.extend(known.remarks.iter().map(|(severity, reason)| (key, *severity, reason)));
-        }
-        let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
-        let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
-        of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason)));
-        // Object status is derived from these problems, so one namespace must not crowd out those of another.
-        let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
-        let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
-        problems.suppressed += of_objects.len() - shown.len();
-        let shown = shown.into_iter().map(|number: usize| of_objects[number]);
-        problems.list.extend(shown.map(|(key, severity, reason)| about(key, severity, reason)));
-        problems.list.sort();
-        problems
-    }
-
-    /// Whether an object belongs to an exported service.
-    fn is_exported(&self, key: &ObjectKey, known: &Known) -> bool {
-        let service = known.object.as_ref().and_then(|object| service_of(key, object));
-        // For an object that was never valid, use its name: a Service has the name of its export.
-        let service =
-            service.or_else(|| Some(ServiceName { namespace: key.namespace.clone(), name: key.name.parse().ok()? }));
-        service.is_some_and(|service| self.has_export(&service))
-    }
-
-    fn has_export(&self, ServiceName { namespace, name }: &ServiceName) -> bool {
-        let (kind, namespace, name) = (Kind::ServiceExport, namespace.clone(), name.to_string());
-        self.objects.contains_key(&ObjectKey { kind, namespace, name })
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::index::{Change, Reading, Watched};
+use super::index::{Change, ParsedObject, Watched};
 use super::watch::Watcher;
 use crate::object::{self, Kind, ObjectKey};
 
@@ -73,7 +73,7 @@ impl Watcher {
         let Some(manifest) = found.map(|found| found.data).filter(is_usable) else {
             return Some(Change::ObjectGone(key.clone()));
         };
-        let reading = Reading::of(|warnings| object::check(key, &manifest, &self.options, warnings));
+        let reading = ParsedObject::from_parser(|warnings| object::check(key, &manifest, &self.options, warnings));
         Some(Change::Object(key.clone(), Box::new(reading)))
     }
 }

@@ -1,49 +1,78 @@
 //! Host ownership at the ingress of `gateway.yaml`, which accepts routes of all namespaces and has no `allowedRoutes`
 //! to keep teams apart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use isthmus_model::name::Label;
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{HostPattern, HttpRoute, Parent};
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 
 use super::index::Routes;
 use crate::catalog::ReferenceError;
 use crate::object::ObjectKey;
 
-/// Detaches routes of untrusted namespaces from that ingress if an older route of another namespace has one of their
-/// hosts: a longer path or a more specific name would take the older route's requests. Routes without hosts own no
-/// host. Call this before routes are attached to Gateways.
-pub(super) fn settle(routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
-    let is_ingress = |parent: &Parent| matches!(parent, Parent::Gateway { .. });
-    let mut by_age: Vec<_> = routes.iter().filter(|(_, route)| route.parents.iter().any(is_ingress)).collect();
-    by_age.sort_by_key(|(name, route)| (route.created, &name.name));
-    let mut owners: BTreeMap<HostPattern, &RouteName> = BTreeMap::new();
-    let (mut detached, mut errors) = (Vec::new(), Vec::new());
-    for (name, route) in by_age {
-        let (namespace, is_trusted) = (&name.name.namespace, trusted.contains(&name.name.namespace));
-        let foreign = |host: &HostPattern| {
-            let owner = *host.covering().find_map(|pattern| owners.get(&pattern))?;
-            (!is_trusted && owner.name.namespace != *namespace).then(|| (host.clone(), owner))
-        };
-        if let Some((host, owner)) = hosts(route).find_map(foreign) {
+/// The hosts that the routes of each namespace are served for.
+#[derive(Debug, Default)]
+pub(super) struct RouteHosts(BTreeSet<(Label, HostPattern)>);
+
+impl RouteHosts {
+    pub(super) fn served_by(routes: &Routes) -> Self {
+        let claims = at_ingress(routes).flat_map(|(name, route)| hosts(route).map(move |host| (name, host)));
+        Self(claims.map(|(name, host)| (name.name.namespace.clone(), host.clone())).collect())
+    }
+
+    /// Detaches routes of untrusted namespaces from that ingress if another namespace has one of their hosts: a longer
+    /// path or a more specific name would take its requests. Trusted namespaces come first, then those that are served
+    /// for the host already, then the older routes. Call this before routes are attached to Gateways.
+    pub(super) fn settle(&mut self, routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
+        let is_trusted = |name: &RouteName| trusted.contains(&name.name.namespace);
+        let mut ranked: Vec<_> = at_ingress(routes).collect();
+        ranked.sort_by_key(|(name, route)| (!is_trusted(name), route.created, &name.name));
+        // An operator's route for `*.example.com` is a default, under which teams may own hosts.
+        let may_own = |name: &RouteName, host: &HostPattern| !is_trusted(name) || host.exact_name().is_some();
+        let mut owners: BTreeMap<&HostPattern, &RouteName> = BTreeMap::new();
+        for (name, route) in &ranked {
+            let comes_first =
+                |host: &HostPattern| is_trusted(name) || self.0.contains(&(name.name.namespace.clone(), host.clone()));
+            for host in hosts(route).filter(|host| may_own(name, host) && comes_first(host)) {
+                owners.entry(host).or_insert(name);
+            }
+        }
+        let (mut detached, mut errors) = (Vec::new(), Vec::new());
+        for (name, route) in ranked.into_iter().filter(|(name, _)| !is_trusted(name)) {
+            let namespace = &name.name.namespace;
+            let foreign = |host: &HostPattern| {
+                let owner = *host.covering_patterns().find_map(|pattern| owners.get(&pattern))?;
+                (owner.name.namespace != *namespace).then(|| (host.clone(), owner))
+            };
+            let Some((host, owner)) = hosts(route).find_map(foreign) else {
+                for host in hosts(route) {
+                    owners.entry(host).or_insert(name);
+                }
+                continue;
+            };
             let reason = format!(
-                "it gets no requests from outside: {owner} is older and has the host {host}; use another host, or list {namespace} in \
+                "it gets no requests from outside: {owner} has the host {host}; use another host, or list {namespace} in \
                  `trusted_namespaces` of gateway.yaml"
             );
-            errors.push(ReferenceError { key: ObjectKey::of_route(name), reason });
+            errors.push(ReferenceError::new(ObjectKey::of_route(name), reason));
             let parents = route.parents.iter().filter(|parent| !is_ingress(parent)).cloned().collect();
             detached.push((name.clone(), Arc::new(HttpRoute { parents, ..HttpRoute::clone(route) })));
-            continue;
         }
-        // An operator's route for `*.example.com` is a default, under which teams may own hosts.
-        for host in hosts(route).filter(|host| !is_trusted || host.exact().is_some()) {
-            owners.entry(host.clone()).or_insert(name);
-        }
+        routes.extend(detached);
+        *self = Self::served_by(routes);
+        errors
     }
-    routes.extend(detached);
-    errors
+}
+
+fn is_ingress(parent: &Parent) -> bool {
+    matches!(parent, Parent::Gateway { .. })
+}
+
+fn at_ingress(routes: &Routes) -> impl Iterator<Item = (&RouteName, &Arc<HttpRoute>)> {
+    routes.iter().filter(|(_, route)| route.parents.iter().any(is_ingress))
 }
 
 /// Returns the hosts that a route names. The TLS server names of a VirtualService count unless its `hosts` narrow them.
@@ -68,7 +97,8 @@ mod tests {
             ("other/below", "www.shop.example", false),
             ("other/own", "other.example.com", true),
             ("other/rest", "", true),
-            ("platform/status", "shop.example.com", true),
+            ("other/early", "status.example.com", false),
+            ("platform/status", "status.example.com", true),
         ];
         let name = |name: &str| RouteName::try_from(format!("HTTPRoute {name}")).expect("valid");
         let route = |(created, (text, hosts, _)): (i64, (&str, &str, bool))| {
@@ -82,10 +112,24 @@ mod tests {
         let by_server_name =
             HttpRoute { hostnames: Vec::new(), connections: vec![passed], ..HttpRoute::clone(&of_shop) };
         routes.insert(name("other/tls"), Arc::new(by_server_name));
-        let errors = settle(&mut routes, &TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
+        let (written, trusted) =
+            (routes.clone(), TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
+        let mut served = RouteHosts::default();
+        let errors = served.settle(&mut routes, &trusted);
         for (text, _, is_attached) in by_age {
             assert_eq!(routes[&name(text)].parents.len(), usize::from(is_attached), "{text}");
         }
-        assert_eq!((routes[&name("other/tls")].parents.len(), errors.len()), (0, 3));
+        assert_eq!((routes[&name("other/tls")].parents.len(), errors.len()), (0, 4));
+
+        // An edit of an older route takes no host, neither in this run nor in the next.
+        for mut served in [RouteHosts::served_by(&routes), served] {
+            for (hosts, is_attached) in [("other.example.com", false), ("*.example.com", true)] {
+                let mut edited = written.clone();
+                edited.extend([route((2, ("shop/api", hosts, true)))]);
+                served.settle(&mut edited, &trusted);
+                let parents = ["shop/api", "other/own"].map(|text| edited[&name(text)].parents.len());
+                assert_eq!(parents, [usize::from(is_attached), 1], "{hosts}");
+            }
+        }
     }
 }

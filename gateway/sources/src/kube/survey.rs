@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::catalog::{AppProtocol, IngressGateway, LocalCatalog};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{NamespacedName, ServiceName};
+use isthmus_model::rules::ingress::IngressGateway;
+use isthmus_model::service::AppProtocol;
 use kube::Client;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -14,9 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::gateways::{Part, Record};
 use super::index::Change;
 use super::{Following, GATEWAY_NAMESPACE, INGRESS, of_istio, of_set};
-use crate::object::service_entry::IN_PLAINTEXT;
-use crate::object::{Kind, ObjectKey, ReadOptions, Subject, WITHOUT_PROVIDER, subject};
-use crate::problem::Severity;
+use crate::object::{Kind, ObjectKey, ReadOptions, Subject, subject};
+use crate::problem::{Cause, Severity};
 
 /// The time limit for listing everything. 50,000 pods take 10 seconds.
 const LIST_WITHIN: Duration = Duration::from_secs(120);
@@ -84,7 +85,7 @@ impl Survey {
         for problem in index.problems_up_to(PROBLEMS_MAX).list {
             let Some(object) = problem.object else { return Err(problem.reason) };
             // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would fail.
-            let fails_calls = [WITHOUT_PROVIDER, IN_PLAINTEXT].iter().any(|end| problem.reason.ends_with(end));
+            let fails_calls = matches!(problem.cause, Some(Cause::MissingProvider | Cause::PlaintextEntry));
             let severity = if fails_calls { Severity::Error } else { problem.severity };
             let remark = Remark { severity, reason: problem.reason };
             survey.remarks.entry(object).or_default().push(remark);

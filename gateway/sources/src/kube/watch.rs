@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::attachment::parents;
 use super::gateways::Part;
 use super::imports::GATEWAY_NAMESPACE;
-use super::index::{Change, PodName, Reading, Watched};
+use super::index::{Change, ParsedObject, PodName, Watched};
 use crate::catalog::Pod;
 use crate::object::service::ServiceRecord;
 use crate::object::{self, FieldError, IstioSidecar, Kind, Object, ObjectKey, ReadOptions, endpoint_slice, service};
@@ -142,37 +142,39 @@ pub(super) struct IndexDropped;
 
 impl Watcher {
     /// Watches Services.
-    pub(super) async fn services(self) {
+    pub(super) async fn watch_services(self) {
         let api: Api<Service> = Api::all(self.client.clone());
         let read = |_: &_, service: &Service| {
-            Reading::of(|warnings| {
+            ParsedObject::from_parser(|warnings| {
                 let record = service::convert(service, &self.options, warnings)?;
                 let addresses = service.spec.as_ref().and_then(|spec| spec.cluster_ips.as_deref()).unwrap_or_default();
                 let cluster_ips = addresses.iter().filter_map(|address| address.parse().ok()).collect();
                 Ok(Object::Service(ServiceRecord { cluster_ips, ..record }))
             })
         };
-        let config = config().fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
-        let _ = self.objects(Kind::Service, watch(api, config).backoff(Pauses::default()), read).await;
+        let config = watcher_config().fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
+        let _ = self.watch_objects(Kind::Service, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
     /// Watches EndpointSlices.
-    pub(super) async fn slices(self) {
+    pub(super) async fn watch_slices(self) {
         let api: Api<EndpointSlice> = Api::all(self.client.clone());
         let read = |_: &_, slice: &_| {
-            Reading::of(|warnings| endpoint_slice::convert(slice, &self.options, warnings).map(Object::EndpointSlice))
+            ParsedObject::from_parser(|warnings| {
+                endpoint_slice::convert(slice, &self.options, warnings).map(Object::EndpointSlice)
+            })
         };
         // Slices without this label belong to other software, or to imported services.
-        let config = config().labels("kubernetes.io/service-name");
+        let config = watcher_config().labels("kubernetes.io/service-name");
         let config = config.fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
-        let _ = self.objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
+        let _ = self.watch_objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
     /// Watches all pods: policies and subsets also select those without a sidecar by their labels.
-    pub(super) async fn pods(self) {
+    pub(super) async fn watch_pods(self) {
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Pod>(&());
         let api: Api<WatchedPod> = Api::all_with(self.client.clone(), &resource);
-        let events = pin!(watch(api, config()).backoff(Pauses::default()));
+        let events = pin!(watch(api, watcher_config()).backoff(Pauses::default()));
         let change = |event| match event {
             Event::Apply(pod) | Event::InitApply(pod) => {
                 let name = pod_name(&pod)?;
@@ -185,19 +187,19 @@ impl Watcher {
             Event::Init => Some(Change::ListBegins(Watched::Pods)),
             Event::InitDone => Some(Change::ListEnds(Watched::Pods)),
         };
-        let _ = self.follow(Watched::Pods, events, change).await;
+        let _ = self.forward_events(Watched::Pods, events, change).await;
     }
 
     /// Watches a kind defined by a CustomResourceDefinition. `is_expected` is true if the last run had objects of it.
-    pub(super) async fn custom(self, kind: Kind, is_expected: bool) {
+    pub(super) async fn watch_custom(self, kind: Kind, is_expected: bool) {
         let follow = |resource: ApiResource| {
             let this = self.clone();
             async move {
                 let api: Api<DynamicObject> = Api::all_with(this.client.clone(), &resource);
                 let read = |key: &ObjectKey, object: &DynamicObject| read_custom(key, object, &this.options);
-                let events = watch(api, config()).backoff(Pauses::default());
+                let events = watch(api, watcher_config()).backoff(Pauses::default());
                 let events = events.map(|event| event.map(|event| this.without_others(kind, event)));
-                this.objects(kind, events, read).await
+                this.watch_objects(kind, events, read).await
             }
         };
         self.while_served(Watched::Objects(kind), object::served(kind), is_expected, follow).await;
@@ -214,7 +216,7 @@ impl Watcher {
     ) {
         let mut missing_since = None;
         loop {
-            let (pause, outcome) = match self.served(group, name, versions).await {
+            let (pause, outcome) = match self.served_version(group, name, versions).await {
                 Ok(Some(resource)) => {
                     missing_since = None;
                     let outcome = follow(resource).await;
@@ -225,7 +227,7 @@ impl Watcher {
                 Ok(None) if is_expected && missing_since.get_or_insert_with(Instant::now).elapsed() < MISSING_MAX => {
                     (PAUSE_MAX, Ok(()))
                 }
-                Ok(None) => (DISCOVER_EVERY, self.absent(watched).await),
+                Ok(None) => (DISCOVER_EVERY, self.report_absent(watched).await),
                 Err(reason) => {
                     missing_since = None;
                     (PAUSE_MAX, self.send(Change::Failed(watched, Some(reason))).await)
@@ -254,13 +256,13 @@ impl Watcher {
 
     /// Returns the latest version of a kind that the API server serves. Returns `None` only if discovery succeeds and
     /// does not list the kind, because a proxy in front of the server may answer any request with 404.
-    async fn served(&self, group: &str, name: &str, versions: &[&str]) -> Result<Option<ApiResource>, String> {
-        let groups = self.client.list_api_groups().await.map_err(|error| chain(&error))?.groups;
+    async fn served_version(&self, group: &str, name: &str, versions: &[&str]) -> Result<Option<ApiResource>, String> {
+        let groups = self.client.list_api_groups().await.map_err(|error| error_chain(&error))?.groups;
         let Some(served) = groups.into_iter().find(|served| served.name == group) else { return Ok(None) };
         let is_served = |version: &&&str| served.versions.iter().any(|served| served.version == **version);
         for version in versions.iter().rev().filter(is_served) {
             let list = self.client.list_api_group_resources(&format!("{group}/{version}")).await;
-            let resources = list.map_err(|error| chain(&error))?.resources;
+            let resources = list.map_err(|error| error_chain(&error))?.resources;
             if let Some(found) = resources.into_iter().find(|resource| resource.kind == name) {
                 let of = GroupVersionKind::gvk(group, version, name);
                 return Ok(Some(ApiResource::from_gvk_with_plural(&of, &found.name)));
@@ -270,17 +272,17 @@ impl Watcher {
     }
 
     /// Reports an empty list for a kind that the API server does not serve.
-    async fn absent(&self, watched: Watched) -> Result<(), IndexDropped> {
+    async fn report_absent(&self, watched: Watched) -> Result<(), IndexDropped> {
         self.send(Change::Failed(watched, None)).await?;
         self.send(Change::ListBegins(watched)).await?;
         self.send(Change::ListEnds(watched)).await
     }
 
-    async fn objects<K: Resource + Clone + Debug>(
+    async fn watch_objects<K: Resource + Clone + Debug>(
         &self,
         kind: Kind,
         events: impl Stream<Item = watcher::Result<Event<K>>>,
-        read: impl Fn(&ObjectKey, &K) -> Reading,
+        read: impl Fn(&ObjectKey, &K) -> ParsedObject,
     ) -> Result<(), IndexDropped> {
         let key = |object: &K| {
             let name = object.meta().name.clone()?;
@@ -291,7 +293,7 @@ impl Watcher {
                 let key = key(&object)?;
                 let reading = match object::check_name(kind, &key.name) {
                     Ok(()) => read(&key, &object),
-                    Err(error) => Reading::of(|_| Err(error)),
+                    Err(error) => ParsedObject::from_parser(|_| Err(error)),
                 };
                 Some(Change::Object(key, Box::new(reading)))
             }
@@ -299,11 +301,11 @@ impl Watcher {
             Event::Init => Some(Change::ListBegins(Watched::Objects(kind))),
             Event::InitDone => Some(Change::ListEnds(Watched::Objects(kind))),
         };
-        self.follow(Watched::Objects(kind), pin!(events), change).await
+        self.forward_events(Watched::Objects(kind), pin!(events), change).await
     }
 
     /// Forwards a watch's events. Returns when the API server stops serving the kind.
-    pub(super) async fn follow<K>(
+    pub(super) async fn forward_events<K>(
         &self,
         watched: Watched,
         mut events: impl Stream<Item = watcher::Result<Event<K>>> + Unpin,
@@ -338,7 +340,7 @@ impl Watcher {
                 Err(watcher::Error::WatchError(status)) if status.code == GONE => {}
                 Err(error) => {
                     has_failed = true;
-                    self.send(Change::Failed(watched, Some(cause(&error)))).await?;
+                    self.send(Change::Failed(watched, Some(failure_cause(&error)))).await?;
                 }
             }
         }
@@ -370,22 +372,22 @@ fn is_custom(watched: Watched) -> bool {
 }
 
 /// Returns the cause of a watch's failure, without the phase in which it failed.
-fn cause(error: &watcher::Error) -> String {
+fn failure_cause(error: &watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(error)
         | watcher::Error::WatchStartFailed(error)
-        | watcher::Error::WatchFailed(error) => chain(error),
+        | watcher::Error::WatchFailed(error) => error_chain(error),
         other => other.to_string(),
     }
 }
 
 /// Formats an error with its causes, which kube's own message omits.
-fn chain(error: &dyn Error) -> String {
+fn error_chain(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 
-pub(super) fn config() -> watcher::Config {
+pub(super) fn watcher_config() -> watcher::Config {
     watcher::Config::default().timeout(WATCH_SECONDS)
 }
 
@@ -406,13 +408,15 @@ fn is_for_others(route: &DynamicObject, ingress: Option<&str>) -> bool {
 }
 
 /// Reads an object of a kind with a CustomResourceDefinition.
-pub(super) fn read_custom(key: &ObjectKey, object: &DynamicObject, options: &ReadOptions) -> Reading {
+pub(super) fn read_custom(key: &ObjectKey, object: &DynamicObject, options: &ReadOptions) -> ParsedObject {
     let json = serde_json::to_value(object).map_err(|error| FieldError::new(error.to_string()));
-    let reading = Reading::of(|warnings| object::check(key, json.as_ref().map_err(Clone::clone)?, options, warnings));
+    let reading = ParsedObject::from_parser(|warnings| {
+        object::check(key, json.as_ref().map_err(Clone::clone)?, options, warnings)
+    });
     let broken = json.as_ref().ok().filter(|_| reading.object.is_err());
     let stand_in = broken.and_then(|json| object::fallback::of(key, json, options));
     let has_gateways = key.kind.route().is_some() && options.has_gateways;
-    Reading { parents: if has_gateways { parents(object) } else { Vec::new() }, stand_in, ..reading }
+    ParsedObject { parents: if has_gateways { parents(object) } else { Vec::new() }, stand_in, ..reading }
 }
 
 fn pod_name(pod: &WatchedPod) -> Option<PodName> {

@@ -8,17 +8,15 @@ mod rule;
 
 use std::sync::Arc;
 
-use isthmus_model::authorization::{AccessRules, Action, Rule};
 use isthmus_model::name::Label;
+use isthmus_model::rules::authorization::{AccessRules, Action, Rule};
 use rule::{RuleReader, RuleSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::target::{LabelSelector, Target, TargetRef};
 use super::{FieldError, ReadOptions};
-
-/// The end of the warning about a policy whose provider is not configured.
-pub(crate) const WITHOUT_PROVIDER: &str = "requests that match the rules are denied";
+use crate::problem::Cause;
 
 /// The annotation of a policy that is counted and logged, but not enforced.
 const DRY_RUN: &str = "istio.io/dry-run";
@@ -102,8 +100,11 @@ pub(crate) fn convert(
             let name = provider.map(|provider| provider.name).unwrap_or_default();
             let action = options.providers.get(&name).map(|authorizer| Action::Custom(Arc::clone(authorizer)));
             if action.is_none() {
-                let reason = format!("the gateway's extensionProviders have no provider {name:?}: {WITHOUT_PROVIDER}");
-                warnings.push(FieldError::about(if name.is_empty() { "CUSTOM" } else { &name }, reason));
+                let reason = format!(
+                    "the gateway's extensionProviders have no provider {name:?}: requests that match the rules are denied"
+                );
+                let warning = FieldError::about(if name.is_empty() { "CUSTOM" } else { &name }, reason);
+                warnings.push(warning.with_cause(Cause::MissingProvider));
             }
             (action.unwrap_or(Action::Deny), rules)
         }
@@ -113,9 +114,9 @@ pub(crate) fn convert(
             return Ok(PolicyRecord { target, says: deny_all() });
         }
     };
-    let mut reader = RuleReader { allows: action.admits(), namespace, options, warnings };
+    let mut reader = RuleReader { allows: action.is_allow(), namespace, options, warnings };
     let says = AccessRules { action, rules: rules.into_iter().filter_map(|rule| reader.rule(rule)).collect() };
-    says.check().map_err(|error| FieldError::about("rules", error.to_string()))?;
+    says.check_size().map_err(|error| FieldError::about("rules", error.to_string()))?;
     Ok(PolicyRecord { target, says })
 }
 

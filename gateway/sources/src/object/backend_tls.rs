@@ -3,19 +3,18 @@
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::{PARENTS_MAX, valid};
-use isthmus_model::server_tls::{NAMES_MAX, ROOTS_BYTES_MAX, ServerTls};
+use isthmus_model::rules::server_tls::{NAMES_MAX, ROOTS_BYTES_MAX, ServerTls};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{FieldError, Kind, check_name, label};
+use crate::problem::Cause;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
 
 /// The most ConfigMaps that one policy may name.
 const AUTHORITIES_MAX: usize = 8;
-/// The problem of a policy that names another kind.
-pub const NO_CONFIG_MAP: &str = "caCertificateRefs: name ConfigMaps";
 /// The ConfigMap key that holds the certificates.
 const ENTRY: &str = "ca.crt";
 
@@ -100,7 +99,7 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
     let targets = targets.collect::<Result<_, _>>()?;
     let authorities = ca_certificate_refs.into_iter().map(|Reference { group, kind, name, .. }| {
         if (group.as_str(), kind.as_str()) != ("", "ConfigMap") {
-            return Err(FieldError::about(kind, NO_CONFIG_MAP));
+            return Err(FieldError::about(kind, "caCertificateRefs: name ConfigMaps").with_cause(Cause::AuthorityKind));
         }
         check_name(Kind::ConfigMap, &name).map(|()| name)
     });

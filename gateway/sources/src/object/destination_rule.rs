@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::catalog::SUBSETS_MAX;
-use isthmus_model::locality::Locality;
+use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{HostPattern, valid};
-use isthmus_model::server_tls::ServerTls;
-use isthmus_model::traffic::{Affinity, COUNT_MAX, CircuitBreaker, OutlierDetection, TrafficPolicy, Warmup};
+use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::rules::subsets::SUBSETS_MAX;
+use isthmus_model::rules::traffic::{Affinity, COUNT_MAX, CircuitBreaker, OutlierDetection, TrafficPolicy, Warmup};
 use serde_json::Value;
 
 use super::istio::{self, duration, service_of};
@@ -144,7 +144,7 @@ fn policy(
         detect(outliers, &mut policy, warnings)?;
     }
     if let Some(balancer) = spec.load_balancer {
-        (policy.affinity, policy.arrival) = (None, Warmup::default());
+        (policy.affinity, policy.warmup) = (None, Warmup::default());
         balance(balancer, &mut policy, own, warnings)?;
     }
     if let Some(BudgetSpec { percent, min_retry_concurrency }) = spec.retry_budget {
@@ -166,7 +166,7 @@ fn policy(
             port.outliers.clone_from(&policy.outliers);
         }
         if changes[2] {
-            (port.affinity, port.arrival) = (policy.affinity.clone(), policy.arrival.clone());
+            (port.affinity, port.warmup) = (policy.affinity.clone(), policy.warmup.clone());
             (port.next_region, port.shares) = (policy.next_region.clone(), policy.shares.clone());
         }
         if changes[3] {
@@ -274,7 +274,7 @@ fn balance(
         }
     }
     if let Some(time) = spec.warmup.map(|warmup| warmup.duration).or(spec.warmup_duration_secs) {
-        policy.arrival.slow_start = duration("warmupDurationSecs", &time)?.min(Duration::from_secs(3_600));
+        policy.warmup.slow_start = duration("warmupDurationSecs", &time)?.min(Duration::from_secs(3_600));
     }
     Ok(())
 }

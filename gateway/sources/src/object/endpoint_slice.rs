@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use isthmus_model::catalog::Place;
-use isthmus_model::external::is_metadata_service;
 use isthmus_model::name::Label;
+use isthmus_model::rules::external::is_metadata_service;
+use isthmus_model::service::Place;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use isthmus_model::catalog::{HealthCheck, ServicePort};
+use isthmus_model::service::{HealthCheck, ServicePort};
 use serde::Deserialize;
 
 use super::{FieldError, istio};
@@ -62,7 +62,7 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::catalog::AppProtocol;
+    use isthmus_model::service::AppProtocol;
 
     use super::*;
 

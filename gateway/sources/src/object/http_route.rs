@@ -26,6 +26,7 @@ use isthmus_model::rules::text::TextMatch;
 use manifest::{BackendRef, MatchSpec, NamedValue, RetrySpec, RuleSpec, Spec, Timeouts, TypedValue};
 
 use super::{FieldError, ReadOptions, label};
+use crate::problem::Cause;
 
 pub(crate) use manifest::Manifest;
 
@@ -65,9 +66,9 @@ fn read(
     let hostnames = hosts(&hostnames)?;
     let given = given.into_iter().map(|spec| rule(spec, namespace, warnings)).collect::<Result<_, _>>()?;
     let mut route = HttpRoute { parents, hostnames, rules: given, ..HttpRoute::default() };
-    let first = route.services().next().cloned();
-    let is_all =
-        asked == route.parents.len() && route.services().filter(|one| Some(*one) == first.as_ref()).count() == asked;
+    let first = route.parent_services().next().cloned();
+    let is_all = asked == route.parents.len()
+        && route.parent_services().filter(|one| Some(*one) == first.as_ref()).count() == asked;
     route.only_parent = first.filter(|_| is_all);
     check_for_services(&route, warnings)?;
     Ok(route)
@@ -75,10 +76,10 @@ fn read(
 
 /// Rejects or warns about settings that cannot work, or have no effect, in a route for services.
 fn check_for_services(route: &HttpRoute, warnings: &mut Vec<FieldError>) -> Result<(), FieldError> {
-    if route.services().next().is_none() {
+    if route.parent_services().next().is_none() {
         return Ok(());
     }
-    if !route.hostnames.is_empty() && route.services().count() == route.parents.len() {
+    if !route.hostnames.is_empty() && route.parent_services().count() == route.parents.len() {
         let reason = "spec.hostnames have no effect: a service's requests are routed whatever host they name";
         warnings.push(FieldError::about("hostnames", reason));
     }
@@ -117,7 +118,8 @@ fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Re
         let weight = spec.weight.unwrap_or(1);
         checked("backendRefs.weight", &weight.to_string(), valid::weight(weight))?;
         let headers = filter::of_backend(std::mem::take(&mut spec.filters))?.map(Arc::new);
-        Ok(Backend { headers, ..backend(spec, namespace, weight, SHARE_LOST, warnings) })
+        let effect = "its share of the traffic fails, requests with 500";
+        Ok(Backend { headers, ..backend(spec, namespace, weight, effect, warnings) })
     });
     let backends = backends.collect::<Result<Vec<_>, _>>()?;
     let matches = if matches.is_empty() { vec![Match::default()] } else { matches };
@@ -208,16 +210,13 @@ fn named(
     Ok(Condition { name: checked(field, &given, name(&given))?, value })
 }
 
-/// The effect of an invalid backend.
-pub const SHARE_LOST: &str = "its share of the traffic fails, requests with 500";
-
 /// Reads a backend. An invalid one is replaced by [`Backend::invalid`], and reported with its `effect`.
 fn backend(spec: BackendRef, own: &Label, weight: u32, effect: &str, warnings: &mut Vec<FieldError>) -> Backend {
     match service(spec, own) {
         Ok((service, port)) => Backend::new(service, port, weight),
         Err(error) => {
             let reason = format!("{}; {effect}", error.reason);
-            warnings.push(FieldError { reason, ..error });
+            warnings.push(FieldError { reason, ..error }.with_cause(Cause::InvalidBackend));
             Backend::invalid(weight)
         }
     }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::rules::http::valid;
 use isthmus_model::rules::http::variables::{self, Part};
-use isthmus_model::rules::http::{CHANGES_MAX, Field, HeaderChange, HostPattern, WEIGHT_MAX};
+use isthmus_model::rules::http::{CHANGES_MAX, Field, HeaderChange, HostPattern, WEIGHT_MAX, valid};
 use isthmus_model::rules::text::{ANYTHING, TextMatch, escape};
 use serde::{Deserialize, Serialize};
 
@@ -175,13 +174,14 @@ impl HeaderOperations {
             valid::writable(name).map_err(|error| FieldError::about(name, format!("headers: {name:?}: {error}")))
         };
         let is_variable = |part| !matches!(part, Part::Text(_));
-        let has_variables = set.values().chain(add.values()).any(|value| variables::parts(value).any(is_variable));
+        let has_variables =
+            set.values().chain(add.values()).any(|value| variables::split_value(value).any(is_variable));
         let fields = |all: BTreeMap<String, String>| -> Result<Vec<Field>, FieldError> {
             let field = |(key, value): (String, String)| {
                 valid::value(&value)
                     .map_err(|error| FieldError::about(&key, format!("headers: the value of {key:?}: {error}")))?;
                 if let Some(Part::Unknown(variable)) =
-                    variables::parts(&value).find(|part| matches!(part, Part::Unknown(_)))
+                    variables::split_value(&value).find(|part| matches!(part, Part::Unknown(_)))
                 {
                     let known = variables::KNOWN;
                     let reason = format!("headers: %{variable}% in {key:?} is not supported; variables are {known}");

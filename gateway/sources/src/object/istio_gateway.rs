@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::catalog::{Authority, ClientMode, ClientValidation, ListenerProtocol};
-use isthmus_model::catalog::{IngressGateway, IngressListener, Refusal};
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteKind;
+use isthmus_model::rules::ingress::{
+    Authority, ClientMode, ClientValidation, IngressGateway, IngressListener, ListenerProtocol, Refusal,
+};
 use isthmus_model::view::ISTIO_PORT_OFFSET;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! The sidecar of Istio that an instance has, by its labels and annotations.
 
-use isthmus_model::selection::Labels;
+use isthmus_model::service::selection::Labels;
 
 use super::ReadOptions;
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use isthmus_model::authorization::external::ExternalAuthorizer;
-use isthmus_model::locality::Locality;
+use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{Label, TrustDomain};
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::http::authorizer::ExternalAuthorizer;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use serde::Serialize;
 
 use super::FieldError;

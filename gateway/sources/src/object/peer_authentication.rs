@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::authorization::{AccessRules, Action, Operation, Pattern, Rule, Source, ValueMatch};
+use isthmus_model::rules::authorization::{AccessRules, Action, Operation, Rule, Source, ValueMatch};
+use isthmus_model::rules::pattern::Pattern;
 use serde::{Deserialize, Serialize};
 
 use super::FieldError;
@@ -65,14 +66,14 @@ impl PeerAuthenticationRecord {
         let mode = resolved(self.mode, wider);
         let is_other = |port: Mode| (resolved(port, mode) == Mode::Strict) != (mode == Mode::Strict);
         let others = self.ports.iter().filter(|(_, port)| is_other(**port)).map(|(port, _)| *port);
-        let ports = if mode == Mode::Strict { ValueMatch::not(others) } else { ValueMatch::of(others) };
+        let ports = if mode == Mode::Strict { ValueMatch::none_of(others) } else { ValueMatch::any_of(others) };
         if mode != Mode::Strict && !self.ports.values().any(|port| *port == Mode::Strict) {
             return None;
         }
         let operation = Operation { ports, ..Operation::default() };
         let to = if operation == Operation::default() { Vec::new() } else { vec![operation] };
         // Plaintext callers belong to no cluster. `principals` would also match requests that gateways forward over mutual TLS.
-        let anonymous = Source { clusters: ValueMatch::not([Pattern::Any]), ..Source::default() };
+        let anonymous = Source { clusters: ValueMatch::none_of([Pattern::Any]), ..Source::default() };
         Some(AccessRules { action: Action::Deny, rules: vec![Rule { from: vec![anonymous], to, ..Rule::default() }] })
     }
 }

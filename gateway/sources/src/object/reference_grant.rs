@@ -81,7 +81,10 @@ pub(crate) fn convert(manifest: Manifest) -> Result<GrantRecord, FieldError> {
         }
     }
     let is_ours = |one: &&Referrer| one.group == "gateway.networking.k8s.io";
-    let kind = |one: &Referrer| RouteKind::GATEWAY_API.into_iter().find(|kind| kind.text() == one.kind);
+    let kind = |one: &Referrer| {
+        let kind = RouteKind::ALL.into_iter().find(|kind| kind.text() == one.kind)?;
+        (if kind == RouteKind::Virtual { one.group == "networking.istio.io" } else { is_ours(&one) }).then_some(kind)
+    };
     let listeners = from.iter().filter(is_ours).filter(|one| ["Gateway", "ListenerSet"].contains(&one.kind.as_str()));
     let listeners = listeners.map(|one| Ok((one.kind.clone(), label("spec.from.namespace", &one.namespace)?)));
     let listeners = listeners.collect::<Result<_, FieldError>>()?;
@@ -94,8 +97,7 @@ pub(crate) fn convert(manifest: Manifest) -> Result<GrantRecord, FieldError> {
     let is_service = |one: &Referred| {
         matches!((one.group.as_str(), one.kind.as_str()), ("", "Service") | ("multicluster.x-k8s.io", "ServiceImport"))
     };
-    let from =
-        from.iter().filter(is_ours).filter_map(|one| Some((kind(one)?, label("spec.from.namespace", &one.namespace))));
+    let from = from.iter().filter_map(|one| Some((kind(one)?, label("spec.from.namespace", &one.namespace))));
     let from = from.map(|(kind, namespace)| Ok((kind, namespace?)));
     let to = to.iter().filter(|one| is_service(one));
     let to = to.map(|one| one.name.as_deref().map(|name| label("spec.to.name", name)).transpose());

@@ -1,7 +1,9 @@
 //! RequestAuthentication (`security.istio.io`): the JWTs that workloads accept.
 
-use isthmus_model::authentication::{ClaimHeader, JwtRule, Keys, LIST_MAX, RULES_MAX, TEXT_BYTES_MAX, TokenPlace};
 use isthmus_model::name::Label;
+use isthmus_model::rules::authentication::{
+    ClaimHeader, JwtRule, Keys, LIST_MAX, RULES_MAX, TEXT_BYTES_MAX, TokenPlace,
+};
 use isthmus_model::rules::http::valid;
 use serde::{Deserialize, Serialize};
 

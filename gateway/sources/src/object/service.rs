@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use isthmus_model::catalog::{
-    AppProtocol, HealthCheck, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport,
-};
 use isthmus_model::name::LABEL_LEN_MAX;
-use isthmus_model::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
+use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
+use isthmus_model::service::{
+    AppProtocol, HealthCheck, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport, TunnelRules,
+};
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -18,6 +18,8 @@ use super::{FieldError, ReadOptions, health, label};
 /// is ready.
 const FAILOVER_ANNOTATION: &str = "isthmus.dev/failover";
 const CLUSTERSET: &str = "clusterset";
+/// With the value `true`, the instances are forward proxies, and get CONNECT whatever else applies to their requests.
+const FORWARD_PROXY_ANNOTATION: &str = "isthmus.dev/forward-proxy";
 /// Lists additional pod labels that subsets in other clusters may select by.
 const SUBSET_LABELS_ANNOTATION: &str = "isthmus.dev/subset-labels";
 /// Configures the gateway's health checks of the instances: a path, `tcp`, or `{path: /healthz, port: 9080, every: 2s,
@@ -47,6 +49,8 @@ pub(crate) struct ServiceRecord {
     pub(crate) subset_labels: Vec<String>,
     /// The health check of the instances.
     pub(crate) health: Option<Arc<HealthCheck>>,
+    /// The unread bytes that the instances take.
+    pub(crate) tunnels: Option<Arc<TunnelRules>>,
 }
 
 /// Validates the fields of a Service that are used, by the rules of the API server.
@@ -82,18 +86,7 @@ pub(crate) fn convert(
             return Err(FieldError::about(name, format!("two ports have the name {name:?}")));
         }
         if !is_tcp(spec.protocol.as_deref()) {
-            let protocol = spec.protocol.as_deref().unwrap_or_default();
-            let transport = match protocol {
-                "UDP" => Some(Transport::Udp),
-                "SCTP" => Some(Transport::Sctp),
-                _ => None,
-            };
-            let name = name.map(|name| label("spec.ports.name", name)).transpose()?;
-            settings.other_ports.extend(transport.map(|transport| OtherPort { name, port: number, transport }));
-            warnings.push(FieldError::about(
-                protocol,
-                format!("port {number}/{protocol} is left out: only TCP is carried"),
-            ));
+            settings.other_ports.extend(other_port(spec, name, number, warnings)?);
             continue;
         }
         if !numbers.insert(number) {
@@ -115,6 +108,7 @@ pub(crate) fn convert(
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
     Ok(ServiceRecord {
+        tunnels: tunnels(given, &ports, annotations, warnings),
         ports,
         targets: targets(spec),
         labels,
@@ -125,6 +119,24 @@ pub(crate) fn convert(
         subset_labels,
         health,
     })
+}
+
+/// Reads a port whose protocol is not TCP, and reports that it is left out.
+fn other_port(
+    spec: &PortSpec,
+    name: Option<&str>,
+    port: u16,
+    warnings: &mut Vec<FieldError>,
+) -> Result<Option<OtherPort>, FieldError> {
+    let protocol = spec.protocol.as_deref().unwrap_or_default();
+    let transport = match protocol {
+        "UDP" => Some(Transport::Udp),
+        "SCTP" => Some(Transport::Sctp),
+        _ => None,
+    };
+    let name = name.map(|name| label("spec.ports.name", name)).transpose()?;
+    warnings.push(FieldError::about(protocol, format!("port {port}/{protocol} is left out: only TCP is carried")));
+    Ok(transport.map(|transport| OtherPort { name, port, transport }))
 }
 
 /// Returns the Service's selector. Without one, its instances have its own labels, and its name as that of their
@@ -154,6 +166,25 @@ fn fails_over(annotations: Option<&BTreeMap<String, String>>, warnings: &mut Vec
         warnings.push(FieldError::about(other, reason));
     }
     extent.is_some_and(|extent| extent == CLUSTERSET)
+}
+
+fn tunnels(
+    given: &[PortSpec],
+    ports: &[ServicePort],
+    annotations: Option<&BTreeMap<String, String>>,
+    warnings: &mut Vec<FieldError>,
+) -> Option<Arc<TunnelRules>> {
+    let marked = annotations.and_then(|annotations| annotations.get(FORWARD_PROXY_ANNOTATION));
+    if let Some(other) = marked.filter(|value| !["true", "false"].contains(&value.as_str())) {
+        let reason = format!("annotation {FORWARD_PROXY_ANNOTATION}: {other:?} is not supported: use \"true\"");
+        warnings.push(FieldError::about(other, reason));
+    }
+    let stated = given.iter().filter(|spec| spec.app_protocol.is_some() && is_tcp(spec.protocol.as_deref()));
+    let is_stated = |port: &u16| stated.clone().any(|spec| spec.port == i32::from(*port));
+    let http_only =
+        ports.iter().filter(|port| port.protocol.is_http()).map(|port| port.port).filter(is_stated).collect();
+    let rules = TunnelRules { http_only, is_forward_proxy: marked.is_some_and(|value| value == "true") };
+    (rules != TunnelRules::default()).then(|| Arc::new(rules))
 }
 
 fn subset_labels(annotations: Option<&BTreeMap<String, String>>, warnings: &mut Vec<FieldError>) -> Vec<String> {

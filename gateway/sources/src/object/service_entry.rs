@@ -5,22 +5,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use isthmus_model::catalog::{AppProtocol, PORTS_PER_SERVICE_MAX};
-use isthmus_model::external::{ADDRESSES_MAX, ExternalEndpoint, ExternalHost, ExternalPort, HOSTS_MAX, is_external};
 use isthmus_model::name::{CLUSTERSET_ZONE, Label};
+use isthmus_model::rules::external::{
+    ADDRESSES_MAX, ExternalEndpoint, ExternalHost, ExternalPort, HOSTS_MAX, is_external,
+};
 use isthmus_model::rules::http::{HostPattern, valid};
-use isthmus_model::selection::Labels;
-use isthmus_model::server_tls::NAMES_MAX;
+use isthmus_model::rules::server_tls::NAMES_MAX;
+use isthmus_model::service::selection::Labels;
+use isthmus_model::service::{AppProtocol, PORTS_PER_SERVICE_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::istio::{WorkloadSelector, export_to};
 use super::service::port_number;
 use super::workload_entry::Workload;
 use super::{FieldError, ISTIO_TLS_LABEL, ReadOptions};
-
-/// The end of the warning about an entry whose instances Istio calls over mutual TLS.
-pub(crate) const IN_PLAINTEXT: &str =
-    "its instances are called in plaintext, which STRICT mode refuses: let a Service select them instead";
+use crate::problem::Cause;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -121,7 +120,9 @@ pub(crate) fn convert(
         }
     }
     if rules.has_istio && spec.may_have_sidecars() {
-        warnings.push(FieldError::about("MESH_INTERNAL", format!("MESH_INTERNAL: {IN_PLAINTEXT}")));
+        let reason = "MESH_INTERNAL: its instances are called in plaintext, which STRICT mode refuses: \
+                      let a Service select them instead";
+        warnings.push(FieldError::about("MESH_INTERNAL", reason).with_cause(Cause::PlaintextEntry));
     }
     let has_servers = !spec.endpoints.is_empty() || spec.workload_selector.is_some();
     match spec.resolution {
@@ -242,7 +243,7 @@ fn endpoint(
     let text = spec.address.to_ascii_lowercase();
     let why = match text.parse::<IpAddr>() {
         Ok(address) if is_external(address, rules.allow_loopback) => None,
-        Ok(_) => Some("is an address of this machine, of its link, or of nobody"),
+        Ok(_) => Some("is a loopback or reserved address, or that of a metadata service"),
         Err(_) => valid::host(&text).err().map(|_| "is neither an IP address nor a host name"),
     };
     if let Some(why) = why {
@@ -263,7 +264,7 @@ fn network(text: &str) -> Result<IpNet, FieldError> {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::tenancy::TrustedNamespaces;
+    use isthmus_model::rules::tenancy::TrustedNamespaces;
     use serde_json::{Value, json};
 
     use super::super::{Kind, Object, ObjectKey, check};
@@ -352,8 +353,8 @@ mod tests {
             (with("ports", json!([{"number": 80, "protocol": "QUIC"}])), "use HTTP"),
             (with("resolution", json!("STATIC")), "needs endpoints"),
             (with("endpoints", json!([{"address": "192.0.2.7"}])), "for resolution STATIC"),
-            (resolved(json!([{"address": "169.254.169.254"}])), "of its link"),
-            (resolved(json!([{"address": "127.0.0.1"}])), "of this machine"),
+            (resolved(json!([{"address": "169.254.169.254"}])), "metadata service"),
+            (resolved(json!([{"address": "127.0.0.1"}])), "loopback"),
             (with("exportTo", json!(["Shop"])), "exportTo"),
         ] {
             let error = read(spec.clone()).expect_err(expected);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::catalog::ServiceSettings;
+use isthmus_model::service::ServiceSettings;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use isthmus_model::external::{EGRESS_HOSTS_MAX, Egress, EgressHost};
-use isthmus_model::selection::Labels;
+use isthmus_model::rules::external::{EGRESS_HOSTS_MAX, Egress, EgressHost};
+use isthmus_model::service::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::authorization::Selector;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
-use isthmus_model::tenancy::is_root;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::rules::tenancy::is_root;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -45,7 +45,7 @@ pub(crate) struct TargetRef {
 }
 
 /// The waypoints that a policy names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Waypoint {
     /// The Gateway of this name in the policy's namespace, if it is one.
     Named(String),

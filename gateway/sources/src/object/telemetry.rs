@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isthmus_model::name::Label;
-use isthmus_model::telemetry::{Expression, LogFilter, MetricRule, PerSide, SpanRules, TAGS_MAX, Tag};
+use isthmus_model::rules::telemetry::{Expression, LogFilter, MetricRule, PerSide, SpanRules, TAGS_MAX, Tag};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

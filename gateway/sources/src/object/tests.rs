@@ -1,4 +1,4 @@
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use serde_json::json;
 
 use super::*;

@@ -14,7 +14,7 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{
     CLAIMS, ConnectionRule, HostPattern, HttpRoute, PARENTS_MAX, Parent, Rule, VIRTUAL_RULES_MAX,
 };
-use isthmus_model::tenancy::is_root;
+use isthmus_model::rules::tenancy::is_root;
 
 use super::istio::{self, service_of};
 use super::{FieldError, ReadOptions};
@@ -95,6 +95,7 @@ pub(crate) fn convert(
         rules: in_mesh,
         created,
         in_order: true,
+        names_gateways: !outside.is_empty(),
         clients,
         connections: if is_for_mesh { connections } else { gateway_connections },
         ..HttpRoute::default()

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use data_encoding::BASE64;
 use isthmus_model::name::Label;
-use isthmus_model::plugin::{
+use isthmus_model::rules::plugin::{
     self, CONFIGURATION_LEN_MAX, Module, Phase, Plugin, PullSecret, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
 };
-use isthmus_model::registry::token::Digest;
+use isthmus_model::value::digest::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use isthmus_model::selection::Labels;
+use isthmus_model::service::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -34,7 +34,7 @@ impl Fixture {
     fn scan_settled(&mut self) -> (Vec<String>, Vec<String>) {
         loop {
             let result = self.scan(false);
-            match self.scanner.due() {
+            match self.scanner.next_due() {
                 None => return result,
                 Some(due) => {
                     while Instant::now() < due {
@@ -57,16 +57,16 @@ fn a_truncated_file_keeps_its_objects_until_it_settles() {
     assert_eq!(fixture.scan(true).0, ["default/a"]);
     fixture.write("a.yaml", "");
     assert_eq!(fixture.scan(false).0, ["default/a"], "may be half written");
-    assert!(fixture.scanner.due().is_some());
+    assert!(fixture.scanner.next_due().is_some());
     fixture.write("a.yaml", &(service("a") + &service("b")));
     assert_eq!(fixture.scan(false).0, ["default/a", "default/b"]);
-    assert!(fixture.scanner.due().is_none());
+    assert!(fixture.scanner.next_due().is_none());
     fixture.write("a.yaml", "");
     assert!(fixture.scan_settled().0.is_empty(), "an empty file is meant if it stays empty");
 }
 
 #[test]
-fn what_cannot_be_read_keeps_its_last_good_state_and_is_reported() {
+fn an_unreadable_file_keeps_its_last_valid_state_and_is_reported() {
     let mut fixture = Fixture::new();
     for name in ["large.yaml", "link.yaml", "text.yaml"] {
         fixture.write(name, &service(name.trim_end_matches(".yaml")));
@@ -146,7 +146,7 @@ fn a_file_that_is_out_of_reach_is_not_waited_for() {
     fixture.scan(true);
     fixture.write("a.yaml", "");
     fixture.scan(false);
-    assert!(fixture.scanner.due().is_some());
+    assert!(fixture.scanner.next_due().is_some());
     fs::remove_file(fixture.path("a.yaml")).expect("removed");
     std::os::unix::fs::symlink("/etc/hostname", fixture.path("a.yaml")).expect("linked");
     assert_eq!(fixture.scan_settled().0, ["default/a"]);
@@ -154,7 +154,7 @@ fn a_file_that_is_out_of_reach_is_not_waited_for() {
     fs::remove_file(fixture.path("a.yaml")).expect("removed");
     fixture.write("a.yaml", &service("b"));
     fixture.scan(false);
-    assert!(fixture.scanner.due().is_some(), "a is missing from it");
+    assert!(fixture.scanner.next_due().is_some(), "a is missing from it");
     fs::remove_dir_all(fixture.directory.path()).expect("removed");
     assert_eq!(fixture.scan_settled().0, ["default/a", "default/b"]);
 }

@@ -12,7 +12,7 @@ async fn wait_for(source: &Source, what: impl Fn(&SourceState) -> bool) -> Arc<S
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_inotify_the_directory_is_polled_and_the_reason_told() {
+async fn without_inotify_the_directory_is_polled_and_the_reason_reported() {
     let directory = tempfile::tempdir().expect("created");
     let (_, happened) = watch::channel(());
     let path = directory.path().to_owned();

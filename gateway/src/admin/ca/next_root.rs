@@ -14,17 +14,17 @@ use isthmus_api::ca::{Keeper, Keepers, NextRoot};
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, RootCertificate};
 use isthmus_model::registry::Federation;
 use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
+use isthmus_model::value::digest::Digest;
 
 use crate::admin::failure::Failure;
-use crate::state::Reading;
+use crate::state::GatewaySnapshot;
 
 fn conflict(why: impl fmt::Display) -> Failure {
     Failure::new(StatusCode::CONFLICT, why.to_string())
 }
 
-impl Reading {
+impl GatewaySnapshot {
     fn federation(&self) -> Result<&Federation, Failure> {
         let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
         self.registry.federation().ok_or_else(|| Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
@@ -53,7 +53,11 @@ pub(super) fn is_such(root: &Root, next: &NextRoot) -> bool {
 }
 
 /// Builds the requested root. Without a request, creates a sealed one, unless the current root is offline.
-pub(super) fn make(reading: &Reading, opening_key: &OpeningKey, next: Option<NextRoot>) -> Result<Root, Failure> {
+pub(super) fn make(
+    reading: &GatewaySnapshot,
+    opening_key: &OpeningKey,
+    next: Option<NextRoot>,
+) -> Result<Root, Failure> {
     let present = reading.federation()?.trust.issuer();
     match next {
         None if present.custody == Custody::Offline => Err(conflict(
@@ -72,13 +76,13 @@ pub(super) fn make(reading: &Reading, opening_key: &OpeningKey, next: Option<Nex
     }
 }
 
-fn check(reading: &Reading, certificate: &[u8]) -> Result<Digest, Failure> {
+fn check(reading: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, Failure> {
     let domain = &reading.federation()?.domain;
     let checked = RootCertificate::new(certificate.to_vec(), domain, SystemTime::now());
     checked.map(|root| root.key()).map_err(conflict)
 }
 
-fn check_keeps(reading: &Reading) -> Result<(), Failure> {
+fn check_keeps(reading: &GatewaySnapshot) -> Result<(), Failure> {
     if reading.keeping().any(|(id, _)| *id == reading.status.node) {
         return Ok(());
     }
@@ -89,7 +93,7 @@ fn check_keeps(reading: &Reading) -> Result<(), Failure> {
 }
 
 /// Creates a root, and seals its key to the keepers.
-fn new(reading: &Reading) -> Result<Root, Failure> {
+fn new(reading: &GatewaySnapshot) -> Result<Root, Failure> {
     check_keeps(reading)?;
     let failed = |error: IdentityError| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
     let authority = RootAuthority::create(&reading.federation()?.domain, SystemTime::now()).map_err(failed)?;
@@ -101,7 +105,7 @@ fn new(reading: &Reading) -> Result<Root, Failure> {
 
 /// Accepts an operator's own root if this gateway can unseal its key and every keeper has an envelope. Otherwise the
 /// next root could be unusable.
-fn own(reading: &Reading, opening_key: &OpeningKey, root: Root) -> Result<Root, Failure> {
+fn own(reading: &GatewaySnapshot, opening_key: &OpeningKey, root: Root) -> Result<Root, Failure> {
     check_keeps(reading)?;
     let Custody::Sealed { envelopes } = &root.custody else { return Ok(root) };
     let keepers: BTreeSet<NodeId> = reading.keeping().map(|(id, _)| *id).collect();

@@ -6,10 +6,11 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use isthmus_api::ca as api;
-use isthmus_model::command::{Command, Outcome};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
 
 use crate::admin::failure::{Failure, read_json};
-use crate::state::{AdminState, Reading};
+use crate::state::{AdminState, GatewaySnapshot};
 
 /// The largest rotation request. It fits a certificate and a sealed key for more gateways than can be voters, in
 /// hexadecimal.
@@ -18,8 +19,8 @@ const NEXT_ROOT_BYTES_MAX: usize = 64 * 1024;
 /// The read-only routes.
 pub(in crate::admin) fn reads() -> Router<AdminState> {
     Router::new()
-        .route("/v1/ca", get(async |State(now): State<Reading>| Json(now.ca())))
-        .route("/v1/ca/keepers", get(async |State(now): State<Reading>| now.keepers().map(Json)))
+        .route("/v1/ca", get(async |State(now): State<GatewaySnapshot>| Json(now.ca())))
+        .route("/v1/ca/keepers", get(async |State(now): State<GatewaySnapshot>| now.keepers().map(Json)))
 }
 
 /// The mutating routes.

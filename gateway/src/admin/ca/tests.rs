@@ -1,10 +1,10 @@
 use isthmus_identity::{OpeningKey, RootAuthority};
-use isthmus_model::blob::Blob;
-use isthmus_model::command::Entry;
 use isthmus_model::fixture;
+use isthmus_model::registry::command::Entry;
 use isthmus_model::registry::node::{Certificates, NodeId, SealingKey};
-use isthmus_model::registry::token::Digest;
 use isthmus_model::registry::trust::Envelopes;
+use isthmus_model::value::blob::Blob;
+use isthmus_model::value::digest::Digest;
 
 use super::*;
 use crate::state::fixture::World;
@@ -178,7 +178,7 @@ async fn open_tokens_of_the_old_root_are_counted() {
         id: isthmus_model::registry::token::TokenId::from_random([number; 8]),
         secret_hash: Digest([number; 32]),
         grant: fixture::join("eu-central"),
-        expires_at: isthmus_model::time::UnixMillis(u64::MAX),
+        expires_at: isthmus_model::value::time::UnixMillis(u64::MAX),
         gateway: "gw-1".parse().expect("valid"),
         root: Digest([fixture::ROOT; 32]),
     };

@@ -1,4 +1,4 @@
-//! The roots and the rotation's progress, computed from a `Reading`.
+//! The roots and the rotation's progress, computed from a `GatewaySnapshot`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,13 +6,14 @@ use isthmus_api::{Member, TokenState, ca as api};
 use isthmus_identity::certificate_summary;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_model::registry::token::{Digest, Token};
+use isthmus_model::registry::token::Token;
 use isthmus_model::registry::trust::{Custody, Phase, Root};
+use isthmus_model::value::digest::Digest;
 
 use crate::admin::tokens::token_state;
-use crate::state::{Reading, reach};
+use crate::state::{GatewaySnapshot, reach};
 
-impl Reading {
+impl GatewaySnapshot {
     pub(in crate::admin) fn ca(&self) -> api::Ca {
         let trust = self.registry.trust();
         let signs = trust.map(|trust| trust.issuer().key);

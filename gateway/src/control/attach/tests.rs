@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt as _;
 use hyper_util::rt::TokioIo;
 use isthmus_config::ControlSocketConfig;
 use isthmus_identity::{ClusterAuthority, INTERMEDIATE_LIFETIME, PrivateKey, RootAuthority};
-use isthmus_model::authorization::{self, AccessRules};
-use isthmus_model::catalog;
 use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::authorization::{self, AccessRules};
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::service::{self, AppProtocol, ServicePort};
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::control::{Roots, Update};
@@ -151,7 +152,7 @@ impl Sidecar {
 async fn trusted(attached: &Attached, root: u8) {
     let wanted = crate::sidecars::Requirement::Trust(vec![root]);
     let trusts = async {
-        while attached.lacking(&wanted) > 0 {
+        while attached.count_lacking(&wanted) > 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -166,7 +167,7 @@ async fn roots_are_resent_to_a_newer_sidecar_once_the_gateway_has_caught_up() {
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 8));
     // The sidecar kept its own roots, so its acknowledgement does not count for the ones sent.
     let wanted = crate::sidecars::Requirement::Trust(vec![1]);
-    assert_eq!(served.attached.lacking(&wanted), 1);
+    assert_eq!(served.attached.count_lacking(&wanted), 1);
     // The roots are unchanged, but new to this sidecar.
     served.view.send_replace(knowing(&[1], 10));
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 10));
@@ -187,7 +188,7 @@ async fn roots_are_sent_once_to_a_sidecar_with_an_older_epoch() {
 
 #[tokio::test]
 async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
-    let instance = Arc::new(catalog::Endpoint {
+    let instance = Arc::new(service::Endpoint {
         address: OWN,
         ports: [(80, 8080)].into(),
         sidecar_port: Some(15006),
@@ -201,16 +202,15 @@ async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
         labels: None,
     });
     let service = isthmus_model::view::Service {
-        ports: vec![catalog::ServicePort { name: None, port: 80, protocol: catalog::AppProtocol::Http }],
+        ports: vec![ServicePort { name: None, port: 80, protocol: AppProtocol::Http }],
         federated: true,
         exported_here: true,
-        endpoints: Arc::from([catalog::Endpoint::clone(&instance)]),
+        endpoints: Arc::from([service::Endpoint::clone(&instance)]),
         ..isthmus_model::view::Service::new("shop/reviews".parse().expect("valid"))
     };
-    let full = View::clone(&knowing(&[1], 1)).with([service]);
+    let full = View::clone(&knowing(&[1], 1)).with_services([service]);
     let nobody = AccessRules { action: authorization::Action::Allow, rules: Vec::new() };
-    let policy =
-        authorization::AuthorizationPolicy { selects: vec![authorization::Selector::All], says: Arc::new(nobody) };
+    let policy = authorization::AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded = View { authorizations: [(name, policy)].into_iter().collect(), ..full.clone() };
     let received = async |served: &TestServer, rules_form: u32| {

@@ -70,7 +70,7 @@ impl Port {
         let stream = timeout(SOON, self.newcomers.recv()).await.expect("in time").expect("handed over");
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(stream.connect_info());
-        caller::source(&request).expect("known")
+        caller::source_address(&request).expect("known")
     }
 
     fn failed(&self, reason: Reason) -> u64 {

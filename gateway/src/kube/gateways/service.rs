@@ -6,19 +6,22 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use isthmus_config::ObjectSettings;
 use isthmus_config::kube::{GATEWAY_PODS, MANAGER, NAMESPACE, cause};
 use isthmus_identity::sha256;
-use isthmus_model::catalog::{Infrastructure, IngressService, LocalCatalog, Refusal};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_sources::{INVALID_PARAMETERS, ISTIO_ONLY, SERVES, SHARED_SERVICE, name_in_istio};
+use isthmus_model::rules::ingress::{IngressService, Refusal};
+use isthmus_sources::{CLAIMS, INVALID_PARAMETERS, ISTIO_ONLY, SERVES, SHARED_SERVICE, claims_of, name_in_istio};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Api, Error};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Troubles;
+use super::settings::{SettingError, Settings};
 use crate::kube::outside::SERVICE as EAST_WEST_SERVICE;
 use crate::kube::{Backoff, InPod, LeaderInputs};
 
@@ -28,16 +31,8 @@ const TARGETS: RangeInclusive<u16> = 11_000..=14_999;
 const USUAL: [(u16, u16); 2] = [(80, 8080), (443, 8443)];
 /// The interval for reading ConfigMaps with parameters again.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// The fields of a Service's `spec` that parameters may set. Others could take the traffic of the whole cluster
-/// (`externalIPs`), or open other ports of the gateways.
-const SETTINGS: [&str; 6] = [
-    "allocateLoadBalancerNodePorts",
-    "externalTrafficPolicy",
-    "loadBalancerClass",
-    "loadBalancerIP",
-    "loadBalancerSourceRanges",
-    "type",
-];
+/// The most bytes of claims that a Service records. All its annotations together can have 256 KiB.
+const CLAIMS_BYTES_MAX: usize = 200 << 10;
 /// Characters of a Service's name before its digest.
 const NAME_LEN_MAX: usize = 50;
 
@@ -96,41 +91,12 @@ impl Targets {
     }
 }
 
-/// Returns a Service without its owners. `parameters` are those of its ConfigMaps, in Istio's form.
-fn manifest(
-    name: &str,
-    serves: &str,
-    ports: &[(u16, u16)],
-    infrastructure: &Infrastructure,
-    parameters: &[Value],
-) -> Result<Value, String> {
-    let Infrastructure { addresses, labels, annotations, .. } = infrastructure;
-    let mut metadata = json!({ "name": name, "labels": {}, "annotations": {} });
-    let own = json!({ "metadata": { "labels": labels, "annotations": annotations } });
-    let mut spec = Map::new();
-    for given in parameters.iter().chain([&own]) {
-        for (field, value) in given["spec"].as_object().into_iter().flatten() {
-            if !SETTINGS.contains(&field.as_str()) || *value == "ExternalName" {
-                return Err(format!("service.spec.{field} cannot be set so; these can: {}", SETTINGS.join(", ")));
-            }
-            spec.insert(field.clone(), value.clone());
-        }
-        for kind in ["labels", "annotations"] {
-            // The gateways find their own objects by such names.
-            let is_free = |(key, value): &(&String, &Value)| !key.contains("isthmus.dev") && **value != "isthmus.dev";
-            given["metadata"][kind]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .filter(is_free)
-                .for_each(|(key, value)| metadata[kind][key] = value.clone());
-        }
-    }
-    metadata["annotations"][SERVES] = serves.into();
-    let mut spec = Value::Object(spec);
-    if let Some(address) = addresses.first() {
-        spec["loadBalancerIP"] = json!(address);
-    }
+/// Returns a Service without its owners and its own annotations. Later `settings` replace earlier ones.
+fn manifest(name: &str, kind: Option<&str>, ports: &[(u16, u16)], settings: &[Settings]) -> Value {
+    let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
+    let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
+    settings.iter().for_each(|settings| settings.write_to(&mut service));
+    let spec = &mut service["spec"];
     if spec["type"] != "ClusterIP" && spec["externalTrafficPolicy"].is_null() {
         // `Local` preserves the source address, by which the gateways limit connections.
         spec["externalTrafficPolicy"] = "Local".into();
@@ -146,7 +112,29 @@ fn manifest(
         json!({ "name": name, "port": port, "targetPort": target, "protocol": "TCP" })
     };
     spec["ports"] = ports.iter().map(port).collect();
-    Ok(json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec }))
+    service
+}
+
+/// Returns as many claims as an annotation takes. For the others, a gateway that starts goes by the age of objects.
+fn recorded(claims: Option<&BTreeSet<String>>) -> String {
+    let mut length = 0;
+    let fitting = claims.into_iter().flatten().take_while(|claim| {
+        length += claim.len() + 1;
+        length <= CLAIMS_BYTES_MAX
+    });
+    fitting.map(String::as_str).collect::<Vec<_>>().join(" ")
+}
+
+/// The reason why one Service is not written.
+enum Failure {
+    Parameters(String),
+    Api(Error),
+}
+
+impl From<SettingError> for Failure {
+    fn from(error: SettingError) -> Self {
+        Self::Parameters(error.to_string())
+    }
 }
 
 /// The Services as this leader wrote them. The catalog has them a moment later.
@@ -165,7 +153,7 @@ impl InPod {
             let catalog = &source.catalog;
             // A catalog that was saved by an earlier run may lack Gateways.
             let result = if source.stale_since.is_none() {
-                self.write_services(catalog, &mut written).await.map(Some)
+                self.write_services(catalog, &inputs.objects, &mut written).await.map(Some)
             } else {
                 Ok(None)
             };
@@ -186,7 +174,12 @@ impl InPod {
         }
     }
 
-    async fn write_services(&self, catalog: &LocalCatalog, written: &mut Written) -> Result<Troubles, Error> {
+    async fn write_services(
+        &self,
+        catalog: &LocalCatalog,
+        limits: &ObjectSettings,
+        written: &mut Written,
+    ) -> Result<Troubles, Error> {
         let (services, wanted) = (Api::<Service>::namespaced(self.client.clone(), NAMESPACE), wanted(catalog));
         for known in catalog.ingress_services.iter() {
             written.targets.0.entry(known.gateway.clone()).or_insert_with(|| known.ports.clone());
@@ -201,69 +194,76 @@ impl InPod {
             return Ok(troubles);
         }
         let (owners, east_west) = (self.owners().await?, services.get(EAST_WEST_SERVICE).await?);
-        let (default, none) =
-            (json!({ "spec": { "type": east_west.spec.and_then(|spec| spec.type_) } }), Infrastructure::default());
+        let (kind, claims) = (east_west.spec.and_then(|spec| spec.type_), claims_of(&catalog.gateways));
         for (gateway, ports) in wanted.iter().filter(|(_, ports)| !ports.is_empty()) {
-            let (name, ports) = (
-                service_name(gateway.as_ref()),
-                written.targets.assign(gateway.as_ref(), ports, &catalog.ingress_services),
-            );
-            let own =
-                gateway.as_ref().and_then(|name| catalog.gateways.get(name)?.infrastructure.as_ref()).unwrap_or(&none);
-            let shared = if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY };
-            let serves = gateway.as_ref().map_or_else(|| shared.to_owned(), ToString::to_string);
-            let parameters =
-                self.parameters(&own.parameters).await?.map(|given| [vec![default.clone()], given].concat());
-            let mut service = match parameters.and_then(|parameters| manifest(&name, &serves, &ports, own, &parameters))
-            {
-                Ok(service) => service,
-                Err(reason) => {
-                    troubles.extend(gateway.clone().zip(Some(Refusal::new(INVALID_PARAMETERS, reason))));
+            let ports = written.targets.assign(gateway.as_ref(), ports, &catalog.ingress_services);
+            let writing = async {
+                let (name, settings) =
+                    (service_name(gateway.as_ref()), self.settings(gateway.as_ref(), catalog, limits).await?);
+                let mut service = manifest(&name, kind.as_deref(), &ports, &settings);
+                let (metadata, shared) =
+                    (&mut service["metadata"], if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY });
+                metadata["annotations"][SERVES] =
+                    gateway.as_ref().map_or_else(|| shared.to_owned(), ToString::to_string).into();
+                metadata["annotations"][CLAIMS] = recorded(claims.get(gateway)).into();
+                metadata["ownerReferences"] = json!(owners);
+                let known = catalog.ingress_services.iter().find(|known| known.gateway == *gateway);
+                let has_ports = known.is_some_and(|known| known.ports.clone().into_iter().eq(ports));
+                if !has_ports || written.manifests.get(&name) != Some(&service) {
+                    let applied =
+                        services.patch(&name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(&service)).await;
+                    applied.map_err(Failure::Api)?;
+                    written.manifests.insert(name, service);
+                }
+                Ok(())
+            };
+            // Whatever the API server answers for one Gateway, the Services of the others are written.
+            let refusal = match (writing.await, gateway) {
+                (Ok(()), _) => continue,
+                (Err(Failure::Parameters(reason)), _) => Refusal::new(INVALID_PARAMETERS, reason),
+                (Err(Failure::Api(Error::Api(answer))), Some(_)) => {
+                    Refusal::new("Invalid", format!("its Service is refused: {}", answer.message))
+                }
+                (Err(Failure::Api(error @ Error::Api(_))), None) => {
+                    tracing::warn!(error = cause(error), "cannot write the Service that Gateways share");
                     continue;
                 }
+                (Err(Failure::Api(error)), _) => return Err(error),
             };
-            service["metadata"]["ownerReferences"] = json!(owners);
-            let known = catalog.ingress_services.iter().find(|known| known.gateway == *gateway);
-            if known.is_some_and(|known| known.ports.clone().into_iter().eq(ports))
-                && written.manifests.get(&name) == Some(&service)
-            {
-                continue;
-            }
-            match (services.patch(&name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(&service)).await, gateway)
-            {
-                // One team's invalid label, or a quota, must not keep the Services of others from being written.
-                (Err(Error::Api(answer)), Some(gateway)) if [400, 403, 422].contains(&answer.code) => {
-                    troubles.insert(
-                        gateway.clone(),
-                        Refusal::new("Invalid", format!("its Service is refused: {}", answer.message)),
-                    );
-                }
-                (applied, _) => drop(applied.map(|_| written.manifests.insert(name, service))?),
-            }
+            troubles.extend(gateway.clone().zip(Some(refusal)));
         }
         Ok(troubles)
     }
 
-    /// Reads the entry `service` of each ConfigMap. The inner error says why one cannot be used.
-    async fn parameters(&self, maps: &[NamespacedName]) -> Result<Result<Vec<Value>, String>, Error> {
-        let mut all = Vec::new();
-        for name in maps {
-            let map = match Api::<ConfigMap>::namespaced(self.client.clone(), name.namespace.as_str())
-                .get(&name.name)
-                .await
-            {
-                Err(Error::Api(answer)) if answer.is_not_found() || answer.is_forbidden() => {
-                    return Ok(Err(format!("ConfigMap {name}: {}", cause(Error::Api(answer)))));
-                }
-                map => map?,
-            };
-            let text = map.data.and_then(|mut data| data.remove("service"));
-            match serde_saphyr::from_str(text.as_deref().unwrap_or("{}")) {
-                Ok(service) => all.push(service),
-                Err(_) => return Ok(Err(format!("ConfigMap {name}: the entry `service` is no YAML"))),
-            }
+    /// Returns the settings of a Gateway's class and its own. The shared Service has none.
+    async fn settings(
+        &self,
+        gateway: Option<&NamespacedName>,
+        catalog: &LocalCatalog,
+        limits: &ObjectSettings,
+    ) -> Result<Vec<Settings>, Failure> {
+        let found = gateway.and_then(|name| Some((name, catalog.gateways.get(name)?.infrastructure.as_ref()?)));
+        let Some((name, infrastructure)) = found else { return Ok(Vec::new()) };
+        let class = self.parameters(infrastructure.class_parameters.as_ref()).await?;
+        let own = self.parameters(infrastructure.parameters.last()).await?.with_infrastructure(infrastructure);
+        if !limits.trusted_namespaces.contains(&name.namespace) {
+            own.check_team(&class, &limits.ingress_team_fields)?;
         }
-        Ok(Ok(all))
+        Ok(vec![class, own])
+    }
+
+    /// Reads the entry `service` of a ConfigMap.
+    async fn parameters(&self, name: Option<&NamespacedName>) -> Result<Settings, Failure> {
+        let Some(name) = name else { return Ok(Settings::default()) };
+        let unusable = |reason: &str| Failure::Parameters(format!("ConfigMap {name}: {reason}"));
+        let map = match Api::<ConfigMap>::namespaced(self.client.clone(), name.namespace.as_str()).get(&name.name).await
+        {
+            Err(error @ Error::Api(_)) => return Err(unusable(&cause(error))),
+            map => map.map_err(Failure::Api)?,
+        };
+        let text = map.data.and_then(|mut data| data.remove("service"));
+        let service = serde_saphyr::from_str(text.as_deref().unwrap_or("{}"));
+        Ok(Settings::read(&service.map_err(|_| unusable("the entry `service` is no YAML"))?)?)
     }
 }
 
@@ -292,23 +292,5 @@ mod tests {
         assert_eq!(targets.assign(None, &[80, 443].into(), &[]), USUAL);
         let existing = [IngressService { ports: first.iter().copied().collect(), ..IngressService::default() }];
         assert_ne!(Targets::default().assign(Some(&name(0)), &[1].into(), &existing), first[..1]);
-    }
-
-    #[test]
-    fn a_team_cannot_set_what_would_harm_others() {
-        let labels = [("isthmus.dev/import-name", "a"), ("app.kubernetes.io/managed-by", "isthmus.dev"), ("team", "a")];
-        let own = Infrastructure {
-            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-            ..Infrastructure::default()
-        };
-        let with = |spec| manifest("a", "shop/a", &[], &own, &[json!({ "spec": spec })]);
-        let service = with(json!({ "loadBalancerClass": "internal" })).expect("valid");
-        assert_eq!(
-            (&service["metadata"]["labels"], &service["spec"]["loadBalancerClass"]),
-            (&json!({ "team": "a" }), &json!("internal"))
-        );
-        assert!(
-            with(json!({ "externalIPs": ["10.0.0.10"] })).is_err() && with(json!({ "type": "ExternalName" })).is_err()
-        );
     }
 }

@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use isthmus_model::catalog::{ClientMode, IngressGateway, IngressListener, IngressService, LocalCatalog, Refusal};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::ingress::{ClientMode, IngressGateway, IngressListener, IngressService, Refusal};
 use isthmus_sources::{HOSTNAME_CONFLICT, INVALID_PARAMETERS, PROTOCOL_CONFLICT};
 use serde_json::{Value, json};
 
 use super::{GROUP, Troubles};
 use crate::kube::UnusableSecrets;
-use crate::kube::status::{Condition, Known, now, written};
+use crate::kube::status::{Condition, WatchedObject, now, written};
 
 /// The condition reason for an object with listeners that are not served.
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
@@ -23,7 +24,7 @@ pub(super) fn condition(kind: &'static str, refusal: Option<Refusal>) -> Conditi
     }
 }
 
-fn conditions(own: &[Condition], known: &Known, before: &Value) -> Vec<Value> {
+fn conditions(own: &[Condition], known: &WatchedObject, before: &Value) -> Vec<Value> {
     written(own, known.generation, before["conditions"].as_array().map(Vec::as_slice).unwrap_or_default(), &now())
 }
 
@@ -120,7 +121,7 @@ impl Inputs<'_> {
     }
 
     /// Returns the status of a Gateway or ListenerSet; `None` if it is of other software.
-    pub(super) fn status(&self, name: &NamespacedName, known: &Known) -> Option<Value> {
+    pub(super) fn status(&self, name: &NamespacedName, known: &WatchedObject) -> Option<Value> {
         let (gateway, before) = (self.catalog.gateways.get(name)?, &known.data["status"]);
         let listeners = gateway.listeners.iter().map(|listener| {
             let named = before["listeners"].as_array().into_iter().flatten().find(|known| known["name"] == listener.name);
@@ -163,8 +164,8 @@ impl Inputs<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use isthmus_model::catalog::ListenerProtocol;
-    use isthmus_model::shared::OrdMap;
+    use isthmus_model::rules::ingress::ListenerProtocol;
+    use isthmus_model::value::map::OrdMap;
 
     use super::*;
 
@@ -179,7 +180,7 @@ mod tests {
         let gateways = OrdMap::unit(name.clone(), Arc::new(IngressGateway { listeners, ..IngressGateway::default() }));
         let catalog = LocalCatalog { gateways, ingress_services: [service].into(), ..LocalCatalog::default() };
         let inputs = Inputs { catalog: &catalog, unusable, troubles: &Troubles::new(), node: [10, 0, 0, 1].into() };
-        let status = inputs.status(&name, &Known::default()).expect("it is served");
+        let status = inputs.status(&name, &WatchedObject::default()).expect("it is served");
         [&status, &status["listeners"][0]].map(|of| {
             let conditions = of["conditions"].as_array().expect("a list").iter();
             conditions.filter_map(|condition| condition["reason"].as_str()).collect::<Vec<_>>().join(" ")

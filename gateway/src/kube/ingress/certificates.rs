@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use isthmus_config::kube::{NAMESPACE, cause};
 use isthmus_identity::{Certificate, ClientAuthorities, IngressTls, IngressTlsOptions, PublicCertificates};
-use isthmus_model::catalog::{Authority, ClientMode, IngressListener};
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::registry::token::Digest;
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::ingress::{Authority, ClientMode, IngressListener};
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{ChainTls, IngressPortName, View};
 use isthmus_proxy::listeners::{ChainCertificates, GatewayPorts};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -109,7 +109,7 @@ impl Certificates {
                 secrets: secrets.report(found.secrets, now),
                 authorities: authorities.report(found.authorities, now),
             };
-            ports.present(self.make(&wanted));
+            ports.set_certificates(self.make(&wanted));
             look_at = if is_due { Instant::now() + LOOK_INTERVAL } else { look_at };
             let next = if unusable == UnusableSecrets::default() {
                 look_at

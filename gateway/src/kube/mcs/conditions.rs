@@ -1,8 +1,8 @@
 //! The conditions in a ServiceExport's status (KEP-1645). Pure.
 
-use isthmus_model::import::{Subject, conflicts};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::exports::Offers;
+use isthmus_model::registry::import::{Subject, conflicts};
 use serde_json::Value;
 
 use crate::kube::status::{Condition, written};
@@ -76,11 +76,11 @@ fn named(subject: Subject) -> (&'static str, &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::catalog::{AppProtocol, Export, ServicePort};
-    use isthmus_model::command::{Command, Entry};
     use isthmus_model::fixture;
     use isthmus_model::registry::Registry;
-    use isthmus_model::time::UnixMillis;
+    use isthmus_model::registry::command::{Command, Entry};
+    use isthmus_model::service::{AppProtocol, Export, ServicePort};
+    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 

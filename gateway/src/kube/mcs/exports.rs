@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::conditions::{Exported, status};
-use crate::kube::status::{Known, StatusWatch, now};
+use crate::kube::status::{StatusWatch, WatchedObject, now};
 use crate::kube::{InPod, LeaderInputs};
 
 /// The time for which the reason that an export has no service is cached.
@@ -39,7 +39,7 @@ impl InPod {
     async fn report(
         &self,
         inputs: &LeaderInputs,
-        exports: &BTreeMap<ServiceName, Known>,
+        exports: &BTreeMap<ServiceName, WatchedObject>,
         resource: &ApiResource,
         absent: &mut Absent,
     ) -> Result<(), Error> {

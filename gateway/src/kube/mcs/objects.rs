@@ -5,11 +5,12 @@ use std::net::IpAddr;
 
 use isthmus_api::time::moment;
 use isthmus_config::kube::{MANAGER, NAMESPACE};
-use isthmus_model::catalog::{AppProtocol, Import, ServicePort, ServiceSettings};
-use isthmus_model::import::ImportedService;
+use isthmus_model::catalog::Import;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::exports::Offers;
-use isthmus_model::time::UnixMillis;
+use isthmus_model::registry::import::ImportedService;
+use isthmus_model::service::{AppProtocol, ServicePort, ServiceSettings};
+use isthmus_model::value::time::UnixMillis;
 use isthmus_sources::{IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL};
 use serde_json::{Value, json};
 

@@ -20,10 +20,10 @@ use std::ops::RangeInclusive;
 use isthmus_config::kube::NAMESPACE;
 use isthmus_identity::sha256;
 use isthmus_model::catalog::Imports;
-use isthmus_model::headless::NamedInstance;
-use isthmus_model::import::ImportedService;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::exports::{Exports, Offers};
+use isthmus_model::registry::import::ImportedService;
+use isthmus_model::service::headless::NamedInstance;
 use serde_json::{Value, json};
 
 use super::objects::{Family, gateway_slice, import_status, mcs_slice, service, service_import, slice_ports};
@@ -104,7 +104,7 @@ pub(super) struct Headless {
 
 /// The inputs from which the objects are derived.
 #[derive(Clone, Copy)]
-pub(super) struct Known<'a> {
+pub(super) struct PlanInputs<'a> {
     pub(super) exports: &'a Exports,
     pub(super) imports: &'a Imports,
     /// The gateways that accept connections.
@@ -113,13 +113,13 @@ pub(super) struct Known<'a> {
 }
 
 /// All objects that the cluster should have.
-pub(super) fn objects(known: Known<'_>, assigned: &mut Assigned) -> BTreeMap<Place, Wanted> {
-    let Known { exports, imports, .. } = known;
+pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<Place, Wanted> {
+    let PlanInputs { exports, imports, .. } = known;
     assigned.learn(imports, exports);
     let mut objects = BTreeMap::new();
     let accepted = exports.iter().filter(|(name, _)| imports.namespaces.contains_key(&name.namespace));
     for (name, offers) in accepted {
-        let imported = ImportedService::of(offers);
+        let imported = ImportedService::from_exports(offers);
         if imported.settings.headless {
             add_headless(
                 &mut objects,
@@ -152,7 +152,7 @@ fn add_service(
     name: &ServiceName,
     offers: &Offers,
     imported: &ImportedService,
-    Known { imports, gateways, .. }: Known<'_>,
+    PlanInputs { imports, gateways, .. }: PlanInputs<'_>,
     assigned: &mut Assigned,
 ) {
     let derived = derived_name(name);

@@ -13,9 +13,9 @@ use isthmus_identity::{
     BearerToken, ClientAuth, ClusterAuthority, INTERMEDIATE_LIFETIME, LiveIdentity, PrivateKey, RootAuthority,
     TrustBundle, csr_key_digest,
 };
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, TrustDomain};
 use isthmus_model::rules::FORM;
-use isthmus_model::spiffe::SpiffeId;
 use isthmus_model::view::{Coverage, Site, View};
 use isthmus_wire::control::control_server::{Control, ControlServer};
 use isthmus_wire::control::{self, FromGateway, FromSidecar, from_gateway, from_sidecar};
@@ -31,7 +31,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 
-use crate::agent::views::blank;
+use crate::agent::views::empty_view;
 
 /// A certificate lifetime long enough that no test sees a renewal.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(3600);
@@ -218,7 +218,7 @@ impl Attending {
             takes_limit_usages: false,
             observe_ticket: Vec::new(),
         };
-        let mut view = blank(site);
+        let mut view = empty_view(site);
         let mut asked = Asked::default();
         let mut greeted = false;
         loop {

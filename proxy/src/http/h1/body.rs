@@ -8,7 +8,7 @@ use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{Extensions, HeaderMap, HeaderValue};
 use http_body::Body as _;
 
-use super::channel::Shared;
+use super::channel::SharedChannel;
 use super::write::write_fields;
 use crate::http::Body;
 use crate::http::body::BodyError;
@@ -69,11 +69,13 @@ impl Coding {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
     /// The body's source failed.
-    #[error("its source broke off: {0}")]
+    #[error("the body's sender broke off: {0}")]
     Source(BodyError),
-    #[error("it is not as long as its head says")]
-    Length,
-    #[error("the peer takes no more: {0}")]
+    #[error("the body has at least {0} bytes more than its Content-Length announces")]
+    TooLong(u64),
+    #[error("the body ended {0} bytes before the length that its Content-Length announces")]
+    TooShort(u64),
+    #[error("the body cannot be written to the peer: {0}")]
     Write(std::io::Error),
 }
 
@@ -94,7 +96,7 @@ impl Sending {
     }
 
     /// Writes the whole body, together with the head that is buffered in the channel.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, channel: &Shared) -> Poll<Result<(), SendError>> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, channel: &SharedChannel) -> Poll<Result<(), SendError>> {
         while !self.is_written {
             let has_room = channel.lock().has_room();
             // Not while the channel is locked: the body may come from the same connection.
@@ -139,7 +141,9 @@ impl Sending {
     /// Writes the prefix for `length` bytes of data, and returns their suffix.
     fn begin(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], SendError> {
         match &mut self.coding {
-            Coding::Length(left) => *left = left.checked_sub(length).ok_or(SendError::Length)?,
+            Coding::Length(left) => {
+                *left = left.checked_sub(length).ok_or_else(|| SendError::TooLong(length - *left))?
+            }
             Coding::Chunked => {
                 // Cannot fail: the buffer grows as needed.
                 let _ = write!(out, "{length:X}\r\n");
@@ -153,7 +157,7 @@ impl Sending {
     fn end(&mut self, trailers: Option<HeaderMap>, out: &mut BytesMut) -> Result<(), SendError> {
         self.is_written = true;
         match self.coding {
-            Coding::Length(1..) => Err(SendError::Length),
+            Coding::Length(left @ 1..) => Err(SendError::TooShort(left)),
             Coding::Chunked => {
                 let mut trailers = trailers.unwrap_or_default();
                 NO_TRAILERS.into_iter().for_each(|name| drop(trailers.remove(name)));
@@ -183,9 +187,9 @@ mod tests {
         let chunked = [&chunk[..], &chunk, b"0\r\n\r\n"].concat();
         // Up to the end of the first chunk's size line, to the end of its data, and into its CRLF.
         for room in [6, 5_006, 5_007, 5_008] {
-            let (source, (near, mut far)) = (Shared::new(Box::new(duplex(1).0), &chunked), duplex(room));
+            let (source, (near, mut far)) = (SharedChannel::new(Box::new(duplex(1).0), &chunked), duplex(room));
             let body = Body::streamed(Incoming::Http1(source.read_body(Framing::Chunked)));
-            let (channel, mut sending) = (Shared::new(Box::new(near), b""), Sending::new(body, Coding::Chunked));
+            let (channel, mut sending) = (SharedChannel::new(Box::new(near), b""), Sending::new(body, Coding::Chunked));
             let send = async {
                 poll_fn(|cx| sending.poll(cx, &channel)).await.expect("sent");
                 channel.lock().close();

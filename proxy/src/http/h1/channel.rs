@@ -70,9 +70,9 @@ fn wait(waiting: &mut Option<Waker>, cx: &Context<'_>) {
 
 /// A channel, shared by the participants of an exchange.
 #[derive(Clone)]
-pub(super) struct Shared(Arc<Mutex<Channel>>);
+pub(super) struct SharedChannel(Arc<Mutex<Channel>>);
 
-impl Shared {
+impl SharedChannel {
     /// Wraps `io`. `read` holds the bytes that were already read from it.
     pub(super) fn new(io: Stream, read: &[u8]) -> Self {
         Self(Arc::new(Mutex::new(Channel {
@@ -296,7 +296,7 @@ impl Channel {
 
 /// A body as it arrives.
 pub struct BodyReader {
-    channel: Shared,
+    channel: SharedChannel,
     remaining: Option<u64>,
     is_ended: bool,
 }

@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
 use super::body::{Coding, SendError, Sending};
-use super::channel::Shared;
+use super::channel::SharedChannel;
 use super::framing::Framing;
 use super::head::{HeadError, HeadReader, ResponseHead};
 use super::write::{write_fields, write_request_line};
@@ -42,7 +42,7 @@ pub enum NoResponse {
 
 /// A connection to an application.
 pub struct Connection {
-    channel: Shared,
+    channel: SharedChannel,
     /// Whether another request may follow, once the present exchange is over.
     persists: bool,
 }
@@ -51,7 +51,7 @@ impl Connection {
     /// Creates a connection on a stream that carries nothing else.
     #[must_use]
     pub fn new(stream: Stream) -> Self {
-        Self { channel: Shared::new(stream, b""), persists: true }
+        Self { channel: SharedChannel::new(stream, b""), persists: true }
     }
 
     /// Whether the last exchange is over and another may follow.
@@ -166,7 +166,7 @@ impl Connection {
                 Err(error) => {
                     // The application would mistake the next request for the rest of this one.
                     self.persists = false;
-                    if matches!(error, SendError::Length) {
+                    if matches!(error, SendError::TooLong(_) | SendError::TooShort(_)) {
                         return Err(NoResponse::Source(BodyError::Broken(error.into())));
                     }
                     // The application has stopped reading, and may have responded.
@@ -181,7 +181,7 @@ impl Connection {
 /// The rest of a request whose response has begun.
 struct Unsent {
     sending: Sending,
-    channel: Shared,
+    channel: SharedChannel,
     /// Whether the application still waits for it.
     is_awaited: bool,
 }
@@ -197,7 +197,8 @@ impl Drop for Unsent {
 impl Rest for Unsent {
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.sending.poll(cx, &self.channel).map(|sent| {
-            self.is_awaited = matches!(sent, Err(SendError::Source(_) | SendError::Length));
+            self.is_awaited =
+                matches!(sent, Err(SendError::Source(_) | SendError::TooLong(_) | SendError::TooShort(_)));
             match sent {
                 // Cleared before the body is dropped, which is the event that other tasks wait for.
                 Ok(()) => self.channel.lock().set_sending(false),

@@ -36,10 +36,10 @@ pub enum FramingError {
     #[error("the connection ended before the body did")]
     Truncated,
     /// Not hexadecimal digits, or too many.
-    #[error("a chunk's size is no number")]
+    #[error("a chunk's size is not a hexadecimal number")]
     Size,
     /// A CRLF is missing.
-    #[error("a chunk does not end where its size says")]
+    #[error("a chunk's data is not followed by CRLF after the announced size")]
     End,
     /// More than [`EXTENSIONS_MAX`].
     #[error("the chunks have too many extensions")]

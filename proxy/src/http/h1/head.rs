@@ -23,7 +23,7 @@ pub enum HeadError {
     #[error("the message is malformed: {0}")]
     Malformed(httparse::Error),
     /// The target is not a URI.
-    #[error("the request's target is no valid URI")]
+    #[error("the request's target is not a valid URI")]
     Target,
     /// Longer than `http::Uri` takes.
     #[error("the request's target is too long")]

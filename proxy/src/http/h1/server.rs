@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::body::{Coding, SendError, Sending};
-use super::channel::{ReadError, Shared};
+use super::channel::{ReadError, SharedChannel};
 use super::framing::{Framing, FramingError};
 use super::head::{HeadError, HeadReader, RequestHead};
 use super::write::{write_fields, write_status};
@@ -35,7 +35,7 @@ const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("keep-alive");
 
 /// Closes the connection on drop, also for tasks that still read a body from it.
-struct Closing(Shared);
+struct Closing(SharedChannel);
 
 impl Drop for Closing {
     fn drop(&mut self) {
@@ -59,7 +59,7 @@ pub async fn serve(
 ) {
     let channel = {
         let (read, stream) = stream.into_parts();
-        Shared::new(stream, &read)
+        SharedChannel::new(stream, &read)
     };
     let _closing = Closing(channel.clone());
     let waiting = Waiting::new();
@@ -93,7 +93,12 @@ pub async fn serve(
     }
 }
 
-fn poll_request(cx: &mut Context<'_>, channel: &Shared, reader: &mut HeadReader, is_draining: bool) -> Poll<Next> {
+fn poll_request(
+    cx: &mut Context<'_>,
+    channel: &SharedChannel,
+    reader: &mut HeadReader,
+    is_draining: bool,
+) -> Poll<Next> {
     let mut channel = channel.lock();
     loop {
         match reader.request(&mut channel.input) {
@@ -113,7 +118,7 @@ fn poll_request(cx: &mut Context<'_>, channel: &Shared, reader: &mut HeadReader,
 }
 
 /// Responds to an invalid request and closes, because the start of the next request is unknown.
-async fn refuse(channel: &Shared, error: HeadError) {
+async fn refuse(channel: &SharedChannel, error: HeadError) {
     tracing::debug!(%error, "a request is refused");
     let (mut parts, body) = reply::text(error.status(), &error.to_string()).into_parts();
     let coding = Coding::choose(&mut parts.headers, &body, false);
@@ -129,7 +134,7 @@ async fn refuse(channel: &Shared, error: HeadError) {
 
 /// Answers a request. Returns whether another one may follow.
 async fn answer(
-    channel: &Shared,
+    channel: &SharedChannel,
     RequestHead { request, framing, persists, expects }: RequestHead,
     drain: &CancellationToken,
     handle: impl Fn(Request<Received>) -> Answering,
@@ -202,11 +207,11 @@ async fn answer(
 }
 
 /// Shuts down the write direction, which sends `close_notify` in TLS.
-async fn shut_down(channel: &Shared) {
+async fn shut_down(channel: &SharedChannel) {
     let _ = timeout(CLOSE_WITHIN, poll_fn(|cx| channel.lock().poll_shutdown(cx))).await;
 }
 
-fn write_head(channel: &Shared, mut parts: http::response::Parts) {
+fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
     parts.headers.entry(DATE).or_insert_with(date::now);
     let mut channel = channel.lock();
     write_status(parts.status, &parts.extensions, channel.output());
@@ -215,7 +220,7 @@ fn write_head(channel: &Shared, mut parts: http::response::Parts) {
 
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
-async fn send(channel: &Shared, mut sending: Sending) -> Result<(), SendError> {
+async fn send(channel: &SharedChannel, mut sending: Sending) -> Result<(), SendError> {
     poll_fn(|cx| {
         let sent = sending.poll(cx, channel);
         if sent.is_pending() {
@@ -239,7 +244,7 @@ async fn send(channel: &Shared, mut sending: Sending) -> Result<(), SendError> {
 
 /// Discards the rest of a request: unread bytes would turn the close into a reset, and the client would lose the response. Returns whether it has
 /// ended in time.
-async fn discard(channel: &Shared) -> bool {
+async fn discard(channel: &SharedChannel) -> bool {
     // Another task may still be forwarding the body.
     poll_fn(|cx| channel.lock().poll_unread(cx)).await;
     let mut is_body = true;

@@ -66,7 +66,7 @@ impl BodyReader {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
     /// The body's source failed.
-    #[error("its source broke off: {0}")]
+    #[error("the body's sender broke off: {0}")]
     Source(BodyError),
     #[error(transparent)]
     Stream(#[from] h2::Error),

@@ -58,7 +58,7 @@ impl Drop for Open {
 }
 
 impl Streams {
-    fn enter(self: &Arc<Self>) -> Open {
+    fn add_stream(self: &Arc<Self>) -> Open {
         self.open.fetch_add(1, Ordering::AcqRel);
         Open(self.clone())
     }
@@ -152,7 +152,7 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
             Some(Ok((request, respond))) => {
                 let (request, exchange) = Exchange::new(request, respond, &streams.heard);
                 let answering = handle(request);
-                let answered = exchange.answer(answering, streams.enter());
+                let answered = exchange.answer(answering, streams.add_stream());
                 match carries {
                     PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
                     PeerKind::One | PeerKind::Many => drop(tokio::spawn(answered)),

@@ -146,10 +146,10 @@ fn a_line_is_exactly_as_the_protocol_writes_it() {
 fn a_line_that_does_not_end_is_given_up_when_it_cannot_end_in_time() {
     let endless = [LINE_BEGIN, &[b'x'; LINE_LEN_MAX]].concat();
     assert_eq!(header(&endless[..LINE_LEN_MAX - 2]), Ok(Progress::NeedMore(LINE_LEN_MAX)));
-    assert_eq!(header(&endless[..LINE_LEN_MAX - 1]), Err(Malformed::TooLong));
+    assert_eq!(header(&endless[..LINE_LEN_MAX - 1]), Err(Malformed::LineTooLong));
     let ending = [&endless[..LINE_LEN_MAX - 2], b"\r"].concat();
     assert_eq!(header(&ending), Ok(Progress::NeedMore(LINE_LEN_MAX)));
-    assert_eq!(header(&[&endless[..LINE_LEN_MAX - 1], b"\r\n"].concat()), Err(Malformed::TooLong));
+    assert_eq!(header(&[&endless[..LINE_LEN_MAX - 1], b"\r\n"].concat()), Err(Malformed::LineTooLong));
     assert_eq!(header(b"PROXY TCP4 192.0.2.1 198.51.100.1 1 2\n"), Ok(Progress::NeedMore(40)), "no end without its CR");
 }
 
@@ -184,7 +184,11 @@ fn lengths_that_lie_are_refused() {
     }
     for command in [0x20, 0x21] {
         let too_long = [SIGNATURE, &[command, 0x11, 0x10, 0x01]].concat();
-        assert_eq!(header(&too_long), Err(Malformed::TooLong), "known before any of it is read");
+        assert_eq!(
+            header(&too_long),
+            Err(Malformed::BlockTooLong(BLOCK_LEN_MAX + 1)),
+            "known before any of it is read"
+        );
     }
 }
 

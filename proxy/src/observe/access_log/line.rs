@@ -6,8 +6,8 @@ use std::time::SystemTime;
 
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
-use isthmus_model::authorization::Audited;
-use isthmus_model::telemetry::{LogFormat, LoggedRequest, Settings};
+use isthmus_model::rules::authorization::Audited;
+use isthmus_model::rules::telemetry::{LogFormat, LoggedRequest, Settings};
 use time::OffsetDateTime;
 
 use crate::observe::flow::NONE;

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderMap, Uri, Version};
-use isthmus_model::telemetry::Tag;
+use isthmus_model::rules::telemetry::Tag;
 use isthmus_wire::otlp::any_value::Value;
 use isthmus_wire::otlp::{AnyValue, KeyValue, Span, SpanKind, Status, StatusCode};
 use prost::Message;

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use isthmus_model::authorization::{AccessRequest, HttpRequest, judge};
-use isthmus_model::catalog::AppProtocol;
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::authorization::{AccessRequest, HttpRequest, evaluate_policies};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::view::PolicyTarget;
 
 use super::judged_request::JudgedRequest;
-use super::{LocalEndpoints, only_requests};
-use crate::http::fields::client_address;
+use super::{LocalEndpoints, only_requests, unread};
 use crate::http::head::BadRequest;
 use crate::pipeline::Connection;
 use crate::pipeline::read::Exchange;
@@ -46,17 +45,9 @@ impl ApplicationPort {
             return Err(BadRequest::NoPort.into());
         }
         let (view, own) = (connection.plane.view(), connection.plane.identity().id());
-        let (peer, address) = (connection.caller(), connection.peer.other_end());
-        // Istio's ingress names its client in `X-Forwarded-For`, and Istio's sidecars believe the last entry.
-        let forwarded = exchange.filter(|_| peer.is_some()).zip(address);
-        let forwarded = forwarded.map(|(one, from)| client_address(one.request.headers(), from, |hop| hop == from));
         let judged = exchange.map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
         let request = AccessRequest {
-            peer,
-            ingress: None,
-            region: peer.and_then(|_| view.region(&view.site.cluster)),
-            address,
-            client_address: forwarded.or(address),
+            caller: connection.identify_caller(&view, exchange),
             destination: Some(self.address),
             server_name: None,
             services: &self.services,
@@ -64,11 +55,14 @@ impl ApplicationPort {
             http: judged.as_ref().map(|judged| judged as &dyn HttpRequest),
         };
         let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
-        let permitted = judge(view.access_rules_for(target), &request)?;
-        if exchange.is_none() {
-            only_requests(&permitted)?;
-        }
+        let permitted = evaluate_policies(view.access_rules_for(target, request.port), &request)?;
         let (addresses, protocol) = (vec![self.application], self.protocol);
-        Ok(LocalEndpoints { addresses, protocol, tls: None, idle_timeout: None, istio: BTreeMap::new(), permitted })
+        let endpoints =
+            LocalEndpoints { addresses, protocol, tls: None, idle_timeout: None, istio: BTreeMap::new(), permitted };
+        match exchange {
+            Some(exchange) => unread::check_connect(connection, &self.services, &endpoints, exchange)?,
+            None => only_requests(&endpoints.permitted)?,
+        }
+        Ok(endpoints)
     }
 }

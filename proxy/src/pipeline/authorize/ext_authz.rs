@@ -11,9 +11,9 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, TE
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Limited};
-use isthmus_model::authorization::Pattern;
-use isthmus_model::authorization::external::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::http::Backend;
+use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
+use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::view::Extent;
 use isthmus_wire::ext_authz::{
     Address, AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse, HttpRequest, OkHttpResponse, Peer,
@@ -21,9 +21,10 @@ use isthmus_wire::ext_authz::{
 };
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
+use tower::BoxError;
 
 use super::super::Connection;
-use super::super::changes::{Change, Changes, writable};
+use super::super::changes::{Change, Changes, writable_name};
 use super::super::forward::OwnRequest;
 use super::super::identify::Peer as PeerKind;
 use super::super::read::Exchange;
@@ -47,7 +48,7 @@ pub(in super::super) enum Verdict {
 }
 
 /// Calls the authorizers in order, until one refuses the request. Applies their header changes to the request.
-pub(in super::super) async fn ask(
+pub(in super::super) async fn call_authorizers(
     connection: &Connection,
     authorizers: &[Arc<ExternalAuthorizer>],
     exchange: &mut Exchange,
@@ -64,7 +65,7 @@ pub(in super::super) async fn ask(
             Ok(Ok(answer)) => answer,
             failed => {
                 let reason = match failed {
-                    Ok(Err(error)) => error,
+                    Ok(Err(error)) => error.to_string(),
                     _ => format!("no answer within {:?}", authorizer.timeout),
                 };
                 let service = &authorizer.service;
@@ -98,7 +99,7 @@ struct CheckedBody {
 
 impl CheckedBody {
     /// The value of [`PARTIAL_BODY`].
-    fn partial(&self) -> &'static str {
+    fn partial_body_value(&self) -> &'static str {
         if self.is_whole { "false" } else { "true" }
     }
 }
@@ -114,7 +115,7 @@ async fn read_checked_body(check: &BodyCheck, body: &mut Received) -> Result<Che
 }
 
 /// Appends `added` to a response's headers.
-pub(in super::super) fn add(headers: &mut HeaderMap, added: &HeaderMap) {
+pub(in super::super) fn append_headers(headers: &mut HeaderMap, added: &HeaderMap) {
     for (name, value) in added {
         headers.append(name, value.clone());
     }
@@ -135,33 +136,38 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    async fn send(&self) -> Result<Answer, String> {
+    async fn send(&self) -> Result<Answer, BoxError> {
         match &self.authorizer.protocol {
             CheckProtocol::Grpc => self.by_grpc().await,
             CheckProtocol::Http(check) => self.by_http(check).await,
         }
     }
 
-    async fn deliver(&self, head: Request<Received>, body: Bytes, is_http2: bool) -> Result<Response<Body>, String> {
+    async fn send_check(
+        &self,
+        head: Request<Received>,
+        body: Bytes,
+        is_http2: bool,
+    ) -> Result<Response<Body>, BoxError> {
         let ExternalAuthorizer { service, port, .. } = self.authorizer;
         let backend = Backend::new(service.clone(), *port, 1);
         let body = Replay::Whole(body, None);
         let request = OwnRequest { head, body, is_http2, client: None, ingress: None, deadline: self.deadline };
         let sent =
             request.send(&self.connection.plane, &backend, CalledPort { extent: Extent::Clusterset, port: *port });
-        Box::pin(sent).await.map_err(|error| error.to_string())
+        Ok(Box::pin(sent).await?)
     }
 
     fn target(&self) -> &str {
         self.exchange.request.uri().path_and_query().map_or("/", PathAndQuery::as_str)
     }
 
-    async fn by_http(&self, check: &HttpCheck) -> Result<Answer, String> {
+    async fn by_http(&self, check: &HttpCheck) -> Result<Answer, BoxError> {
         let asked = &self.exchange.request;
         let target = PathAndQuery::try_from(format!("{}{}", check.path_prefix, self.target()));
         let mut head = Request::new(Received::ended());
         *head.method_mut() = original_method(asked).clone();
-        *head.uri_mut() = target.map(Uri::from).map_err(|error| error.to_string())?;
+        *head.uri_mut() = target.map(Uri::from)?;
         for (name, value) in asked.headers() {
             let is_sent = [HOST, AUTHORIZATION].contains(name) || is_listed(&check.from_request, name);
             if is_sent && *name != CONTENT_LENGTH {
@@ -169,57 +175,56 @@ impl Check<'_> {
             }
         }
         for field in &check.added {
-            if let (Some(name), Ok(value)) = (writable(&field.name), HeaderValue::from_str(&field.value)) {
+            if let (Some(name), Ok(value)) = (writable_name(&field.name), HeaderValue::from_str(&field.value)) {
                 head.headers_mut().insert(name, value);
             }
         }
         if let Some(body) = &self.body {
-            head.headers_mut().insert(PARTIAL_BODY, HeaderValue::from_static(body.partial()));
+            head.headers_mut().insert(PARTIAL_BODY, HeaderValue::from_static(body.partial_body_value()));
         }
         let body = self.body.as_ref().map(|body| body.bytes.clone()).unwrap_or_default();
-        let response = self.deliver(head, body, false).await?;
+        let response = self.send_check(head, body, false).await?;
         let (head, body) = response.into_parts();
         let listed = |patterns: &[Pattern]| -> Vec<(HeaderName, HeaderValue)> {
             let headers = head.headers.iter().filter(|(name, _)| is_listed(patterns, name));
-            headers.filter_map(|(name, value)| Some((writable(name.as_str())?, value.clone()))).collect()
+            headers.filter_map(|(name, value)| Some((writable_name(name.as_str())?, value.clone()))).collect()
         };
         // The connection can be reused only after the whole body is read.
         let body = Limited::new(body, ANSWER_LEN_MAX).collect().await;
         if head.status.is_server_error() {
-            return Err(format!("it answered {}", head.status));
+            return Err(format!("the authorizer answered {}", head.status).into());
         }
         if head.status == StatusCode::OK {
-            let changes = |change, patterns| Changes::listed(change, listed(patterns));
+            let changes = |change, patterns| Changes::for_each_header(change, listed(patterns));
             let request = changes(Change::Set, &check.to_application);
             return Ok(Answer::Admits { request, response: changes(Change::Append, &check.to_admitted) });
         }
-        let body = body.map_err(|error| error.to_string())?;
+        let body = body?;
         let all = [Pattern::Any];
         let to_client = if check.to_refused.is_empty() { &all[..] } else { &check.to_refused };
         let always = ["location", "www-authenticate"].map(|name| Pattern::Exact(name.to_owned()));
         let to_client = [to_client, &always].concat();
-        Ok(Answer::Refuses(refusal(head.status, listed(&to_client), body.to_bytes()).into()))
+        Ok(Answer::Refuses(denial_response(head.status, listed(&to_client), body.to_bytes()).into()))
     }
 
-    async fn by_grpc(&self) -> Result<Answer, String> {
+    async fn by_grpc(&self) -> Result<Answer, BoxError> {
         let request = CheckRequest { attributes: Some(self.attributes()) };
         let mut head = Request::new(Received::ended());
         *head.method_mut() = Method::POST;
         *head.version_mut() = Version::HTTP_2;
         *head.uri_mut() = Uri::from_static("/envoy.service.auth.v3.Authorization/Check");
         let ExternalAuthorizer { service, port, .. } = self.authorizer;
-        let host = HeaderValue::try_from(format!("{}:{port}", service.host())).map_err(|error| error.to_string())?;
+        let host = HeaderValue::try_from(format!("{}:{port}", service.host()))?;
         head.headers_mut().insert(HOST, host);
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-        let response = self.deliver(head, grpc::framed(&request.encode_to_vec()), true).await?;
+        let response = self.send_check(head, grpc::framed(&request.encode_to_vec()), true).await?;
         let status = response.headers().get("grpc-status").cloned();
-        let body =
-            Limited::new(response.into_body(), ANSWER_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(response.into_body(), ANSWER_LEN_MAX).collect().await?;
         let status = status.or_else(|| body.trailers()?.get("grpc-status").cloned());
         let message = grpc::message(&body.to_bytes()).filter(|_| status.as_ref().is_none_or(|status| status == "0"));
-        let message = message.ok_or_else(|| format!("it answered with the gRPC status {status:?}"))?;
-        Ok(answer(CheckResponse::decode(message).map_err(|error| error.to_string())?))
+        let message = message.ok_or_else(|| format!("the authorizer answered with the gRPC status {status:?}"))?;
+        Ok(from_grpc_response(CheckResponse::decode(message)?))
     }
 
     fn attributes(&self) -> AttributeContext {
@@ -249,7 +254,7 @@ impl Check<'_> {
         }
         let (mut body, mut raw_body) = (String::new(), Vec::new());
         if let Some(checked) = &self.body {
-            headers.insert(PARTIAL_BODY.to_string(), checked.partial().to_owned());
+            headers.insert(PARTIAL_BODY.to_string(), checked.partial_body_value().to_owned());
             if checked.as_bytes {
                 raw_body = checked.bytes.to_vec();
             } else {
@@ -290,21 +295,21 @@ fn is_listed(patterns: &[Pattern], name: &HeaderName) -> bool {
     patterns.iter().any(|pattern| pattern.matches(name.as_str()))
 }
 
-fn answer(response: CheckResponse) -> Answer {
+fn from_grpc_response(response: CheckResponse) -> Answer {
     let CheckResponse { status, denied_response, ok_response } = response;
     // Protocol Buffers may leave out a status whose code is 0, and Envoy reads it so.
     if status.is_none_or(|status| status.code == 0) {
         let OkHttpResponse { headers, headers_to_remove, response_headers_to_add } = ok_response.unwrap_or_default();
-        let request = Changes::of(headers).without(&headers_to_remove);
-        return Answer::Admits { request, response: Changes::of(response_headers_to_add).for_later() };
+        let request = Changes::from_options(headers).with_removed(&headers_to_remove);
+        return Answer::Admits { request, response: Changes::from_options(response_headers_to_add).for_later() };
     }
     let DeniedHttpResponse { status, headers, body } = denied_response.unwrap_or_default();
     let status = status.and_then(|status| u16::try_from(status.code).ok()).filter(|code| (300..600).contains(code));
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).unwrap_or(StatusCode::FORBIDDEN);
-    Answer::Refuses(refusal(status, Changes::of(headers).into_headers(), body.into()).into())
+    Answer::Refuses(denial_response(status, Changes::from_options(headers).into_headers(), body.into()).into())
 }
 
-fn refusal(status: StatusCode, headers: Vec<(HeaderName, HeaderValue)>, body: Bytes) -> Response<Body> {
+fn denial_response(status: StatusCode, headers: Vec<(HeaderName, HeaderValue)>, body: Bytes) -> Response<Body> {
     let mut response = Response::new(Body::whole(body));
     *response.status_mut() = status;
     for (name, value) in headers {
@@ -338,7 +343,7 @@ mod tests {
             response_headers_to_add: vec![header("set-cookie", "a=1", false)],
         };
         let admitted = CheckResponse { status: Some(Status { code: 0 }), denied_response: None, ok_response: Some(ok) };
-        let Answer::Admits { request, response } = answer(admitted) else { unreachable!("it admits") };
+        let Answer::Admits { request, response } = from_grpc_response(admitted) else { unreachable!("it admits") };
         let mut headers: HeaderMap = [(HOST, "shop"), (http::header::COOKIE, "b=2")]
             .map(|(name, value)| (name, HeaderValue::from_static(value)))
             .into_iter()
@@ -353,7 +358,7 @@ mod tests {
 
     #[test]
     fn only_an_answer_with_another_code_than_0_refuses() {
-        assert!(matches!(answer(CheckResponse::default()), Answer::Admits { .. }));
+        assert!(matches!(from_grpc_response(CheckResponse::default()), Answer::Admits { .. }));
         for (response, expected) in [
             (CheckResponse { status: Some(Status { code: 7 }), ..CheckResponse::default() }, 403),
             (
@@ -369,7 +374,7 @@ mod tests {
                 302,
             ),
         ] {
-            let Answer::Refuses(response) = answer(response) else { unreachable!("it refuses") };
+            let Answer::Refuses(response) = from_grpc_response(response) else { unreachable!("it refuses") };
             assert_eq!(response.status(), expected);
             assert_eq!(response.headers().contains_key("location"), expected == 302);
         }

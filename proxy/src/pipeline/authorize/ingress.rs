@@ -1,12 +1,12 @@
 //! Authorizes external clients at the ingress, by the policies of the Gateways that accept their route.
 
 use http::HeaderValue;
-use isthmus_model::authorization::{AccessRequest, Permitted, judge};
 use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::authorization::{AccessRequest, Permitted, evaluate_policies};
 use isthmus_model::view::{PolicyTarget, View};
 
 use super::judged_request::JudgedRequest;
-use super::{client_of, only_requests};
+use super::only_requests;
 use crate::pipeline::Connection;
 use crate::pipeline::authenticate::authenticate;
 use crate::pipeline::read::Exchange;
@@ -19,13 +19,13 @@ pub(in crate::pipeline) fn check_token(
     exchange: &mut Exchange,
 ) -> Result<(), Error> {
     let view = connection.plane.view();
-    let rules = view.jwt_rules_for(PolicyTarget::Ingress(gateways)).flat_map(|(_, rules)| rules.iter());
+    let rules = view.jwt_rules_for(PolicyTarget::Ingress(gateways), connection.listener.port());
     exchange.token = authenticate(&rules.collect::<Vec<_>>(), &mut exchange.request)?.map(Box::new);
     Ok(())
 }
 
 /// Authorizes an external request by the policies for the `gateways` that its route is attached to.
-pub(in crate::pipeline) fn request(
+pub(in crate::pipeline) fn authorize_request(
     connection: &Connection,
     server_name: Option<&str>,
     gateways: &[NamespacedName],
@@ -34,47 +34,39 @@ pub(in crate::pipeline) fn request(
     let view = connection.plane.view();
     let listener = &connection.listener;
     let request = AccessRequest {
-        peer: None,
-        ingress: None,
-        region: None,
-        address: connection.peer.address(),
-        client_address: client_of(connection, exchange.request.headers()),
+        caller: connection.identify_caller(&view, Some(exchange)),
         destination: None,
         server_name,
         services: &[],
         port: listener.port(),
         http: Some(&JudgedRequest { exchange, scheme: listener.scheme() }),
     };
-    Ok(judge(view.access_rules_for(PolicyTarget::Ingress(gateways)), &request)?)
+    Ok(evaluate_policies(view.access_rules_for(PolicyTarget::Ingress(gateways), request.port), &request)?)
 }
 
-/// Authorizes an external connection whose bytes are passed on, as [`request`] does for requests.
-pub(in crate::pipeline) fn connection(
+/// Authorizes an external connection whose bytes are passed on, as [`authorize_request`] does for requests.
+pub(in crate::pipeline) fn authorize_connection(
     connection: &Connection,
     server_name: Option<&str>,
     gateways: &[NamespacedName],
 ) -> Result<(), Error> {
-    let address = connection.peer.address();
+    let view = connection.plane.view();
     let request = AccessRequest {
-        peer: None,
-        ingress: None,
-        region: None,
-        address,
-        client_address: address,
+        caller: connection.identify_caller(&view, None),
         destination: None,
         server_name,
         services: &[],
         port: connection.listener.port(),
         http: None,
     };
-    let permitted = judge(connection.plane.view().access_rules_for(PolicyTarget::Ingress(gateways)), &request)?;
+    let permitted = evaluate_policies(view.access_rules_for(PolicyTarget::Ingress(gateways), request.port), &request)?;
     connection.plane.metrics().count_dry_run(&permitted);
     only_requests(&permitted)
 }
 
 /// Returns the peer field that tells the landing side about the ingress. Only policies of the own cluster compare the
 /// names of `gateways`, so they are left out while there are none.
-pub(in crate::pipeline) fn mark(view: &View, gateways: &[NamespacedName]) -> HeaderValue {
+pub(in crate::pipeline) fn peer_header(view: &View, gateways: &[NamespacedName]) -> HeaderValue {
     const NO_NAMES: HeaderValue = HeaderValue::from_static("-");
     if gateways.is_empty() || view.authorizations.is_empty() {
         return NO_NAMES;

@@ -6,13 +6,14 @@
 use std::net::IpAddr;
 
 use http::{HeaderValue, Request};
-use isthmus_model::authorization::{HttpRequest, IngressCaller};
-use isthmus_model::catalog::{AppProtocol, Endpoint};
+use isthmus_model::decision::caller::{Credential, Statement, identify};
+use isthmus_model::rules::authorization::HttpRequest;
 use isthmus_model::rules::http::Scheme;
+use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::PolicyTarget;
 
+use super::Call;
 use super::judged_request::JudgedRequest;
-use super::{Call, Caller};
 use crate::data_plane::DataPlane;
 use crate::http::Received;
 use crate::http::head::with_body;
@@ -40,30 +41,31 @@ impl DirectCall<'_> {
     /// # Errors
     /// If the workload's policies deny a call through the ingress.
     pub(in crate::pipeline) fn istio_pool(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
-        let server = IstioServer::of(&self.destination.service, self.destination.port.port, self.endpoint);
+        let server = IstioServer::for_endpoint(&self.destination.service, self.destination.port.port, self.endpoint);
         let pool = plane.istio_pool(server.as_ref().filter(|_| plane.vouches_to_istio(self.ingress)));
         if let Some(gateways) = self.ingress.filter(|_| pool.is_some()) {
-            self.authorize(plane, IngressCaller { gateways: gateways.to_str().unwrap_or_default(), is_own: true })?;
+            self.authorize(plane, gateways.to_str().unwrap_or_default())?;
         }
         Ok(pool)
     }
 
-    fn authorize(&self, plane: &DataPlane, ingress: IngressCaller<'_>) -> Result<(), Error> {
+    fn authorize(&self, plane: &DataPlane, gateways: &str) -> Result<(), Error> {
         let Self { destination: ServiceDestination { service, port, .. }, endpoint, client, .. } = *self;
         let (view, workload) = (plane.view(), Some(&endpoint.workload));
+        let app_port = *endpoint.ports.get(&port.port).unwrap_or(&port.port);
         // A copy, because Istio's sidecar needs the tokens that the rules remove.
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
         let mut copy = request.map(|request| Exchange::new(with_body(request, Received::ended())));
         if let Some(copy) = &mut copy {
-            let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address));
-            let rules: Vec<_> = rules.flat_map(|(_, rules)| rules.iter()).collect();
+            let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address), app_port);
+            let rules: Vec<_> = rules.collect();
             copy.token = authenticate(&rules, &mut copy.request)?.map(Box::new);
         }
         let judged = copy.as_ref().map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
-        let region = view.region(&view.site.cluster);
+        let own = plane.identity().id().ok_or_else(|| Error::unavailable("the gateway has no certificate"))?;
         let call = Call {
-            peer: &plane.identity().id().ok_or_else(|| Error::unavailable("the gateway has no certificate"))?,
-            caller: Caller { ingress: Some(ingress), region, address: None, client_address: client },
+            peer: &own,
+            caller: identify(&view, Credential::Federation(&own), None, Statement { client, ingress: Some(gateways) }),
             service: &service.name,
             selection: None,
             port: port.port,
@@ -72,7 +74,7 @@ impl DirectCall<'_> {
             random: 0,
         };
         // Istio's sidecar normalizes the path and makes the external checks.
-        call.judge(&view, workload, endpoint.address, *endpoint.ports.get(&port.port).unwrap_or(&port.port))?;
+        call.evaluate_policies(&view, workload, endpoint.address, app_port)?;
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use isthmus_model::authentication::Token;
-use isthmus_model::authorization::HttpRequest;
+use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authorization::HttpRequest;
 use isthmus_model::rules::http::Scheme;
 
 use crate::http::head::Authority;

@@ -17,6 +17,7 @@ use super::{is_tls, is_token};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::socket::{ByteStream, Stream};
 use crate::pipeline::Connection;
+use crate::pipeline::authorize::unread::only_http;
 
 /// Methods that some servers accept without a version (HTTP/0.9). Cache commands such as Redis's `GET` do not match:
 /// they have other names, are in lower case, or have no path.
@@ -41,10 +42,10 @@ struct LenientLine {
 impl LenientLine {
     /// Scans the next bytes. Returns whether the line is a request line, as soon as that is clear.
     fn scan(&mut self, bytes: &[u8]) -> Option<bool> {
-        bytes.iter().find_map(|byte| self.take(*byte))
+        bytes.iter().find_map(|byte| self.scan_byte(*byte))
     }
 
-    fn take(&mut self, byte: u8) -> Option<bool> {
+    fn scan_byte(&mut self, byte: u8) -> Option<bool> {
         if is_blank(byte) {
             if !self.word.is_empty() {
                 self.has_method |= self.words == 0 && METHODS.contains(&&*self.word);
@@ -82,10 +83,17 @@ enum Watch {
     /// A lenient server finds a request behind anything. All bytes are searched for [`VERSION`] after a blank, until the
     /// server answers with TLS. `matched` counts the bytes found of these.
     Handshake { matched: usize, is_answered: bool },
+    /// No byte may pass to this port.
+    Closed(u16),
+}
+
+/// Guards a tunnel to a `port` for which another Service declares HTTP, so that its client can only listen.
+pub(in crate::pipeline) fn no_bytes(client: Stream, port: u16) -> Stream {
+    Box::new(Guarded { client, watch: Some(Watch::Closed(port)) })
 }
 
 /// Guards the bytes that a client of `connection` sends to `port`.
-pub(in crate::pipeline) fn guarded(client: Stream, connection: &Arc<Connection>, port: u16) -> Stream {
+pub(in crate::pipeline) fn guard_stream(client: Stream, connection: &Arc<Connection>, port: u16) -> Stream {
     Box::new(Guarded { client, watch: Some(Watch::FirstLine(LenientLine::default(), connection.clone(), port)) })
 }
 
@@ -95,17 +103,19 @@ pub(in crate::pipeline) fn only_tls(client: Stream) -> Stream {
 }
 
 impl Guarded {
-    fn check(&mut self, read: &[u8]) -> io::Result<()> {
-        let refused = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+    fn check_bytes(&mut self, read: &[u8]) -> io::Result<()> {
+        let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         match &mut self.watch {
             None => Ok(()),
+            Some(Watch::Closed(_)) if read.is_empty() => Ok(()),
+            Some(Watch::Closed(port)) => refused(&only_http(*port)),
             Some(Watch::Handshake { matched, .. }) => {
                 for byte in read {
                     let goes_on = *matched > 0 && VERSION[*matched - 1] == byte.to_ascii_lowercase();
                     *matched = if goes_on { *matched + 1 } else { usize::from(is_blank(*byte)) };
                     if *matched > VERSION.len() {
                         *matched = VERSION.len();
-                        return refused("its bytes begin like TLS, and go on like a request");
+                        return refused("the client's bytes begin like TLS, and continue as an HTTP request");
                     }
                 }
                 Ok(())
@@ -113,7 +123,7 @@ impl Guarded {
             Some(Watch::FirstLine(line, connection, port)) => {
                 let Some(is_request) = line.scan(read) else { return Ok(()) };
                 // Checked only now, so that a plug-in that was added while the client was silent counts too.
-                if !is_request || !connection.judges(*port) {
+                if !is_request || !connection.inspects_requests(*port) {
                     self.watch = None;
                     return Ok(());
                 }
@@ -130,7 +140,7 @@ impl AsyncRead for Guarded {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.client).poll_read(cx, buf))?;
-        Poll::Ready(self.check(&buf.filled()[before..]).inspect_err(|_| buf.set_filled(before)))
+        Poll::Ready(self.check_bytes(&buf.filled()[before..]).inspect_err(|_| buf.set_filled(before)))
     }
 }
 
@@ -164,7 +174,7 @@ impl ByteStream for Guarded {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::protocol;
+    use super::super::detect_protocol;
     use super::*;
     use crate::http::server::Protocol;
 
@@ -214,7 +224,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_strict_request_line_is_recognized(text in "(\r\n)?(GET|get|\\*|[a-z]{0,3}) [ -~]{0,20} HTTP/1\\.[01]\r?\n") {
-            prop_assume!(protocol(text.as_bytes()) == Some(Protocol::Http1));
+            prop_assume!(detect_protocol(text.as_bytes()) == Some(Protocol::Http1));
             prop_assert_eq!(is_request(text.as_bytes()), Some(true));
         }
     }

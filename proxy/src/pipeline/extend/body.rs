@@ -14,7 +14,7 @@ use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Change, Part, Passed, Reply};
 
 use super::head::{self, Changes};
-use super::{Visit, failed};
+use super::{Visit, plugin_error};
 use crate::http::body::{BodyError, Incoming, Made};
 use crate::http::{Body, Interims, Received};
 use crate::pipeline::respond::Error;
@@ -35,7 +35,7 @@ pub(super) enum Fault {
 }
 
 /// Returns the data that the plug-in's message releases.
-fn decided(decision: Option<Message>) -> Result<Passed, Fault> {
+fn released_data(decision: Option<Message>) -> Result<Passed, Fault> {
     match decision {
         Some(Message::Passed(passed)) => Ok(passed),
         Some(Message::Reply(reply)) => Err(Fault::Reply(reply)),
@@ -96,7 +96,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
     /// Sends the headers to the plug-in, with the body received so far if it `may_be_read`. Returns the header changes
     /// once the plug-in releases them.
-    pub(super) async fn head(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, Fault> {
+    pub(super) async fn send_headers(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, Fault> {
         let has_length = may_be_read && self.source.size_hint().exact().is_some_and(|length| length > 0);
         let (mut part, mut end) = (Part { headers: Some(headers), ..Part::default() }, None);
         if self.source.is_end_stream() {
@@ -104,15 +104,15 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         } else if may_be_read && let Some(frame) = self.source.frame().now_or_never() {
             // A body that ends without bytes is still shown as a body: its end goes in a separate part.
             let is_end = frame.is_none();
-            self.add(if is_end { end.insert(Part::default()) } else { &mut part }, frame)?;
+            self.add_frame(if is_end { end.insert(Part::default()) } else { &mut part }, frame)?;
         }
-        self.show(part);
-        end.into_iter().for_each(|end| self.show(end));
+        self.send_part(part);
+        end.into_iter().for_each(|end| self.send_part(end));
         let changes = loop {
-            let passed = decided(self.inbox.recv().await)?;
+            let passed = released_data(self.inbox.recv().await)?;
             if passed.headers {
                 let changes = passed.changes.clone();
-                self.take(passed);
+                self.accept_released(passed);
                 break changes;
             }
         };
@@ -123,13 +123,13 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         Ok(changes)
     }
 
-    fn show(&mut self, part: Part) {
+    fn send_part(&mut self, part: Part) {
         (self.is_waiting, self.shown) = (true, self.shown.wrapping_add(1));
         self.visit.link.send(self.visit.number, ToPlugin::Part(Part { is_response: self.is_response, ..part }));
     }
 
     /// Adds a received frame to `part`.
-    fn add(&mut self, part: &mut Part, frame: Option<Result<Frame<Bytes>, BodyError>>) -> Result<(), Fault> {
+    fn add_frame(&mut self, part: &mut Part, frame: Option<Result<Frame<Bytes>, BodyError>>) -> Result<(), Fault> {
         match frame.transpose().map_err(Fault::Broken)?.map(Frame::into_data) {
             None => self.is_last = true,
             Some(Ok(data)) => {
@@ -147,7 +147,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         Ok(())
     }
 
-    fn take(&mut self, passed: Passed) {
+    fn accept_released(&mut self, passed: Passed) {
         if passed.body {
             let length = passed.length as usize;
             let held = self.visit.link.release(self.visit.number, self.is_response, length);
@@ -189,7 +189,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             Fault::Failed(reason) => reason,
         };
         if !self.visit.running.plugin.fails_open {
-            return Err(failed(&self.visit.running, &reason));
+            return Err(plugin_error(&self.visit.running, &reason));
         }
         let held = self.visit.link.release(self.visit.number, self.is_response, usize::MAX);
         self.ready.extend(held.into_iter().map(Frame::data));
@@ -241,39 +241,39 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             let frame = tokio::select! {
                 biased;
                 decision = self.inbox.recv() => {
-                    self.take(decided(decision)?);
+                    self.accept_released(released_data(decision)?);
                     return Ok(());
                 }
                 frame = self.source.frame() => frame,
             };
             let mut part = Part::default();
-            self.add(&mut part, frame)?;
+            self.add_frame(&mut part, frame)?;
             if part.length == 0 && !part.is_last {
                 // An empty frame needs no decision.
                 return Ok(());
             }
-            self.show(part);
+            self.send_part(part);
         }
-        let passed = decided(self.inbox.recv().await)?;
-        self.take(passed);
+        let passed = released_data(self.inbox.recv().await)?;
+        self.accept_released(passed);
         Ok(())
     }
 
     /// Returns the body's remaining length, if it is known and the plug-in keeps it (`is_kept`).
-    fn length(&self, is_kept: bool) -> Option<u64> {
+    fn remaining_length(&self, is_kept: bool) -> Option<u64> {
         let ready: usize = self.ready.iter().filter_map(Frame::data_ref).map(Bytes::len).sum();
         let rest = self.source.size_hint().exact().filter(|_| is_kept)?;
         Some((ready + self.held) as u64 + rest)
     }
 
     fn into_made(self, keeps_length: bool) -> Made {
-        let length = self.length(keeps_length);
+        let length = self.remaining_length(keeps_length);
         let frames = stream::unfold(self, |mut changed| async move { Some((changed.next().await?, changed)) });
         Made::new(Box::pin(frames), length)
     }
 
     /// Returns the whole body and its trailers, if the body is complete.
-    fn whole(&mut self) -> Option<(Bytes, Option<HeaderMap>)> {
+    fn complete_body(&mut self) -> Option<(Bytes, Option<HeaderMap>)> {
         if !self.is_over {
             return None;
         }
@@ -290,7 +290,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
 impl Changed<Received> {
     pub(super) fn into_received(mut self, interims: Option<Interims>, keeps_length: bool) -> Received {
-        match self.whole() {
+        match self.complete_body() {
             Some((data, trailers)) => Received::whole(&data, trailers, interims),
             None => Received::made(self.into_made(keeps_length), interims),
         }
@@ -299,7 +299,7 @@ impl Changed<Received> {
 
 impl Changed<Body> {
     pub(super) fn into_body(mut self, keeps_length: bool) -> Body {
-        match self.whole() {
+        match self.complete_body() {
             Some((data, None)) => Body::whole(data),
             Some((data, Some(trailers))) => Body::with_trailers(data, Box::new(trailers)),
             None => Body::streamed(Incoming::Made(self.into_made(keeps_length))),

@@ -10,19 +10,20 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use http_body_util::{BodyExt, Limited};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::plugin::Plugin;
 use isthmus_model::rules::http::Backend;
+use isthmus_model::rules::plugin::Plugin;
 use isthmus_model::view::View;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Answer, Call};
 use tokio::time::{Instant, timeout_at};
+use tower::BoxError;
 
 use super::head;
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Received, grpc};
 use crate::pipeline::forward::OwnRequest;
-use crate::pipeline::resolve::service;
+use crate::pipeline::resolve::destination_from_lookup;
 use crate::pipeline::route::CalledPort;
 use crate::plugins::link::Link;
 use crate::plugins::{Launcher, Modules};
@@ -40,28 +41,30 @@ impl DataPlane {
         wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
     ) {
         let plane = self.clone();
-        let make_call =
-            Arc::new(move |link, stream, request| drop(tokio::spawn(call(plane.clone(), link, stream, request))));
+        let make_call = Arc::new(move |link, stream, request| {
+            drop(tokio::spawn(call_for_plugin(plane.clone(), link, stream, request)))
+        });
         let launcher = Launcher { plugins: self.plugins().clone(), modules, memory_max, make_call };
-        launcher.run(self.watch(), wanted).await;
+        launcher.run(self.watch_view(), wanted).await;
     }
 }
 
 /// Sends a plug-in's request, and passes the answer to the plug-in.
-async fn call(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
+async fn call_for_plugin(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
     let deadline = Instant::now() + Duration::from_millis(call.timeout.into());
     let (number, upstream) = (call.call, call.upstream.clone());
     let answered = timeout_at(deadline, Box::pin(send(&plane, call, deadline))).await;
-    let answer = answered.unwrap_or_else(|_| Err("no answer in time".to_owned())).unwrap_or_else(|reason| {
-        tracing::debug!(upstream, reason, "a plug-in's call failed");
-        Answer::default()
-    });
+    let answer =
+        answered.unwrap_or_else(|_| Err("no answer within the timeout of the call".into())).unwrap_or_else(|reason| {
+            tracing::debug!(upstream, %reason, "a plug-in's call failed");
+            Answer::default()
+        });
     link.send(stream, ToPlugin::Answer(Answer { call: number, ..answer }));
 }
 
 /// Parses a plug-in's upstream: an Istio cluster name such as `outbound|80||reviews.shop.svc.cluster.local`, or
 /// `host:port`. The default port is 80.
-fn destination(upstream: &str) -> Option<(&str, u16)> {
+fn parse_upstream(upstream: &str) -> Option<(&str, u16)> {
     let parts: Vec<&str> = upstream.split('|').collect();
     match parts.as_slice() {
         ["outbound", port, "", host] => Some((host, port.parse().ok()?)),
@@ -73,25 +76,23 @@ fn destination(upstream: &str) -> Option<(&str, u16)> {
     }
 }
 
-async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, String> {
-    let (host, port) = destination(&call.upstream)
+async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, BoxError> {
+    let (host, port) = parse_upstream(&call.upstream)
         .ok_or("its upstream is neither host:port nor a cluster as Istio names it, without a subset")?;
-    let found = service(plane, plane.find_host(host, port).await, &|| host.to_owned(), port);
-    let found = found.map_err(|error| error.to_string())?;
+    let found = destination_from_lookup(plane, plane.find_host(host, port).await, &|| host.to_owned(), port);
+    let found = found?;
     let mut request = Request::new(Received::ended());
-    request.headers_mut().insert(HOST, HeaderValue::from_str(host).map_err(|error| error.to_string())?);
+    request.headers_mut().insert(HOST, HeaderValue::from_str(host)?);
     for (name, value) in head::read(&call.headers) {
         let bad = |_| format!("{} cannot be sent", String::from_utf8_lossy(name));
         match name {
-            b":path" => {
-                *request.uri_mut() = PathAndQuery::try_from(value).map(Uri::from).map_err(|error| error.to_string())?
-            }
-            b":method" => *request.method_mut() = Method::from_bytes(value).map_err(|error| error.to_string())?,
+            b":path" => *request.uri_mut() = PathAndQuery::try_from(value).map(Uri::from)?,
+            b":method" => *request.method_mut() = Method::from_bytes(value)?,
             b":authority" => drop(request.headers_mut().insert(HOST, HeaderValue::from_bytes(value).map_err(bad)?)),
             _ => {}
         }
     }
-    head::add(request.headers_mut(), &call.headers);
+    head::add_headers(request.headers_mut(), &call.headers);
     let mut body = call.body;
     if call.is_grpc {
         *request.method_mut() = Method::POST;
@@ -101,15 +102,15 @@ async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer
         body = grpc::framed(&body);
     }
     let mut trailers = HeaderMap::new();
-    head::add(&mut trailers, &call.trailers);
+    head::add_headers(&mut trailers, &call.trailers);
     let body = Replay::Whole(body, Some(Box::new(trailers)).filter(|trailers| !trailers.is_empty()));
     let backend = Backend::new(found.service.name.clone(), port, 1);
     let called = CalledPort { extent: found.extent, port };
     let request = OwnRequest { head: request, body, is_http2: call.is_grpc, client: None, ingress: None, deadline };
-    let response = request.send(plane, &backend, called).await.map_err(|error| error.to_string())?;
+    let response = request.send(plane, &backend, called).await?;
     let (parts, body) = response.into_parts();
     // The connection can be reused only after the whole body is read.
-    let body = Limited::new(body, ANSWER_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
+    let body = Limited::new(body, ANSWER_LEN_MAX).collect().await?;
     let trailers = body.trailers().map(head::of_trailers).unwrap_or_default();
     let mut body: Bytes = body.to_bytes();
     if call.is_grpc {
@@ -131,7 +132,7 @@ mod tests {
             ("outbound|9080|v1|authz.shop.svc.cluster.local", None),
             ("authz:http", None),
         ] {
-            assert_eq!(destination(upstream), expected, "{upstream}");
+            assert_eq!(parse_upstream(upstream), expected, "{upstream}");
         }
     }
 }

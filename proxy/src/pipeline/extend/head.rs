@@ -77,20 +77,20 @@ pub(super) fn read(written: &[u8]) -> impl Iterator<Item = Pair<'_>> {
 }
 
 /// Parses a header, if it is valid and plug-ins may write it.
-fn field(name: &[u8], value: &[u8]) -> Option<(HeaderName, HeaderValue)> {
+fn writable_field(name: &[u8], value: &[u8]) -> Option<(HeaderName, HeaderValue)> {
     let name = valid::writable(std::str::from_utf8(name).ok()?).ok()?;
     Some((name.parse().ok()?, HeaderValue::from_bytes(value).ok()?))
 }
 
 /// Adds the headers of a plug-in's own message. `Content-Length` is skipped: the data plane knows the body's length.
-pub(super) fn add(headers: &mut HeaderMap, written: &[u8]) {
-    for (name, value) in read(written).filter_map(|(name, value)| field(name, value)) {
-        append(headers, name, value);
+pub(super) fn add_headers(headers: &mut HeaderMap, written: &[u8]) {
+    for (name, value) in read(written).filter_map(|(name, value)| writable_field(name, value)) {
+        append_header(headers, name, value);
     }
 }
 
 /// Appends a header, unless the map is full.
-fn append(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
+fn append_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
     let _ = headers.try_append(name, value);
 }
 
@@ -118,12 +118,12 @@ impl Changes {
             headers.remove(CONTENT_LENGTH);
         }
         for change in &self.changes {
-            let Some((name, value)) = field(&change.name, &change.value) else { continue };
+            let Some((name, value)) = writable_field(&change.name, &change.value) else { continue };
             match change.kind() {
-                Kind::Add => append(headers, name, value),
+                Kind::Add => append_header(headers, name, value),
                 Kind::Set => {
                     headers.remove(&name);
-                    append(headers, name, value);
+                    append_header(headers, name, value);
                 }
                 Kind::Remove => drop(headers.remove(name)),
             }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use http::{HeaderMap, Request, Response};
-use isthmus_model::rules::http::variables::{Part, parts};
+use isthmus_model::rules::http::variables::{Part, split_value};
 use isthmus_model::rules::http::{Field, HeaderChange};
 use time::OffsetDateTime;
 
@@ -31,7 +31,7 @@ pub(in crate::pipeline) struct Variables<'a> {
 impl Variables<'_> {
     /// Returns `change` with its variables replaced. A header whose value comes out empty is not written, and if it was to
     /// be set, the one that the sender wrote does not stay in its place.
-    pub(super) fn replace<'c>(
+    pub(super) fn expand_change<'c>(
         &self,
         change: &'c HeaderChange,
         response: Option<&Response<Body>>,
@@ -42,7 +42,7 @@ impl Variables<'_> {
         let replaced = |fields: &[Field]| -> Vec<Field> {
             let fields = fields.iter().map(|Field { name, value }| {
                 let mut text = String::new();
-                for part in parts(value).map(|part| self.value(part, response).unwrap_or_default()) {
+                for part in split_value(value).map(|part| self.variable_value(part, response).unwrap_or_default()) {
                     text.extend(Some(part).filter(|part| text.len() + part.len() <= VALUE_BYTES_MAX));
                 }
                 Field { name: name.clone(), value: text }
@@ -58,7 +58,7 @@ impl Variables<'_> {
         })
     }
 
-    fn value(&self, part: Part<'_>, response: Option<&Response<Body>>) -> Option<String> {
+    fn variable_value(&self, part: Part<'_>, response: Option<&Response<Body>>) -> Option<String> {
         let Self { connection, request, upstream } = *self;
         let first = |names: &str, length: usize, find: &dyn Fn(&str) -> Option<String>| {
             Some(names.to_ascii_lowercase().split('?').find_map(find)?.chars().take(length).collect())
@@ -69,17 +69,17 @@ impl Variables<'_> {
                 ":method" => Some(original_method(request).to_string()),
                 ":path" => request.uri().path_and_query().map(ToString::to_string),
                 ":scheme" => Some(connection?.listener.scheme().text().to_owned()),
-                ":authority" => header(request.headers(), "host"),
-                name => header(request.headers(), name),
+                ":authority" => header_value(request.headers(), "host"),
+                name => header_value(request.headers(), name),
             }),
-            Part::Response(names, length) => first(names, length, &|name| header(response?.headers(), name)),
+            Part::Response(names, length) => first(names, length, &|name| header_value(response?.headers(), name)),
             Part::Status => Some(response?.status().as_str().to_owned()),
             Part::Protocol => Some(format!("{:?}", request.version()).replace("2.0", "2")),
-            Part::Time(format) => Some(time(format)),
+            Part::Time(format) => Some(formatted_time(format)),
             Part::Hostname => Some(HOSTNAME.clone()),
             Part::ServerName => {
-                if let Scope::Routes(arrival) = &connection?.scope {
-                    arrival.server_name.clone()
+                if let Scope::Routes(ingress) = &connection?.scope {
+                    ingress.server_name.clone()
                 } else {
                     None
                 }
@@ -96,11 +96,11 @@ impl Variables<'_> {
     }
 }
 
-fn header(headers: &HeaderMap, name: &str) -> Option<String> {
+fn header_value(headers: &HeaderMap, name: &str) -> Option<String> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
-fn time(format: &str) -> String {
+fn formatted_time(format: &str) -> String {
     let now = SystemTime::now();
     if format.is_empty() {
         let (day, (hour, minute, second, milli)) =

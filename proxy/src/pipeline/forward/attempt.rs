@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use http::{Response, StatusCode, uri};
-use isthmus_model::catalog::Endpoint;
-use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::service::Endpoint;
 use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
 use tokio::sync::Notify;
@@ -64,9 +64,9 @@ impl Attempt<'_> {
         let fault = tokio::select! {
             biased;
             ended = &mut running => return ended,
-            fault = Box::pin(attempts.leave(self.plane.sessions(), &to, self.site)) => fault,
+            fault = Box::pin(attempts.wait_for_failover(self.plane.sessions(), &to, self.site)) => fault,
         };
-        if self.outgoing.body.is_intact() { Err(AttemptError::silent(fault)) } else { running.await }
+        if self.outgoing.body.is_intact() { Err(AttemptError::unresponsive(fault)) } else { running.await }
     }
 
     async fn run(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
@@ -76,7 +76,7 @@ impl Attempt<'_> {
         let sent = match deadline.iter().chain(&own).min() {
             Some(deadline) => {
                 let sent = Box::pin(timeout_at(*deadline, self.send(pick))).await;
-                sent.unwrap_or_else(|_| Err(self.outgoing.overdue()))
+                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error()))
             }
             None => self.send(pick).await,
         };
@@ -96,17 +96,19 @@ impl Attempt<'_> {
         if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
             && endpoint.sidecar_port.is_none()
         {
-            let (address, request) = (*address, || self.outgoing.request());
+            let (address, request) = (*address, || self.outgoing.build_request());
             let Self { plane, destination, outgoing, .. } = self;
             let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
             if dry_run::is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
                 return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
             }
-            let policy = destination.service.policy(destination.port.port);
+            let policy = destination.service.traffic_policy(destination.port.port);
             let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
-            let sent = applications.send(address, *is_http2, outgoing.reuse(policy.idle_timeout), body, &request).await;
+            let sent = applications
+                .send(address, *is_http2, outgoing.reuse_conditions(policy.idle_timeout), body, &request)
+                .await;
             return sent.map_err(|error| error.into_attempt(*is_http2));
         }
         let mut closed = None;
@@ -140,12 +142,12 @@ impl Attempt<'_> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, .. } = self;
         let body = &outgoing.body;
         let (sessions, service) = (plane.sessions(), &destination.service.name);
-        let pending = pick.take(Kind::Pending).map_err(|overflow| (overflow.into(), false))?;
+        let pending = pick.try_acquire(Kind::Pending).map_err(|overflow| (overflow.into(), false))?;
         let lease = match outgoing.private {
             Some(private) => {
                 Box::pin(sessions.lease_private(private, &pick.destination, pick.key(), service, site)).await
             }
-            None => sessions.lease(&pick.destination, pick.key(), service, site).await,
+            None => sessions.lease_stream(&pick.destination, pick.key(), service, site).await,
         };
         let lease = lease.map_err(|error| (error.into(), false))?;
         let failed = |error: SendError, pick: &Pick| {
@@ -153,24 +155,24 @@ impl Attempt<'_> {
             (error.into(), has_another)
         };
         if outgoing.needs_settings() {
-            lease.heard().await.map_err(|error| failed(error, pick))?;
+            lease.wait_for_settings().await.map_err(|error| failed(error, pick))?;
         }
         drop(pending);
-        pick.ask(Instant::now());
+        pick.restart_timer(Instant::now());
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
         let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
         let sent = lease.send(request, may_be_repeated.then_some(&self.silence)).await;
         let mut response = sent.map_err(|error| failed(error, pick))?;
         let description = take_peer(response.headers_mut());
-        let counted = protocol.map(|protocol| lease.pair(plane.observer(), description, protocol, service));
+        let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;
         if let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) {
             let is_over = delivery == DeliveryStatus::SessionOver;
             if is_over {
                 lease.retire();
             }
-            return Err((AttemptError::reported(response.status(), delivery, reason), is_over));
+            return Err((AttemptError::from_delivery_status(response.status(), delivery, reason), is_over));
         }
         Spelling::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
@@ -214,14 +216,14 @@ impl AttemptError {
     }
 
     /// The attempt is abandoned because the peer is unresponsive.
-    pub(super) fn silent(fault: Failure) -> Self {
+    pub(super) fn unresponsive(fault: Option<Failure>) -> Self {
         let (delivery, status) = (Delivery::Abandoned, StatusCode::BAD_GATEWAY);
-        let reason = "it gives no sign of life".to_owned();
-        Self::Failed { delivery, status, fault: Some(fault), reason, cause: Cause::Connection }
+        let reason = "the peer stopped responding".to_owned();
+        Self::Failed { delivery, status, fault, reason, cause: Cause::Connection }
     }
 
     /// Converts the delivery status that the landing side reports with its own response.
-    pub(super) fn reported(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
+    pub(super) fn from_delivery_status(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
         match delivery {
             DeliveryStatus::Denied | DeliveryStatus::InPlace => Self::Refused(Error::new(status, reason)),
             DeliveryStatus::SessionOver => Self::not_delivered(Cause::Identity, reason),
@@ -245,7 +247,7 @@ impl From<DialError> for AttemptError {
             DialError::Tls(..) | DialError::Identity(_) => Self::not_delivered(Cause::Identity, error.to_string()),
             DialError::Connect(..) | DialError::Silent(_) | DialError::SilentInstance(_) => {
                 let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
-                let (fault, reason) = (error.fault(), error.to_string());
+                let (fault, reason) = (error.outlier_failure(), error.to_string());
                 Self::Failed { delivery, status, fault, reason, cause: Cause::Connection }
             }
         }

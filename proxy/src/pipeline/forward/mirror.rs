@@ -36,8 +36,8 @@ pub(super) fn send(plane: &DataPlane, rule: &Rule, origin: &Origin, outgoing: &O
         if !is_meant || outgoing.asks_for_protocol() {
             continue;
         }
-        let Some(place) = plane.enter_copy() else { return };
-        let mut head = outgoing.request().map(|_| Received::ended());
+        let Some(place) = plane.try_start_mirror() else { return };
+        let mut head = outgoing.build_request().map(|_| Received::ended());
         if let Some(headers) = &origin.headers {
             head.headers_mut().clone_from(headers);
         }

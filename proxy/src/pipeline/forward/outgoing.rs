@@ -9,9 +9,9 @@ use bytes::Bytes;
 use h2::ext::Protocol;
 use http::header::{Entry, HOST};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, uri};
-use isthmus_model::catalog::AppProtocol;
 use isthmus_model::rules::http::{Retry, Rule};
-use isthmus_model::server_tls::ServerTls;
+use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_model::service::AppProtocol;
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
@@ -19,7 +19,7 @@ use super::attempt::AttemptError;
 use crate::data_plane::DataPlane;
 use crate::http::body::BodyError;
 use crate::http::fields::PeerFields;
-use crate::http::for_others::AbsoluteForm;
+use crate::http::for_others::{AbsoluteForm, Inspected};
 use crate::http::head::{Authority, HTTP_PORT, absolute, with_body};
 use crate::http::replay::Replay;
 use crate::http::spelling::Spelling;
@@ -123,7 +123,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Applies a rule's timeouts and retry policy. The timeout starts now.
-    pub(super) fn follow(&mut self, rule: Option<&'a Rule>) {
+    pub(super) fn apply_rule(&mut self, rule: Option<&'a Rule>) {
         let Some(rule) = rule else { return };
         self.deadline = rule.timeout.map(|timeout| Deadline::now() + timeout);
         (self.attempt_timeout, self.retry) = (rule.attempt_timeout, rule.retry.as_ref());
@@ -157,7 +157,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the conditions for using a connection to an application again.
-    pub(super) fn reuse(&self, idle_timeout: Option<Duration>) -> Reuse<'_> {
+    pub(super) fn reuse_conditions(&self, idle_timeout: Option<Duration>) -> Reuse<'_> {
         let is_repeatable = self.is_idempotent() && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
         Reuse { private: self.private, idle_timeout, is_repeatable, is_counted: self.is_counted }
     }
@@ -175,7 +175,7 @@ impl<'a> Outgoing<'a> {
         let Some(tls) = tls else { return Ok(None) };
         let host = self.head.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let Authority { host, .. } = Authority::parse(host, Some(HTTP_PORT)).map_err(Error::bad_request)?;
-        let pool = plane.tls_applications().pool(tls, host.trim_matches(['[', ']']));
+        let pool = plane.tls_applications().pool_for_host(tls, host.trim_matches(['[', ']']));
         pool.map(Some).map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))
     }
 
@@ -194,7 +194,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
-    pub(super) fn overdue(&self) -> AttemptError {
+    pub(super) fn timeout_error(&self) -> AttemptError {
         let fault = matches!(self.body, Replay::Whole(..)).then_some(Failure::Reset);
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Delivered } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
@@ -202,7 +202,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Builds the request for an application, and marks it as sent.
-    pub(super) fn request(&self) -> Request<Body> {
+    pub(super) fn build_request(&self) -> Request<Body> {
         self.is_sent.store(true, Ordering::Relaxed);
         let mut request = with_body(self.head, self.body.lend().reporting(self.interims.clone()));
         if let (Some(trace), span @ 1..) = (self.trace, self.span.load(Ordering::Relaxed)) {
@@ -272,7 +272,7 @@ impl<'a> Outgoing<'a> {
         port: AppProtocol,
         peer: Option<HeaderValue>,
     ) -> Result<Request<Body>, http::Error> {
-        let mut request = self.request();
+        let mut request = self.build_request();
         let is_dry_run = dry_run::is_dry_run(self.head);
         let host = request.headers_mut().remove(HOST).filter(|host| is_dry_run || host != authority.as_str());
         let method = request.extensions_mut().remove::<OriginalMethod>().map(|OriginalMethod(method)| method);
@@ -286,6 +286,7 @@ impl<'a> Outgoing<'a> {
             method,
             scheme,
             is_tls: false,
+            is_inspected: request.extensions_mut().remove::<Inspected>().is_some(),
             is_http2,
             is_private,
             is_counted: self.is_counted,
@@ -295,7 +296,7 @@ impl<'a> Outgoing<'a> {
             peer,
         };
         peer_fields.write(request.headers_mut());
-        let authority = if is_dry_run { dry_run::authority(authority)? } else { authority.clone() };
+        let authority = if is_dry_run { dry_run::dry_run_authority(authority)? } else { authority.clone() };
         *request.uri_mut() = absolute(authority, std::mem::take(request.uri_mut()))?;
         Ok(request)
     }

@@ -9,7 +9,7 @@ use http::{HeaderValue, Request, Response};
 use isthmus_model::rules::http::{Backend, Retry};
 use tokio::time::Instant as Deadline;
 
-use super::{Outgoing, ServiceTarget, deliver, speaks_http2};
+use super::{Outgoing, ServiceTarget, send_with_retries, speaks_http2};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received};
@@ -55,7 +55,7 @@ impl OwnRequest {
         other: &mut OtherEnd,
     ) -> Result<Response<Body>, Error> {
         let Self { head, body, is_http2, client, ingress, deadline } = self;
-        let traffic = plane.balancer().traffic(&destination.service, destination.port.port);
+        let traffic = plane.balancer().port_balancer(&destination.service, destination.port.port);
         let authority = traffic.authority(destination.port.port);
         let outgoing = Outgoing {
             head: &head,
@@ -78,7 +78,7 @@ impl OwnRequest {
             failure: Mutex::default(),
         };
         // As in Envoy, such requests are not in the caller's metrics.
-        deliver(
+        send_with_retries(
             plane,
             client,
             ServiceTarget { destination, traffic: &traffic, authority: &authority },

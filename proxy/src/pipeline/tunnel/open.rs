@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
-use isthmus_model::locality::plan::{Upstream, UpstreamKey};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::Site;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -18,14 +18,14 @@ use crate::http::Body;
 use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take_peer};
 use crate::http::server::Protocol;
 use crate::http::upgrade::Switched;
-use crate::metrics::ReasonLabels;
+use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{IDLE_MAX, copy_counted};
 use crate::net::limits::ConnectionPermit;
 use crate::net::socket::{Prefixed, Stream, connect};
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::Connection;
-use crate::pipeline::authorize::DirectCall;
+use crate::pipeline::authorize::{DirectCall, unread};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
 use crate::pipeline::resolve::ServiceDestination;
@@ -57,14 +57,14 @@ enum Transport {
 
 impl Opened {
     /// Detects the protocol from the first bytes of `client` and of the instance.
-    pub(super) async fn detect<S: AsyncRead + Unpin>(
+    pub(super) async fn detect_protocol<S: AsyncRead + Unpin>(
         &mut self,
         detector: &mut Detector,
         client: &mut S,
     ) -> io::Result<()> {
         match &mut self.transport {
-            Transport::Secured(stream, _) => detector.both(client, stream).await,
-            Transport::Direct(stream) => detector.both(client, stream).await,
+            Transport::Secured(stream, _) => detector.read_both(client, stream).await,
+            Transport::Direct(stream) => detector.read_both(client, stream).await,
         }
     }
 
@@ -114,8 +114,12 @@ pub(super) async fn open_with(
 ) -> Result<Opened, Error> {
     let source = fields.client;
     let (service, port) = (&destination.service, destination.port.port);
-    let (name, limits) = (&service.name, &service.policy(port).limits);
-    let traffic = plane.balancer().traffic(service, port);
+    if service.is_http_only(port) {
+        plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+        return Err(Error::denied(unread::only_http(port)));
+    }
+    let (name, limits) = (&service.name, &service.traffic_policy(port).limits);
+    let traffic = plane.balancer().port_balancer(service, port);
     let crowded = |reason| {
         plane.metrics().refused.get_or_create(&ReasonLabels { reason }).inc();
         Error::busy(format!(
@@ -123,11 +127,12 @@ pub(super) async fn open_with(
         ))
     };
     let place = source
-        .map(|source| traffic.permits().enter(source, limits, plane.client_limits()))
+        .map(|source| traffic.permits().admit_connection(source, limits, plane.client_limits()))
         .transpose()
         .map_err(crowded)?;
-    let take =
-        |kind| traffic.permits().take(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")));
+    let take = |kind| {
+        traffic.permits().try_acquire(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")))
+    };
     let permit = take(Kind::Connections)?;
     let site = plane.view().site.clone();
     let mut attempts = Attempts::new(plane.balancer(), &traffic, service, port, source, None);
@@ -138,28 +143,28 @@ pub(super) async fn open_with(
         let (to, silence) = (pick.key().clone(), Notify::new());
         let leaving = async {
             silence.notified().await;
-            Box::pin(attempts.leave(plane.sessions(), &to, &site)).await
+            Box::pin(attempts.wait_for_failover(plane.sessions(), &to, &site)).await
         };
         let opened = tokio::select! {
             biased;
             opened = open_at(plane, destination, fields, &site, &mut pick, &silence) => opened,
-            fault = leaving => Err(NotOpened::Failed(Delivery::NotDelivered, Some(fault), "it gives no sign of life".to_owned())),
+            fault = leaving => Err(NotOpened::Failed(Delivery::NotDelivered, fault, "the peer stopped responding".to_owned())),
         };
         drop(pending);
         match opened {
             Ok((transport, pair)) => {
-                pick.succeeded(Instant::now());
+                pick.record_success(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
                 return Ok(Opened { transport, ends, _load: pick.into_load(), _permit: permit, _place: place });
             }
             Err(NotOpened::Denied(reason)) => {
-                pick.succeeded(Instant::now());
-                return Err(Error::unavailable(format!("{name} turns this caller away: {reason}")));
+                pick.record_success(Instant::now());
+                return Err(Error::unavailable(format!("{name} refuses this caller: {reason}")));
             }
             Err(NotOpened::Failed(delivery, fault, reason)) => {
                 tracing::debug!(service = %name, upstream = ?pick.key(), reason, "not reached");
-                attempts.note(&pick, delivery, fault);
+                attempts.record_failure(&pick, delivery, fault);
                 last = Some(reason);
             }
         }
@@ -188,15 +193,15 @@ async fn open_at(
             .await;
     }
     let authority =
-        plane.balancer().traffic(&destination.service, destination.port.port).authority(destination.port.port);
+        plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
     let mut last_error = String::new();
     for _ in 0..SESSIONS_PER_ATTEMPT {
-        let lease = plane.sessions().lease(&pick.destination, pick.key(), &destination.service.name, site);
+        let lease = plane.sessions().lease_stream(&pick.destination, pick.key(), &destination.service.name, site);
         let lease = lease.await.map_err(|error: DialError| {
             let delivery = if error.is_ours() { Delivery::NoCapacity } else { Delivery::NotDelivered };
-            NotOpened::Failed(delivery, error.fault(), error.to_string())
+            NotOpened::Failed(delivery, error.outlier_failure(), error.to_string())
         })?;
-        pick.ask(Instant::now());
+        pick.restart_timer(Instant::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());
@@ -213,7 +218,7 @@ async fn open_at(
         };
         match (response.status(), take_delivery_status(response.headers_mut())) {
             (StatusCode::OK, _) => {
-                let pair = lease.pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
+                let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
                 let stream = Switched::of(response.extensions_mut()).stream().await;
                 let stream = stream.map_err(|error| NotOpened::not_reached(&error))?;
                 return Ok((Transport::Secured(stream, Some(lease)), pair));
@@ -245,7 +250,7 @@ async fn open_direct(
     let stream = connect(address, CONNECT_WITHIN).await.map_err(not_reached)?;
     let (transport, instance) = match istio {
         Some(istio) => {
-            let stream = istio.secure(stream, Protocol::Bytes).await.map_err(not_reached)?;
+            let stream = istio.start_tls(stream, Protocol::Bytes).await.map_err(not_reached)?;
             (Transport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
         }
         None => (Transport::Direct(stream), observer.local_instance()),

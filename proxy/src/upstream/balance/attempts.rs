@@ -6,15 +6,16 @@
 //! | delivered, without a response | the same choice, after a backoff, and only if `take_retry` allows it |
 //! | no capacity | as for "not delivered", but this failure never counts as prompt |
 
+use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use isthmus_model::locality::Proximity;
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::http::Retry;
-use isthmus_model::traffic::RetryBudget;
+use isthmus_model::rules::traffic::RetryBudget;
 use isthmus_model::view::{Service, Site};
 use tokio::time::{Instant, sleep_until};
 
@@ -49,7 +50,7 @@ struct Destination {
 
 impl Tried {
     /// Records a failed destination. One that failed `promptly` may be retried.
-    pub fn note(&mut self, pick: &Pick, promptly: bool) {
+    pub fn record_failed(&mut self, pick: &Pick, promptly: bool) {
         self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
     }
 
@@ -109,7 +110,7 @@ const PROMPT: Duration = Duration::from_millis(500);
 pub(crate) enum Delivery {
     /// The upstream may have seen the request. A retry needs [`take_retry`](Attempts::take_retry).
     Delivered,
-    /// The request was delivered, but the upstream stopped responding and [`leave`](Attempts::leave) found another.
+    /// The request was delivered, but the upstream stopped responding and [`Attempts::wait_for_failover`] found another.
     Abandoned,
     /// No upstream saw the request.
     NotDelivered,
@@ -129,7 +130,7 @@ pub(crate) struct Attempts<'a> {
     client: Option<IpAddr>,
     /// The client's affinity key, if the request has one.
     affinity: Option<u64>,
-    /// The destination for the first attempt, if the service has it.
+    /// The destination for the next attempt, if the service has it.
     preferred: Option<UpstreamKey>,
     tried: Tried,
     /// The delivery state of the last failed attempt.
@@ -162,7 +163,7 @@ impl<'a> Attempts<'a> {
         deadline: Option<Instant>,
     ) -> Self {
         let (at, tried) = (Instant::now(), Tried::default());
-        traffic.budget().earn(&service.policy(port).retries, at.into_std());
+        traffic.lock_budget().deposit(&service.traffic_policy(port).retries, at.into_std());
         let (preferred, delivery, begun, revisits, forgotten, place) = (None, None, 0, 0, 0, None);
         Self {
             balancer,
@@ -187,7 +188,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Applies a route's retry policy. The service's circuit breaker and retry budget still hold.
-    pub(crate) fn follow(&mut self, retry: Option<&'a Retry>) {
+    pub(crate) fn apply_retry_policy(&mut self, retry: Option<&'a Retry>) {
         self.retry = retry;
     }
 
@@ -197,7 +198,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Sets the affinity key: the first attempt goes to the same destination as other requests with this key.
-    pub(crate) fn keep(&mut self, affinity: Option<u64>) {
+    pub(crate) fn set_affinity(&mut self, affinity: Option<u64>) {
         self.affinity = affinity;
     }
 
@@ -248,34 +249,34 @@ impl<'a> Attempts<'a> {
     }
 
     /// Records a response for outlier detection: a 5xx other than 501 is a failure.
-    pub(crate) fn judge(&self, pick: &Pick, status: StatusCode) {
+    pub(crate) fn record_status(&self, pick: &Pick, status: StatusCode) {
         if matches!(status.as_u16(), 502..=504) {
-            self.charge(pick, Failure::GatewayError);
+            self.record_outlier(pick, Failure::GatewayError);
         } else if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-            self.charge(pick, Failure::ServerError);
+            self.record_outlier(pick, Failure::ServerError);
         } else {
-            pick.succeeded(Instant::now().into_std());
+            pick.record_success(Instant::now().into_std());
         }
     }
 
     /// Records a `failure` for outlier detection. A destination that has already failed this request is only charged if
     /// it is on trial.
-    fn charge(&self, pick: &Pick, failure: Failure) {
+    fn record_outlier(&self, pick: &Pick, failure: Failure) {
         let now = Instant::now().into_std();
-        if self.revisits == 0 { pick.failed(failure, now) } else { pick.failed_again(failure, now) }
+        if self.revisits == 0 { pick.record_failure(failure, now) } else { pick.failed_again(failure, now) }
     }
 
     /// Records a failed attempt. `failure` is set if the destination is at fault.
-    pub(crate) fn note(&mut self, pick: &Pick, delivery: Delivery, failure: Option<Failure>) {
+    pub(crate) fn record_failure(&mut self, pick: &Pick, delivery: Delivery, failure: Option<Failure>) {
         let now = Instant::now();
         if let Some(failure) = failure {
-            self.charge(pick, failure);
+            self.record_outlier(pick, failure);
         }
         self.tried.silent.extend((failure == Some(Failure::Address)).then(|| pick.key().address()));
         self.delivery = Some(delivery);
         // A route with its own retry policy accepts the time that retries take.
         let promptly = self.retry.is_some() || now - self.at <= PROMPT;
-        self.tried.note(pick, delivery != Delivery::NoCapacity && promptly);
+        self.tried.record_failed(pick, delivery != Delivery::NoCapacity && promptly);
     }
 
     fn is_enough(&self) -> bool {
@@ -289,52 +290,86 @@ impl<'a> Attempts<'a> {
     pub(crate) fn take_retry(&mut self) -> bool {
         let retries_max = self.retry.map_or(1, |retry| retry.attempts);
         let is_permitted = !self.is_enough() && self.repeated < retries_max && self.take_place() && {
-            self.traffic.budget().spend(&self.service.policy(self.port).retries, Instant::now().into_std())
+            self.traffic
+                .lock_budget()
+                .try_withdraw(&self.service.traffic_policy(self.port).retries, Instant::now().into_std())
         };
         self.repeated += 1;
         is_permitted
     }
 
     /// Resolves when a repeatable request should fail over from the unresponsive destination `silent`, with the failure
-    /// to charge to it. A request fails over once, and only if there is another destination; otherwise this never
+    /// to charge to it, if any. A request fails over once, and only if there is another way; otherwise this never
     /// resolves. A failover costs no retry budget, because the circuit breaker bounds the requests in flight.
-    pub(crate) async fn leave(&mut self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Failure {
+    pub(crate) async fn wait_for_failover(
+        &mut self,
+        sessions: &Pool,
+        silent: &UpstreamKey,
+        site: &Arc<Site>,
+    ) -> Option<Failure> {
+        if self.repeated > 0 || self.is_enough() {
+            return pending().await;
+        }
+        let fault = tokio::select! {
+            biased;
+            Some(fault) = self.find_other(sessions, silent, site) => Some(fault),
+            true = self.reconnects(sessions, silent, site) => None,
+            else => pending().await,
+        };
+        self.preferred = fault.is_none().then(|| silent.clone());
+        self.repeated += 1;
+        fault
+    }
+
+    /// Whether a new session reaches `silent` through another gateway behind the same load balancer.
+    async fn reconnects(&self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> bool {
+        let same = self.traffic.pick_at(self.service, self.port, silent, Instant::now().into_std());
+        let Some(same) = same.filter(|same| same.destination.is_behind_load_balancer()) else { return false };
+        for _ in 0..TRIES_PER_GATEWAY {
+            if self.answers(sessions, &same, site).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn answers(&self, sessions: &Pool, pick: &Pick, site: &Arc<Site>) -> bool {
+        let Ok(lease) = sessions.lease_stream(&pick.destination, pick.key(), &self.service.name, site).await else {
+            return false;
+        };
+        lease.wait_for_settings().await.is_ok()
+    }
+
+    /// The failure to charge to `silent`, if there is another destination.
+    async fn find_other(&self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Option<Failure> {
         let (service, now) = (self.service, Instant::now().into_std());
         let has = |is_wanted: &dyn Fn(&UpstreamKey) -> bool| {
             self.traffic.has_usable(service, self.port, |key| is_wanted(key) && !self.tried.contains(key), now)
         };
-        let fault = if self.repeated > 0 || self.is_enough() {
-            None
-        } else if sessions.answers_others(silent, &service.name) {
+        if sessions.answers_others(silent, &service.name) {
             has(&|other| other != silent).then_some(Failure::Connect)
         } else if has(&|other| other.address() != silent.address()) {
             Some(Failure::Address)
         } else {
             // A session to another instance shows whether the gateway is silent, or one instance behind it.
-            match self.traffic.pick_beside(service, self.port, silent, now) {
-                Some(other) => {
-                    let lease = sessions.lease(&other.destination, other.key(), &service.name, site).await;
-                    let is_heard = async { lease.ok()?.heard().await.ok() };
-                    is_heard.await.map(|()| Failure::Connect)
-                }
-                None => None,
-            }
-        };
-        let Some(fault) = fault else { return std::future::pending().await };
-        self.repeated += 1;
-        fault
+            let other = self.traffic.pick_beside(service, self.port, silent, now)?;
+            self.answers(sessions, &other, site).await.then_some(Failure::Connect)
+        }
     }
 
     /// Takes a retry for an undelivered request, if half of the budget then remains for delivered ones.
     fn take_spare_retry(&mut self) -> bool {
         self.take_place() && {
-            self.traffic.budget().spend_spare(&self.service.policy(self.port).retries, Instant::now().into_std())
+            self.traffic
+                .lock_budget()
+                .spend_spare(&self.service.traffic_policy(self.port).retries, Instant::now().into_std())
         }
     }
 
     fn take_place(&mut self) -> bool {
         if self.place.is_none() {
-            self.place = self.traffic.permits().take(Kind::Retries, &self.service.policy(self.port).limits).ok();
+            self.place =
+                self.traffic.permits().try_acquire(Kind::Retries, &self.service.traffic_policy(self.port).limits).ok();
         }
         self.place.is_some()
     }
@@ -375,9 +410,9 @@ impl<'a> Attempts<'a> {
         };
         if let Some(opening) = opening {
             tokio::spawn(async move {
-                match opening.error().await.map(|error| error.fault()) {
-                    None => pick.opened(Instant::now().into_std()),
-                    Some(Some(failure)) => pick.failed(failure, Instant::now().into_std()),
+                match opening.wait_for_error().await.map(|error| error.outlier_failure()) {
+                    None => pick.record_session_opened(Instant::now().into_std()),
+                    Some(Some(failure)) => pick.record_failure(failure, Instant::now().into_std()),
                     Some(None) => {}
                 }
             });
@@ -387,7 +422,7 @@ impl<'a> Attempts<'a> {
 
     /// Returns the end of the next backoff, or `None` if that is not before the deadline.
     fn pause_until(&self) -> Option<Instant> {
-        let pause = pause(&self.service.policy(self.port).retries, self.begun, self.balancer.random());
+        let pause = retry_backoff(&self.service.traffic_policy(self.port).retries, self.begun, self.balancer.random());
         let until = Instant::now() + pause.max(self.retry.map_or(Duration::ZERO, |retry| retry.pause));
         self.deadline.is_none_or(|deadline| until < deadline).then_some(until)
     }
@@ -395,7 +430,7 @@ impl<'a> Attempts<'a> {
 
 /// Returns the exponential backoff after `attempts`, with full jitter, so that requests that failed together do not
 /// return together.
-fn pause(retries: &RetryBudget, attempts: usize, random: u64) -> Duration {
+fn retry_backoff(retries: &RetryBudget, attempts: usize, random: u64) -> Duration {
     let doubled = retries.pause.saturating_mul(1 << attempts.saturating_sub(1).min(10));
     doubled.min(retries.pause_max).mul_f64((random & 0xFFFF) as f64 / 65_536.0)
 }
@@ -404,7 +439,7 @@ fn pause(retries: &RetryBudget, attempts: usize, random: u64) -> Duration {
 mod tests {
     use std::cell::Cell;
 
-    use isthmus_model::traffic::TrafficPolicy;
+    use isthmus_model::rules::traffic::TrafficPolicy;
     use tokio::time::sleep;
 
     use super::*;
@@ -418,7 +453,7 @@ mod tests {
         deadline: Option<Instant>,
         fails: impl Fn(u8) -> (Delivery, Duration),
     ) -> (Vec<u8>, Duration) {
-        let traffic = balancer.traffic(service, PORT);
+        let traffic = balancer.port_balancer(service, PORT);
         let mut attempts = Attempts::new(balancer, &traffic, service, PORT, None, deadline);
         let (began, mut tried) = (Instant::now(), Vec::new());
         while let Some(pick) = attempts.next().await {
@@ -428,7 +463,7 @@ mod tests {
             let (delivery, after) = fails(last);
             sleep(after).await;
             tried.push(last);
-            attempts.note(&pick, delivery, None);
+            attempts.record_failure(&pick, delivery, None);
         }
         (tried, began.elapsed())
     }
@@ -439,7 +474,7 @@ mod tests {
     async fn a_client_comes_to_the_same_instance_if_the_service_keeps_it() {
         let (service, balancer) =
             (Arc::new(Service { keeps_clients: true, ..Service::clone(&service(5)) }), balancer());
-        let traffic = balancer.traffic(&service, PORT);
+        let traffic = balancer.port_balancer(&service, PORT);
         let first = async |client: Option<u8>| {
             let client = client.map(|client| [10, 9, 0, client].into());
             let mut attempts = Attempts::new(&balancer, &traffic, &service, PORT, client, None);
@@ -525,11 +560,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_delivered_request_gets_one_retry() {
         let (only, balancer) = (service(1), balancer());
-        let traffic = balancer.traffic(&only, PORT);
+        let traffic = balancer.port_balancer(&only, PORT);
         let mut attempts = Attempts::new(&balancer, &traffic, &only, PORT, None, None);
         let mut retries = 0;
         while let Some(pick) = attempts.next().await {
-            attempts.note(&pick, Delivery::Delivered, Some(Failure::Reset));
+            attempts.record_failure(&pick, Delivery::Delivered, Some(Failure::Reset));
             if !attempts.take_retry() {
                 break;
             }
@@ -551,7 +586,7 @@ mod tests {
         }
         let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
         assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
-        let traffic = balancer.traffic(&both, PORT);
+        let traffic = balancer.port_balancer(&both, PORT);
         let mut attempts = Attempts::new(&balancer, &traffic, &both, PORT, None, None);
         assert!(attempts.take_retry(), "what was sent");
     }
@@ -559,9 +594,9 @@ mod tests {
     #[test]
     fn pauses_double_up_to_their_bound_with_jitter() {
         let retries = RetryBudget::default();
-        let longest = |attempts| pause(&retries, attempts, 0xFFFF).as_millis();
+        let longest = |attempts| retry_backoff(&retries, attempts, 0xFFFF).as_millis();
         assert_eq!([1, 2, 3, 4, 5, 6, 64].map(longest), [24, 49, 99, 199, 249, 249, 249]);
-        assert_eq!(pause(&retries, 3, 0), Duration::ZERO);
-        assert_eq!(pause(&retries, 1, 0x8000), retries.pause / 2);
+        assert_eq!(retry_backoff(&retries, 3, 0), Duration::ZERO);
+        assert_eq!(retry_backoff(&retries, 1, 0x8000), retries.pause / 2);
     }
 }

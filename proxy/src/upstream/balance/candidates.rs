@@ -4,8 +4,8 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Instant;
 
-use isthmus_model::locality::plan::Upstream;
-use isthmus_model::traffic::Warmup;
+use isthmus_model::decision::plan::Upstream;
+use isthmus_model::rules::traffic::Warmup;
 
 use super::load::Target;
 
@@ -30,13 +30,13 @@ pub(super) struct Candidate {
 impl Candidate {
     /// Whether outlier detection admits a request now. May start a trial.
     pub(super) fn admits(&self, now: Instant) -> bool {
-        self.gateway.as_ref().is_none_or(|gateway| gateway.admit(now)) && self.target.admit(now)
+        self.gateway.as_ref().is_none_or(|gateway| gateway.try_admit(now)) && self.target.try_admit(now)
     }
 
     /// Returns the score for `client` in weighted rendezvous hashing: each candidate gets clients in proportion to its
     /// weight.
-    pub(super) fn affinity(&self, client: impl Hash) -> f64 {
-        let uniform = (self.target.key.score(client) as f64 + 1.0) / (u64::MAX as f64 + 2.0);
+    pub(super) fn affinity_score(&self, client: impl Hash) -> f64 {
+        let uniform = (self.target.key.affinity_score(client) as f64 + 1.0) / (u64::MAX as f64 + 2.0);
         -f64::from(self.weight.max(1)) / uniform.ln()
     }
 }
@@ -51,7 +51,7 @@ impl Candidates {
     }
 
     /// Samples two members by weight, which are distinct if there are at least two.
-    fn sample(&self, random: u64) -> (usize, usize) {
+    fn sample_two(&self, random: u64) -> (usize, usize) {
         // The low 16 bits select the point.
         let point =
             |random: u64, of: u64| u64::try_from((u128::from(random & 0xFFFF) * u128::from(of)) >> 16).unwrap_or(0);
@@ -69,10 +69,10 @@ impl Candidates {
 
     /// Chooses by the power of two choices: the cheaper of two samples that `fits`, else the first member that does. An
     /// upstream in slow start is skipped at random, less often as its share grows.
-    pub(super) fn choose(
+    pub(super) fn pick_of_two(
         &self,
         random: u64,
-        arrival: &Warmup,
+        warmup: &Warmup,
         now: Instant,
         fits: impl Fn(&Candidate) -> bool,
     ) -> Option<usize> {
@@ -80,9 +80,9 @@ impl Candidates {
         if count == 0 {
             return None;
         }
-        let (first, second) = self.sample(random);
+        let (first, second) = self.sample_two(random);
         let (a, b) = (&self.members[first], &self.members[second]);
-        let (share_a, share_b) = (a.target.share(arrival, now), b.target.share(arrival, now));
+        let (share_a, share_b) = (a.target.slow_start_share(warmup, now), b.target.slow_start_share(warmup, now));
         let second_is_better = if share_a == share_b {
             b.target.cost(b.weight, now).is_below(&a.target.cost(a.weight, now))
         } else {

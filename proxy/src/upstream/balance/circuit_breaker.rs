@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use isthmus_model::traffic::{CircuitBreaker, RetryBudget};
+use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget};
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::metrics::Reason;
@@ -86,13 +86,13 @@ impl Permits {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn enter(
+    pub fn admit_connection(
         &self,
         source: IpAddr,
         limits: &CircuitBreaker,
         clients: ClientLimits,
     ) -> Result<ConnectionPermit, Reason> {
-        self.strangers.enter_within(source, &listener::Limits::of_service(limits.connections, clients))
+        self.strangers.try_admit_within(source, &listener::Limits::of_service(limits.connections, clients))
     }
 
     /// Whether any permit is held.
@@ -106,7 +106,7 @@ impl Permits {
     ///
     /// # Errors
     /// [`Overflow`], if the limit for `kind` is reached.
-    pub fn take(&self, kind: Kind, limits: &CircuitBreaker) -> Result<Permit, Overflow> {
+    pub fn try_acquire(&self, kind: Kind, limits: &CircuitBreaker) -> Result<Permit, Overflow> {
         let (taken, most) = match kind {
             Kind::Requests => (&self.requests, limits.requests),
             Kind::Connections => (&self.connections, limits.connections),
@@ -134,13 +134,13 @@ impl RetryTokens {
     }
 
     /// Adds one request's fraction of a retry.
-    pub fn earn(&mut self, policy: &RetryBudget, now: Instant) {
-        self.tick(policy, now);
+    pub fn deposit(&mut self, policy: &RetryBudget, now: Instant) {
+        self.refill(policy, now);
         self.saved_milli = (self.saved_milli + policy.per_request_permille).min(policy.saved_max * 1_000);
     }
 
     /// Takes one retry, if there is one.
-    pub fn spend(&mut self, policy: &RetryBudget, now: Instant) -> bool {
+    pub fn try_withdraw(&mut self, policy: &RetryBudget, now: Instant) -> bool {
         self.spend_above(0, policy, now)
     }
 
@@ -150,7 +150,7 @@ impl RetryTokens {
     }
 
     fn spend_above(&mut self, left_milli: u64, policy: &RetryBudget, now: Instant) -> bool {
-        self.tick(policy, now);
+        self.refill(policy, now);
         let enough = self.saved_milli >= left_milli + 1_000;
         if enough {
             self.saved_milli -= 1_000;
@@ -158,7 +158,7 @@ impl RetryTokens {
         enough
     }
 
-    fn tick(&mut self, policy: &RetryBudget, now: Instant) {
+    fn refill(&mut self, policy: &RetryBudget, now: Instant) {
         let millis = u64::try_from(now.saturating_duration_since(self.at).as_millis()).unwrap_or(u64::MAX);
         // Each millisecond adds `per_second` thousandths. An interval below a millisecond is left to the next call.
         if millis > 0 {
@@ -179,13 +179,16 @@ mod tests {
     fn permits_are_released_and_kinds_do_not_share_them() {
         let (permits, limits) =
             (Permits::default(), CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 });
-        let request = permits.take(Kind::Requests, &limits).expect("free");
-        let full = permits.take(Kind::Requests, &limits).expect_err("taken");
+        let request = permits.try_acquire(Kind::Requests, &limits).expect("free");
+        let full = permits.try_acquire(Kind::Requests, &limits).expect_err("taken");
         assert_eq!(full.to_string(), "1 requests to this service are under way from here already");
-        assert!(permits.take(Kind::Connections, &limits).is_ok() && permits.take(Kind::Pending, &limits).is_err());
+        assert!(
+            permits.try_acquire(Kind::Connections, &limits).is_ok()
+                && permits.try_acquire(Kind::Pending, &limits).is_err()
+        );
         assert!(permits.are_taken());
         drop(request);
-        assert!(permits.take(Kind::Requests, &limits).is_ok() && !permits.are_taken());
+        assert!(permits.try_acquire(Kind::Requests, &limits).is_ok() && !permits.are_taken());
     }
 
     #[test]
@@ -193,7 +196,7 @@ mod tests {
         let (permits, limits) = (Permits::default(), CircuitBreaker { connections: 3, ..CircuitBreaker::default() });
         let enter = |client: u8| {
             let clients = ClientLimits { connections: 2, requests: 0 };
-            permits.enter([10, 0, 0, client].into(), &limits, clients)
+            permits.admit_connection([10, 0, 0, client].into(), &limits, clients)
         };
         let _held = [enter(1).expect("room"), enter(1).expect("room")];
         assert_eq!(enter(1).err(), Some(Reason::Source));
@@ -204,22 +207,23 @@ mod tests {
     #[test]
     fn existing_traffic_counts_against_a_new_limit() {
         let (permits, usual) = (Permits::default(), CircuitBreaker::default());
-        let begun: Vec<Permit> = (0..3).filter_map(|_| permits.take(Kind::Requests, &usual).ok()).collect();
+        let begun: Vec<Permit> = (0..3).filter_map(|_| permits.try_acquire(Kind::Requests, &usual).ok()).collect();
         let two = CircuitBreaker { requests: 2, ..CircuitBreaker::default() };
-        assert!(permits.take(Kind::Requests, &two).is_err());
+        assert!(permits.try_acquire(Kind::Requests, &two).is_err());
         drop(begun);
-        let held: Vec<Permit> = (0..3).filter_map(|_| permits.take(Kind::Requests, &two).ok()).collect();
+        let held: Vec<Permit> = (0..3).filter_map(|_| permits.try_acquire(Kind::Requests, &two).ok()).collect();
         assert_eq!(held.len(), 2);
-        assert!(permits.take(Kind::Requests, &usual).is_ok(), "and so does what is wider");
+        assert!(permits.try_acquire(Kind::Requests, &usual).is_ok(), "and so does what is wider");
     }
 
     #[test]
     fn retries_are_a_share_of_requests_and_time() {
         let (start, policy) = (Instant::now(), RetryBudget::default());
         let mut budget = RetryTokens::new(&policy, start);
-        let spent = |budget: &mut RetryTokens, now| (0..10_000).filter(|_| budget.spend(&policy, now)).count() as u64;
+        let spent =
+            |budget: &mut RetryTokens, now| (0..10_000).filter(|_| budget.try_withdraw(&policy, now)).count() as u64;
         assert_eq!(spent(&mut budget, start), policy.saved_max);
-        (0..10).for_each(|_| budget.earn(&policy, start));
+        (0..10).for_each(|_| budget.deposit(&policy, start));
         assert_eq!(spent(&mut budget, start), 2, "ten requests earn two");
         let later = start + Duration::from_secs(1);
         assert_eq!(spent(&mut budget, later), policy.per_second);
@@ -232,7 +236,7 @@ mod tests {
         let start = Instant::now();
         let mut budget = RetryTokens::new(&RetryBudget::default(), start);
         let none = RetryBudget { saved_max: 0, ..RetryBudget::default() };
-        assert!(!budget.spend(&none, start));
-        assert!(!budget.spend(&RetryBudget::default(), start), "what was saved before is gone");
+        assert!(!budget.try_withdraw(&none, start));
+        assert!(!budget.try_withdraw(&RetryBudget::default(), start), "what was saved before is gone");
     }
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use isthmus_model::locality::plan::UpstreamKey;
-use isthmus_model::traffic::Warmup;
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::rules::traffic::Warmup;
 
 use super::outliers::Record;
 
@@ -42,13 +42,13 @@ impl Latency {
     }
 
     /// Records a response that took `took`.
-    pub(super) fn observe(&self, took: Duration, now: Instant) {
+    pub(super) fn record_latency(&self, took: Duration, now: Instant) {
         let took = micros(took).max(1);
         let average = self.average_micros.load(Ordering::Relaxed);
         let next = if took >= average {
             took
         } else {
-            let kept = self.kept(now);
+            let kept = self.decay_weight(now);
             took + (kept * (average - took) as f64) as u64
         };
         self.average_micros.store(next, Ordering::Relaxed);
@@ -60,14 +60,14 @@ impl Latency {
 
     /// The expected latency in microseconds. A peak decays with time, or an upstream that was slow once would never be tried
     /// again. `None` if unknown.
-    pub(super) fn expected(&self, now: Instant) -> Option<u64> {
+    pub(super) fn expected_latency(&self, now: Instant) -> Option<u64> {
         let average = self.average_micros.load(Ordering::Relaxed);
         let is_known = average > 0 && self.age_micros(now) < micros(MEMORY);
-        is_known.then(|| ((average as f64 * self.kept(now)) as u64).max(1))
+        is_known.then(|| ((average as f64 * self.decay_weight(now)) as u64).max(1))
     }
 
     /// The weight that the old average still has, from 0 to 1.
-    fn kept(&self, now: Instant) -> f64 {
+    fn decay_weight(&self, now: Instant) -> f64 {
         (-(self.age_micros(now) as f64) / micros(MEMORY) as f64).exp()
     }
 
@@ -84,7 +84,7 @@ fn micros(duration: Duration) -> u64 {
 
 /// Whether two latencies differ by more than a quarter. Closer ones count as equal: with few samples they differ by
 /// chance, and choosing by that would skew the load.
-fn differ(a: u64, b: u64) -> bool {
+fn differ_much(a: u64, b: u64) -> bool {
     a.max(b).saturating_mul(4) > a.min(b).saturating_mul(5)
 }
 
@@ -132,24 +132,24 @@ impl Target {
     }
 
     /// Begins the upstream's slow start.
-    pub(super) fn arrive(&self, now: Instant) {
+    pub(super) fn begin_slow_start(&self, now: Instant) {
         *self.arrived.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
         self.is_new.store(true, Ordering::Release);
     }
 
     /// Returns the share of its normal traffic that the upstream gets during slow start, in per mille; 1,000
     /// afterwards.
-    pub(super) fn share(&self, arrival: &Warmup, now: Instant) -> u64 {
+    pub(super) fn slow_start_share(&self, warmup: &Warmup, now: Instant) -> u64 {
         if !self.is_new.load(Ordering::Acquire) {
             return 1_000;
         }
         let arrived = *self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
         let there_for = arrived.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
-        if there_for >= arrival.slow_start {
+        if there_for >= warmup.slow_start {
             self.is_new.store(false, Ordering::Release);
             return 1_000;
         }
-        let grown = there_for.as_millis() * 1_000 / arrival.slow_start.as_millis().max(1);
+        let grown = there_for.as_millis() * 1_000 / warmup.slow_start.as_millis().max(1);
         u64::try_from(grown).unwrap_or(1_000).max(FIRST_SHARE)
     }
 
@@ -158,14 +158,14 @@ impl Target {
         Cost {
             in_flight: self.in_flight.load(Ordering::Relaxed),
             weight: weight.max(1),
-            latency: self.latency.expected(now),
+            latency: self.latency.expected_latency(now),
             usual: self.latency.usual_micros.load(Ordering::Relaxed),
         }
     }
 
     /// Records a response that took `took`.
-    pub(super) fn observe(&self, took: Duration, now: Instant) {
-        self.latency.observe(took, now);
+    pub(super) fn record_latency(&self, took: Duration, now: Instant) {
+        self.latency.record_latency(took, now);
     }
 
     fn lock(&self) -> MutexGuard<'_, Record> {
@@ -173,7 +173,7 @@ impl Target {
     }
 
     /// Changes the record, and updates `marked`.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
+    pub(super) fn update_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.lock();
         let result = change(&mut record);
         self.marked.store(!record.is_clean(), Ordering::Release);
@@ -185,8 +185,8 @@ impl Target {
         self.marked.load(Ordering::Acquire)
     }
 
-    pub(super) fn usable(&self, now: Instant) -> bool {
-        !self.is_marked() || self.lock().usable(now)
+    pub(super) fn is_usable(&self, now: Instant) -> bool {
+        !self.is_marked() || self.lock().is_usable(now)
     }
 
     pub(super) fn ejected_until(&self) -> Option<Instant> {
@@ -197,8 +197,8 @@ impl Target {
         self.is_marked() && self.lock().is_on_trial()
     }
 
-    pub(super) fn admit(&self, now: Instant) -> bool {
-        !self.is_marked() || self.change(|record| record.admit(now))
+    pub(super) fn try_admit(&self, now: Instant) -> bool {
+        !self.is_marked() || self.update_record(|record| record.try_admit(now))
     }
 }
 
@@ -207,7 +207,7 @@ impl Target {
 pub struct Load(pub(super) Arc<Target>);
 
 impl Load {
-    pub(super) fn on(target: &Arc<Target>) -> Self {
+    pub(super) fn for_target(target: &Arc<Target>) -> Self {
         target.in_flight.fetch_add(1, Ordering::Relaxed);
         Self(target.clone())
     }
@@ -244,7 +244,7 @@ impl Cost {
     pub(super) fn is_below(&self, other: &Self) -> bool {
         let (own_weight, other_weight) = (self.believed_weight(other), other.believed_weight(self));
         match (self.latency, other.latency) {
-            (Some(ours), Some(theirs)) if differ(ours, theirs) => {
+            (Some(ours), Some(theirs)) if differ_much(ours, theirs) => {
                 let finishes_in = |load: u32, latency: u64, weight: u128| {
                     (u128::from(load) + 1).saturating_mul(u128::from(latency)).saturating_mul(weight)
                 };
@@ -259,7 +259,7 @@ impl Cost {
         let weight = u128::from(self.weight);
         if weight == 1 || self.usual == 0 {
             1
-        } else if other.usual == 0 || self.usual <= other.usual || !differ(self.usual, other.usual) {
+        } else if other.usual == 0 || self.usual <= other.usual || !differ_much(self.usual, other.usual) {
             weight
         } else {
             (weight * u128::from(other.usual).pow(2) / u128::from(self.usual).pow(2)).max(1)
@@ -275,25 +275,25 @@ mod tests {
     fn latency_rises_at_once_and_falls_slowly() {
         let start = Instant::now();
         let latency = Latency::unknown(start);
-        assert_eq!(latency.expected(start), None);
+        assert_eq!(latency.expected_latency(start), None);
         let millis = Duration::from_millis;
-        latency.observe(millis(10), start);
-        assert_eq!(latency.expected(start), Some(10_000));
-        latency.observe(millis(100), start);
-        assert_eq!(latency.expected(start), Some(100_000));
-        latency.observe(millis(10), start + millis(1));
-        assert!(latency.expected(start + millis(1)).is_some_and(|micros| micros > 99_000));
+        latency.record_latency(millis(10), start);
+        assert_eq!(latency.expected_latency(start), Some(10_000));
+        latency.record_latency(millis(100), start);
+        assert_eq!(latency.expected_latency(start), Some(100_000));
+        latency.record_latency(millis(10), start + millis(1));
+        assert!(latency.expected_latency(start + millis(1)).is_some_and(|micros| micros > 99_000));
         for second in 1..=60 {
-            latency.observe(millis(10), start + Duration::from_secs(second));
+            latency.record_latency(millis(10), start + Duration::from_secs(second));
         }
         let after = start + Duration::from_secs(60);
-        assert!(latency.expected(after).is_some_and(|micros| (10_000..10_500).contains(&micros)));
-        let later = latency.expected(after + MEMORY / 2);
+        assert!(latency.expected_latency(after).is_some_and(|micros| (10_000..10_500).contains(&micros)));
+        let later = latency.expected_latency(after + MEMORY / 2);
         assert!(
             later.is_some_and(|micros| (6_000..6_500).contains(&micros)),
             "{later:?}: less counts until it is seen again"
         );
-        assert_eq!(latency.expected(after + MEMORY), None, "forgotten");
+        assert_eq!(latency.expected_latency(after + MEMORY), None, "forgotten");
     }
 
     fn cost(in_flight: u32, weight: u32, latency: Option<u64>) -> Cost {
@@ -324,20 +324,20 @@ mod tests {
         let (now, target) =
             (Instant::now(), Target::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), Instant::now()));
         assert_eq!(target.cost(20, now).believed_weight(&small), 1, "it has not responded yet");
-        target.observe(Duration::from_micros(100), now);
-        target.observe(Duration::from_micros(400), now);
+        target.record_latency(Duration::from_micros(100), now);
+        target.record_latency(Duration::from_micros(400), now);
         assert!(target.cost(20, now).believed_weight(&small) > 10, "one slow response is none of its usual ones");
         assert!(target.cost(20, now + 2 * MEMORY).believed_weight(&small) > 10);
     }
 
     #[test]
     fn a_newcomer_gets_its_share_little_by_little() {
-        let (start, arrival) = (Instant::now(), Warmup::default());
+        let (start, warmup) = (Instant::now(), Warmup::default());
         let target = Target::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), start);
-        assert_eq!(target.share(&arrival, start), 1_000);
-        target.arrive(start);
-        let shares = [0, 5, 10].map(|eighth| target.share(&arrival, start + arrival.slow_start * eighth / 10));
+        assert_eq!(target.slow_start_share(&warmup, start), 1_000);
+        target.begin_slow_start(start);
+        let shares = [0, 5, 10].map(|eighth| target.slow_start_share(&warmup, start + warmup.slow_start * eighth / 10));
         assert_eq!(shares, [FIRST_SHARE, 500, 1_000]);
-        assert_eq!(target.share(&arrival, start), 1_000, "for good");
+        assert_eq!(target.slow_start_share(&warmup, start), 1_000, "for good");
     }
 }

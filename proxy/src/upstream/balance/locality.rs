@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use http::uri::Authority;
-use isthmus_model::catalog::{ENDPOINTS_PER_SERVICE_MAX, Place};
-use isthmus_model::locality::Proximity;
-use isthmus_model::locality::affinity::score;
-use isthmus_model::locality::failback::{Shares, hold_back};
-use isthmus_model::locality::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, plan};
+use isthmus_model::decision::affinity::score;
+use isthmus_model::decision::failback::{Shares, hold_back};
+use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
-use isthmus_model::traffic::{OutlierDetection, TrafficPolicy};
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::rules::traffic::{OutlierDetection, TrafficPolicy};
+use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
 use isthmus_model::view::Service;
 
 use super::attempts::Tried;
@@ -102,13 +102,13 @@ impl Pick {
     ///
     /// # Errors
     /// [`Overflow`], if the limit for `kind` is reached.
-    pub fn take(&self, kind: Kind) -> Result<Permit, Overflow> {
-        self.traffic.permits.take(kind, &self.policy.limits)
+    pub fn try_acquire(&self, kind: Kind) -> Result<Permit, Overflow> {
+        self.traffic.permits.try_acquire(kind, &self.policy.limits)
     }
 
     /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
     /// open.
-    pub fn ask(&mut self, now: Instant) {
+    pub fn restart_timer(&mut self, now: Instant) {
         self.asked_at = Some(now);
     }
 
@@ -119,13 +119,13 @@ impl Pick {
     }
 
     /// Records a response: updates the latency, and readmits a destination that is on trial.
-    pub fn succeeded(&self, now: Instant) {
+    pub fn record_success(&self, now: Instant) {
         if let Some(asked_at) = self.asked_at {
-            self.load.0.observe(now.saturating_duration_since(asked_at), now);
+            self.load.0.record_latency(now.saturating_duration_since(asked_at), now);
         }
         for target in self.gateway.iter().chain([&self.load.0]) {
-            if target.is_marked() && target.change(super::outliers::Record::succeed) {
-                target.arrive(now);
+            if target.is_marked() && target.update_record(super::outliers::Record::record_success) {
+                target.begin_slow_start(now);
                 self.traffic.turn.fetch_add(1, Ordering::AcqRel);
                 tracing::info!(service = %self.traffic.service, destination = ?target.key, "answers again");
             }
@@ -133,23 +133,26 @@ impl Pick {
     }
 
     /// Records that the destination's session has opened, while the request went to another destination.
-    pub(super) fn opened(&self, now: Instant) {
+    pub(super) fn record_session_opened(&self, now: Instant) {
         for target in self.gateway.iter().chain([&self.load.0]) {
-            target.change(|record| record.pass_trial_on(now));
+            target.update_record(|record| record.pass_trial_on(now));
         }
     }
 
     /// Returns the target that a failure counts against: the gateway, if its address failed.
-    fn charged(&self, failure: Failure) -> &Arc<Target> {
+    fn blamed_target(&self, failure: Failure) -> &Arc<Target> {
         self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(&self.load.0)
     }
 
     /// Records a failure, which may eject the destination or its gateway.
-    pub fn failed(&self, failure: Failure, now: Instant) {
-        let target = self.charged(failure);
+    pub fn record_failure(&self, failure: Failure, now: Instant) {
+        let target = self.blamed_target(failure);
         let policy = &self.policy.outliers;
         let spare = !failure.is_certain() && self.traffic.is_ejected_enough(policy, now);
-        let Some(ejected_for) = target.change(|record| record.fail(failure, policy, spare, now)) else { return };
+        let Some(ejected_for) = target.update_record(|record| record.record_failure(failure, policy, spare, now))
+        else {
+            return;
+        };
         self.traffic.turn.fetch_add(1, Ordering::AcqRel);
         let labels = ServiceLabels { service: self.traffic.service.to_string() };
         self.traffic.metrics.ejections.get_or_create(&labels).inc();
@@ -159,8 +162,8 @@ impl Pick {
     /// Records a repeated failure of the same request. It adds no information, and counts only if the destination is on
     /// trial.
     pub fn failed_again(&self, failure: Failure, now: Instant) {
-        if self.charged(failure).is_on_trial() {
-            self.failed(failure, now);
+        if self.blamed_target(failure).is_on_trial() {
+            self.record_failure(failure, now);
         }
     }
 
@@ -183,7 +186,7 @@ impl PortBalancer {
             targets: Mutex::default(),
             plans: Mutex::default(),
             turn: AtomicU64::new(0),
-            budget: Mutex::new(RetryTokens::new(&service.policy(port).retries, Instant::now())),
+            budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, Instant::now())),
             authorities: Mutex::default(),
         }
     }
@@ -209,9 +212,9 @@ impl PortBalancer {
     fn is_ejected_enough(&self, policy: &OutlierDetection, now: Instant) -> bool {
         let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         let all = || targets.values().filter(|target| !target.leads_to_others());
-        let ejected = all().filter(|target| !target.usable(now)).count() as u64;
+        let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
         // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.
-        let planned = all().filter(|target| target.usable(now) && Arc::strong_count(target) > 1).count() as u64;
+        let planned = all().filter(|target| target.is_usable(now) && Arc::strong_count(target) > 1).count() as u64;
         (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
     }
 
@@ -224,7 +227,7 @@ impl PortBalancer {
     }
 
     /// The retry budget.
-    pub fn budget(&self) -> MutexGuard<'_, RetryTokens> {
+    pub fn lock_budget(&self) -> MutexGuard<'_, RetryTokens> {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -238,16 +241,16 @@ impl PortBalancer {
         random: u64,
         now: Instant,
     ) -> Option<Pick> {
-        let planned = self.planned(service, port, now);
+        let planned = self.current_plan(service, port, now);
         let low = u32::try_from(random & 0xFFFF_FFFF).unwrap_or(0);
         let fits = |c: &Candidate| !tried.contains(&c.target.key) && c.admits(now);
         let from = |level: &Priority| {
             let candidates = planned.candidates(level)?;
-            let chosen = candidates.choose(random >> 32, &service.policy(port).arrival, now, fits)?;
-            Some(self.picked(service, port, level.proximity, &candidates.members[chosen], now))
+            let chosen = candidates.pick_of_two(random >> 32, &service.traffic_policy(port).warmup, now, fits)?;
+            Some(self.to_pick(service, port, level.proximity, &candidates.members[chosen], now))
         };
-        let fresh = planned.plan.order(low).filter(|level| !tried.has_enough_of(level.proximity));
-        let rest = planned.plan.order(low).filter(|level| tried.has_enough_of(level.proximity));
+        let fresh = planned.plan.failover_order(low).filter(|level| !tried.has_enough_of(level.proximity));
+        let rest = planned.plan.failover_order(low).filter(|level| tried.has_enough_of(level.proximity));
         fresh.chain(rest).find_map(from).or_else(|| self.last_resort(service, port, tried, now))
     }
 
@@ -261,15 +264,16 @@ impl PortBalancer {
         client: impl Hash + Copy,
         now: Instant,
     ) -> Option<Pick> {
-        let planned = self.planned(service, port, now);
+        let planned = self.current_plan(service, port, now);
         let share = u32::try_from(score(client, port) & 0xFFFF_FFFF).unwrap_or(0);
-        let level = planned.plan.order(share).next()?;
+        let level = planned.plan.failover_order(share).next()?;
         let members = planned.candidates(level)?.members.iter();
-        let own = members.max_by(|a, b| a.affinity(client).total_cmp(&b.affinity(client)))?;
-        let grouped = own.upstream.for_client(score(client, ())).map(|upstream| self.candidate(&upstream, port, now));
+        let own = members.max_by(|a, b| a.affinity_score(client).total_cmp(&b.affinity_score(client)))?;
+        let grouped =
+            own.upstream.for_client(score(client, ())).map(|upstream| self.new_candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
-        let picked = || self.picked(service, port, level.proximity, own, now);
-        (own.target.usable(now) && own.admits(now)).then(picked)
+        let picked = || self.to_pick(service, port, level.proximity, own, now);
+        (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
     /// Chooses a destination from `open` that is on the same level as `pick`.
@@ -283,16 +287,16 @@ impl PortBalancer {
         random: u64,
         now: Instant,
     ) -> Option<Pick> {
-        let planned = self.planned(service, port, now);
+        let planned = self.current_plan(service, port, now);
         let has_pick = |level: &&Candidates| level.members.iter().any(|m| Arc::ptr_eq(&m.target, &pick.load.0));
         let level = planned.levels.iter().find(has_pick)?;
-        let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.usable(now);
+        let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.is_usable(now);
         let members: Vec<&Candidate> = level.members.iter().filter(is_open).collect();
         let at = |random: u64| members.get(usize::try_from(random % members.len().max(1) as u64).unwrap_or(0)).copied();
         let (first, second) = (at(random & 0xFFFF_FFFF)?, at(random >> 32)?);
         let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
         let chosen = if is_better { second } else { first };
-        chosen.admits(now).then(|| self.picked(service, port, pick.proximity, chosen, now))
+        chosen.admits(now).then(|| self.to_pick(service, port, pick.proximity, chosen, now))
     }
 
     /// Whether any planned destination matches `is_wanted` and is not ejected.
@@ -304,9 +308,9 @@ impl PortBalancer {
         is_wanted: impl Fn(&UpstreamKey) -> bool,
         now: Instant,
     ) -> bool {
-        let planned = self.planned(service, port, now);
+        let planned = self.current_plan(service, port, now);
         let mut members = planned.levels.iter().flat_map(|level| &level.members);
-        members.any(|member| is_wanted(&member.target.key) && member.target.usable(now))
+        members.any(|member| is_wanted(&member.target.key) && member.target.is_usable(now))
     }
 
     /// Chooses a destination other than `key` that has the same address and is not ejected.
@@ -319,13 +323,15 @@ impl PortBalancer {
         now: Instant,
     ) -> Option<Pick> {
         let is_beside = |other: &UpstreamKey| other != key && other.address() == key.address();
-        self.any(service, port, now, |other| is_beside(other) && self.target(other.clone(), now, false).usable(now))
+        self.pick_any(service, port, now, |other| {
+            is_beside(other) && self.target_state(other.clone(), now, false).is_usable(now)
+        })
     }
 
     /// Chooses the destination `key`, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
-        self.any(service, port, now, |other| other == key)
+        self.pick_any(service, port, now, |other| other == key)
     }
 
     /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt
@@ -333,10 +339,10 @@ impl PortBalancer {
     fn last_resort(self: &Arc<Self>, service: &Service, port: u16, tried: &Tried, now: Instant) -> Option<Pick> {
         let untried = |key: &UpstreamKey| !tried.contains(key);
         let again = |key: &UpstreamKey| tried.may_repeat(key);
-        self.any(service, port, now, untried).or_else(|| self.any(service, port, now, again))
+        self.pick_any(service, port, now, untried).or_else(|| self.pick_any(service, port, now, again))
     }
 
-    fn any(
+    fn pick_any(
         self: &Arc<Self>,
         service: &Service,
         port: u16,
@@ -346,11 +352,11 @@ impl PortBalancer {
         plan(service, port, self.place.by(service.preference), &fits).levels.into_iter().find_map(|level| {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
-            Some(self.picked(service, port, level.proximity, &self.candidate(&destination, port, now), now))
+            Some(self.to_pick(service, port, level.proximity, &self.new_candidate(&destination, port, now), now))
         })
     }
 
-    fn picked(
+    fn to_pick(
         self: &Arc<Self>,
         service: &Service,
         port: u16,
@@ -358,37 +364,37 @@ impl PortBalancer {
         candidate: &Candidate,
         now: Instant,
     ) -> Pick {
-        let (traffic, policy) = (self.clone(), service.policy(port).clone());
+        let (traffic, policy) = (self.clone(), service.traffic_policy(port).clone());
         let (destination, gateway) = (candidate.upstream.clone(), candidate.gateway.clone());
         Pick {
             destination,
             proximity,
             traffic,
             policy,
-            load: Load::on(&candidate.target),
+            load: Load::for_target(&candidate.target),
             gateway,
             asked_at: Some(now),
         }
     }
 
-    fn candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {
+    fn new_candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {
         let key = upstream.key(port);
-        let gateway = key.gateway().map(|gateway| self.target(gateway, now, false));
+        let gateway = key.gateway_key().map(|gateway| self.target_state(gateway, now, false));
         gateway.iter().for_each(|gateway| gateway.lead_to_others());
-        let (weight, target) = (upstream.weight(), self.target(key, now, false));
+        let (weight, target) = (upstream.weight(), self.target_state(key, now, false));
         Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway }
     }
 
     /// The destinations of a level that this data plane uses.
-    fn members(&self, level: &Priority, port: u16, now: Instant) -> Vec<Candidate> {
-        let all = level.destinations.iter().map(|destination| self.candidate(destination, port, now));
+    fn level_members(&self, level: &Priority, port: u16, now: Instant) -> Vec<Candidate> {
+        let all = level.destinations.iter().map(|destination| self.new_candidate(destination, port, now));
         let (mut sidecars, mut members): (Vec<_>, Vec<_>) =
             all.partition(|member| member.target.key.is_remote_sidecar());
         if sidecars.len() > REMOTE_SIDECARS_MAX {
             // Scale the weights so that the subset gets the share of all the sidecars.
             let part = |of: usize| u32::try_from(of).unwrap_or(u32::MAX);
             let count = part(sidecars.len());
-            sidecars.sort_by_cached_key(|sidecar| Reverse(sidecar.target.key.score(self.seed)));
+            sidecars.sort_by_cached_key(|sidecar| Reverse(sidecar.target.key.affinity_score(self.seed)));
             sidecars.truncate(REMOTE_SIDECARS_MAX);
             sidecars.iter_mut().for_each(|sidecar| sidecar.weight = count);
             members.iter_mut().for_each(|other| other.weight = other.weight.saturating_mul(part(REMOTE_SIDECARS_MAX)));
@@ -397,11 +403,11 @@ impl PortBalancer {
         members
     }
 
-    fn planned(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<Planned> {
+    fn current_plan(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<Planned> {
         let turn = self.turn.load(Ordering::Acquire);
         if service.instance.is_some() {
             // A call to one instance has one destination, so its plan is cheap and not cached.
-            return Arc::new(self.make(service, port, turn, None, now));
+            return Arc::new(self.build_plan(service, port, turn, None, now));
         }
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (port, service.spans_clusters());
@@ -416,42 +422,49 @@ impl PortBalancer {
         // Ports that the service no longer has would otherwise stay for ever.
         plans.retain(|(port, _), _| service.port(*port).is_some());
         let before = plans.get(&key).cloned();
-        let planned = Arc::new(self.make(service, port, turn, before.as_deref(), now));
+        let planned = Arc::new(self.build_plan(service, port, turn, before.as_deref(), now));
         plans.insert(key, planned.clone());
         planned
     }
 
-    fn make(&self, service: &Arc<Service>, port: u16, turn: u64, before: Option<&Planned>, now: Instant) -> Planned {
+    fn build_plan(
+        &self,
+        service: &Arc<Service>,
+        port: u16,
+        turn: u64,
+        before: Option<&Planned>,
+        now: Instant,
+    ) -> Planned {
         let expires: Cell<Option<Instant>> = Cell::new(None);
         // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
         let is_usable = |key: UpstreamKey| {
-            let target = self.target(key, now, !is_first);
-            let usable = target.usable(now);
+            let target = self.target_state(key, now, !is_first);
+            let usable = target.is_usable(now);
             if !usable && let Some(until) = target.ejected_until() {
                 expires.set(Some(expires.get().map_or(until, |earliest| earliest.min(until))));
             }
             usable
         };
         let mut plan = plan(service, port, self.place.by(service.preference), |key| {
-            is_usable(key.clone()) && key.gateway().is_none_or(is_usable)
+            is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
         });
         let (known, since) = before.map_or((Shares::default(), now), |before| (before.shares.clone(), before.at));
-        let shares = if service.shares(port).is_empty() {
-            let arrival = &service.policy(port).arrival;
-            hold_back(&mut plan, &known, now.saturating_duration_since(since), arrival)
+        let shares = if service.locality_shares(port).is_empty() {
+            let warmup = &service.traffic_policy(port).warmup;
+            hold_back(&mut plan, &known, now.saturating_duration_since(since), warmup)
         } else {
             // Locality weights fix each locality's share, so there is no gradual failback.
             Shares::default()
         };
         let moves = shares.are_moving().then(|| now + MOVING_FOR);
         let expires = expires.get().into_iter().chain(moves).min();
-        let levels = plan.levels.iter().map(|level| Candidates::new(self.members(level, port, now))).collect();
+        let levels = plan.levels.iter().map(|level| Candidates::new(self.level_members(level, port, now))).collect();
         Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels }
     }
 
     /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.
-    fn target(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
+    fn target_state(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
         let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {
             targets.retain(|_, target| Arc::strong_count(target) > 1 || target.is_marked());
@@ -459,7 +472,7 @@ impl PortBalancer {
         let new = |key: &UpstreamKey| {
             let target = Target::new(key.clone(), now);
             if arrives {
-                target.arrive(now);
+                target.begin_slow_start(now);
             }
             Arc::new(target)
         };

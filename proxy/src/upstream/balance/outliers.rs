@@ -14,7 +14,7 @@
 
 use std::time::{Duration, Instant};
 
-use isthmus_model::traffic::{COUNT_MAX, OutlierDetection};
+use isthmus_model::rules::traffic::{COUNT_MAX, OutlierDetection};
 
 /// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
 pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ pub enum Failure {
 
 impl Failure {
     /// Returns the number of consecutive failures that eject a destination.
-    fn tolerated(self, policy: &OutlierDetection) -> u32 {
+    fn failure_threshold(self, policy: &OutlierDetection) -> u32 {
         match self {
             Self::Address | Self::Connect => policy.connect_failures,
             Self::Reset => policy.resets,
@@ -76,7 +76,7 @@ pub struct Record {
 impl Record {
     /// Whether the destination is not ejected at `now`.
     #[must_use]
-    pub fn usable(&self, now: Instant) -> bool {
+    pub fn is_usable(&self, now: Instant) -> bool {
         !matches!(self.state, State::Ejected { until } if now < until)
     }
 
@@ -96,7 +96,7 @@ impl Record {
     }
 
     /// Whether the destination may take a request now. Starts the trial when an ejection has ended.
-    pub fn admit(&mut self, now: Instant) -> bool {
+    pub fn try_admit(&mut self, now: Instant) -> bool {
         match self.state {
             State::Healthy => true,
             State::Ejected { until } | State::Trial { until } => {
@@ -117,7 +117,7 @@ impl Record {
     }
 
     /// Records a response. True if it ended a trial.
-    pub fn succeed(&mut self) -> bool {
+    pub fn record_success(&mut self) -> bool {
         match self.state {
             State::Healthy => {
                 (self.failures, self.gateway_errors) = (0, 0);
@@ -133,9 +133,15 @@ impl Record {
 
     /// Records a failure. Returns the duration of the ejection that it caused, if any. `spare` keeps a healthy
     /// destination from being ejected.
-    pub fn fail(&mut self, failure: Failure, policy: &OutlierDetection, spare: bool, now: Instant) -> Option<Duration> {
+    pub fn record_failure(
+        &mut self,
+        failure: Failure,
+        policy: &OutlierDetection,
+        spare: bool,
+        now: Instant,
+    ) -> Option<Duration> {
         if failure == Failure::ServerError && u64::from(policy.server_errors) == COUNT_MAX {
-            self.succeed();
+            self.record_success();
             return None;
         }
         match self.state {
@@ -144,7 +150,7 @@ impl Record {
                 self.failures += 1;
                 self.gateway_errors = if failure == Failure::ServerError { 0 } else { self.gateway_errors + 1 };
                 let are_too_many = (1..=self.gateway_errors).contains(&policy.gateway_errors);
-                if self.failures < failure.tolerated(policy) && !are_too_many {
+                if self.failures < failure.failure_threshold(policy) && !are_too_many {
                     return None;
                 }
                 if spare {
@@ -176,16 +182,16 @@ mod tests {
     const FIRST: Duration = Duration::from_secs(1);
 
     fn fail(record: &mut Record, failure: Failure, now: Instant) -> Option<Duration> {
-        record.fail(failure, &OutlierDetection::default(), false, now)
+        record.record_failure(failure, &OutlierDetection::default(), false, now)
     }
 
     #[test]
     fn a_trial_that_is_passed_on_admits_one_more_request() {
         let now = Instant::now();
         let mut record = Record { state: State::Ejected { until: now }, ..Record::default() };
-        assert_eq!([record.admit(now), record.admit(now)], [true, false]);
+        assert_eq!([record.try_admit(now), record.try_admit(now)], [true, false]);
         record.pass_trial_on(now);
-        assert_eq!([record.admit(now), record.admit(now)], [true, false]);
+        assert_eq!([record.try_admit(now), record.try_admit(now)], [true, false]);
     }
 
     #[test]
@@ -193,19 +199,19 @@ mod tests {
         let start = Instant::now();
         let mut record = Record::default();
         assert_eq!(fail(&mut record, Failure::Connect, start), Some(FIRST));
-        assert!(!record.usable(start) && !record.admit(start));
+        assert!(!record.is_usable(start) && !record.try_admit(start));
         assert_eq!(fail(&mut record, Failure::Connect, start), None, "late failures do not prolong");
-        assert!(!record.succeed(), "late answers do not shorten");
+        assert!(!record.record_success(), "late answers do not shorten");
 
         let expired = start + FIRST;
-        assert!(record.usable(expired));
-        assert!(record.admit(expired), "the trial");
-        assert!(!record.admit(expired), "one at a time");
+        assert!(record.is_usable(expired));
+        assert!(record.try_admit(expired), "the trial");
+        assert!(!record.try_admit(expired), "one at a time");
         assert_eq!(fail(&mut record, Failure::Reset, expired), Some(FIRST * 2));
 
         let again = expired + FIRST * 2;
-        assert!(record.admit(again));
-        assert!(record.succeed());
+        assert!(record.try_admit(again));
+        assert!(record.record_success());
         assert!(record.is_clean());
     }
 
@@ -217,7 +223,7 @@ mod tests {
         for _ in 0..100 {
             last = fail(&mut record, Failure::Connect, now).expect("ejected");
             now += last;
-            assert!(record.admit(now));
+            assert!(record.try_admit(now));
         }
         assert_eq!(last, OutlierDetection::default().longest);
     }
@@ -229,7 +235,7 @@ mod tests {
         for _ in 0..4 {
             assert_eq!(fail(&mut record, Failure::ServerError, now), None);
         }
-        record.succeed();
+        record.record_success();
         for _ in 0..4 {
             assert_eq!(fail(&mut record, Failure::ServerError, now), None);
         }
@@ -237,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_spared_starts_over() {
+    fn a_destination_that_is_not_ejected_restarts_its_count() {
         let (now, policy) = (Instant::now(), OutlierDetection::default());
         let mut record = Record::default();
         for _ in 0..10 {
-            assert_eq!(record.fail(Failure::ServerError, &policy, true, now), None);
+            assert_eq!(record.record_failure(Failure::ServerError, &policy, true, now), None);
         }
-        assert!(record.is_clean() && record.usable(now));
+        assert!(record.is_clean() && record.is_usable(now));
     }
 
     #[test]
@@ -252,7 +258,7 @@ mod tests {
         let mut record = Record::default();
         fail(&mut record, Failure::Connect, start);
         let expired = start + FIRST;
-        assert!(record.admit(expired));
-        assert!(record.admit(expired + TRIAL_WITHIN));
+        assert!(record.try_admit(expired));
+        assert!(record.try_admit(expired + TRIAL_WITHIN));
     }
 }

@@ -1,11 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use isthmus_model::catalog::{AppProtocol, Endpoint, Place, ServicePort};
-use isthmus_model::health::{Capacity, Reach};
-use isthmus_model::locality::Proximity;
-use isthmus_model::locality::plan::UpstreamKey;
-use isthmus_model::selection::{Selection, Sidecars};
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::health::Reach;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::service::selection::{Selection, Sidecars};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Place, ServicePort};
 use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
 use prometheus_client::registry::Registry;
 
@@ -78,7 +78,7 @@ struct Fixture {
 impl Fixture {
     fn of(endpoints: u8) -> Self {
         let (balancer, service) = (balancer(), service(endpoints));
-        Self { traffic: balancer.traffic(&service, PORT), balancer, service }
+        Self { traffic: balancer.port_balancer(&service, PORT), balancer, service }
     }
 
     fn pick(&self, tried: &Tried, now: Instant) -> Option<Pick> {
@@ -97,7 +97,7 @@ fn clients_stay_with_an_instance_until_it_fails() {
     assert_eq!(before, instances());
     assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 5, "all have clients");
     let failing = fixture.traffic.pick_for(&fixture.service, PORT, 0_u8, now).expect("an instance");
-    failing.failed(Failure::Connect, now);
+    failing.record_failure(Failure::Connect, now);
     let after = instances();
     let moved = |(before, after): (&UpstreamKey, &UpstreamKey)| (before == failing.key()) == (before != after);
     assert!(before.iter().zip(&after).all(moved), "only its clients moved");
@@ -152,19 +152,19 @@ fn a_slow_destination_gets_little_until_its_latency_expires() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
     let slow = fixture.pick(&Tried::default(), start).expect("a destination");
-    slow.succeeded(start + Duration::from_millis(500));
+    slow.record_success(start + Duration::from_millis(500));
     let slow = key_of(slow);
     let mut tried = Tried::default();
     let quick =
         (0..100).filter_map(|_| fixture.pick(&tried, start)).find(|pick| *pick.key() != slow).expect("the other");
-    quick.succeeded(start + Duration::from_millis(5));
+    quick.record_success(start + Duration::from_millis(5));
     drop(quick);
     let now = start + Duration::from_millis(600);
     let picks =
         |now| (0..100).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == slow)).count();
     assert_eq!(picks(now), 0);
     assert!(picks(start + Duration::from_secs(11)) > 20, "it may be better by now");
-    tried.note(&fixture.pick(&Tried::default(), now).expect("the quick one"), false);
+    tried.record_failed(&fixture.pick(&Tried::default(), now).expect("the quick one"), false);
     assert_eq!(*fixture.pick(&tried, now).expect("the slow one").key(), slow, "better than nothing");
 }
 
@@ -174,14 +174,14 @@ fn session_setup_does_not_count_as_latency() {
     let start = Instant::now();
     let mut new = fixture.pick(&Tried::default(), start).expect("a destination");
     let (asked, answered) = (start + Duration::from_millis(500), start + Duration::from_millis(505));
-    new.ask(asked);
-    new.succeeded(answered);
+    new.restart_timer(asked);
+    new.record_success(answered);
     let new = key_of(new);
     let known = (0..100)
         .filter_map(|_| fixture.pick(&Tried::default(), asked))
         .find(|pick| *pick.key() != new)
         .expect("the other");
-    known.succeeded(answered);
+    known.record_success(answered);
     drop(known);
     let picks = (0..100).filter_map(|_| fixture.pick(&Tried::default(), answered)).filter(|pick| *pick.key() == new);
     assert!((30..70).contains(&picks.count()), "both answer within 5 ms");
@@ -191,10 +191,10 @@ fn session_setup_does_not_count_as_latency() {
 fn upload_time_does_not_count_as_latency() {
     let (fixture, start) = (Fixture::of(2), Instant::now());
     let pick = |now| fixture.pick(&Tried::default(), now).expect("a destination");
-    (0..100).for_each(|_| pick(start).succeeded(start + Duration::from_millis(5)));
+    (0..100).for_each(|_| pick(start).record_success(start + Duration::from_millis(5)));
     let (mut upload, end) = (pick(start), start + Duration::from_secs(1));
     upload.ignore_latency();
-    upload.succeeded(end);
+    upload.record_success(end);
     let taker = key_of(upload);
     assert!((400..600).contains(&(0..1_000).filter(|_| *pick(end).key() == taker).count()));
 }
@@ -220,7 +220,7 @@ fn at_most_half_are_ejected_for_error_responses() {
     let now = Instant::now();
     for _ in 0..200 {
         if let Some(pick) = fixture.pick(&Tried::default(), now) {
-            pick.failed(Failure::ServerError, now);
+            pick.record_failure(Failure::ServerError, now);
         }
     }
     let mut left: Vec<UpstreamKey> =
@@ -240,7 +240,7 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
         (0..1_000).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == near)).count()
     };
     assert_eq!(picks(start), 1_000);
-    fixture.pick(&Tried::default(), start).expect("the near one").failed(Failure::Connect, start);
+    fixture.pick(&Tried::default(), start).expect("the near one").record_failure(Failure::Connect, start);
     assert_eq!(picks(start), 0);
     let after = |millis| start + EJECTED_FIRST + Duration::from_millis(millis);
     assert_eq!(picks(after(1)), 0, "it is not asked yet");
@@ -250,7 +250,7 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
         // Send enough requests that the near instance is not missed by chance.
         for _ in 0..50 {
             if let Some(pick) = fixture.pick(&Tried::default(), after(quarter * 250)) {
-                pick.succeeded(after(quarter * 250));
+                pick.record_success(after(quarter * 250));
             }
         }
         if quarter % 26 == 0 {
@@ -268,7 +268,7 @@ fn tried_destinations_are_not_tried_again() {
     for _ in 0..3 {
         let pick = fixture.pick(&tried, now).expect("another destination");
         assert!(!tried.contains(pick.key()));
-        tried.note(&pick, false);
+        tried.record_failed(&pick, false);
     }
     assert!(fixture.pick(&tried, now).is_none());
 }
@@ -279,7 +279,7 @@ fn an_ejected_destination_gets_nothing_then_one_trial_then_its_share() {
     let start = Instant::now();
     let pick = fixture.pick(&Tried::default(), start).expect("a destination");
     let bad = pick.key().clone();
-    pick.failed(Failure::Connect, start);
+    pick.record_failure(Failure::Connect, start);
     drop(pick);
     let picks =
         |now| (0..50).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == bad)).count();
@@ -292,7 +292,7 @@ fn an_ejected_destination_gets_nothing_then_one_trial_then_its_share() {
             assert!(trial.replace(pick).is_none(), "one trial at a time");
         }
     }
-    trial.expect("a trial").succeeded(expired);
+    trial.expect("a trial").record_success(expired);
     assert!(picks(expired + Duration::from_secs(20)) > 0);
 }
 
@@ -302,12 +302,12 @@ fn when_all_are_ejected_all_are_tried() {
     let now = Instant::now();
     for _ in 0..10 {
         if let Some(pick) = fixture.pick(&Tried::default(), now) {
-            pick.failed(Failure::Connect, now);
+            pick.record_failure(Failure::Connect, now);
         }
     }
     let mut tried = Tried::default();
     for _ in 0..2 {
-        tried.note(&fixture.pick(&tried, now + Duration::from_millis(1)).expect("another destination"), false);
+        tried.record_failed(&fixture.pick(&tried, now + Duration::from_millis(1)).expect("another destination"), false);
     }
     assert!(fixture.pick(&tried, now).is_none());
 }
@@ -318,7 +318,7 @@ fn a_new_view_applies_and_keeps_destination_state() {
     let now = Instant::now();
     let pick = fixture.pick(&Tried::default(), now).expect("a destination");
     let bad = pick.key().clone();
-    pick.failed(Failure::Connect, now);
+    pick.record_failure(Failure::Connect, now);
     fixture.service = service(3);
     let mut seen: Vec<UpstreamKey> =
         (0..100).filter_map(|_| fixture.pick(&Tried::default(), now)).map(|p| p.key().clone()).collect();
@@ -339,8 +339,8 @@ fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
     let mut remote = Vec::new();
     for _ in 0..4 {
         let pick = fixture.pick(&tried, now).expect("a destination");
-        pick.failed(Failure::Connect, now);
-        tried.note(&pick, false);
+        pick.record_failure(Failure::Connect, now);
+        tried.record_failed(&pick, false);
         remote.push(matches!(pick.key(), UpstreamKey::Remote(..)));
     }
     assert_eq!(remote, [false, false, true, false]);

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
-use isthmus_model::spiffe::SpiffeId;
+use isthmus_model::name::spiffe::SpiffeId;
 use tokio::sync::Notify;
 
 use super::super::dial::Word;
@@ -23,13 +23,13 @@ pub struct Lease(Arc<Session>, #[expect(dead_code, reason = "counts the request"
 impl Lease {
     /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
-        let stream = session.streams.enter();
+        let stream = session.streams.add_stream();
         Self(session, stream)
     }
 
     /// Takes a slot within the peer's limit.
     pub(super) fn within_limit(session: Arc<Session>) -> Option<Self> {
-        let stream = session.streams.enter_within(session.streams_max())?;
+        let stream = session.streams.try_add_stream(session.streams_max())?;
         Some(Self(session, stream))
     }
 
@@ -41,7 +41,7 @@ impl Lease {
 
     /// Returns the metrics of the workload pair that a request to `service` is counted in. `description` is the peer's
     /// description of its workload.
-    pub(crate) fn pair(
+    pub(crate) fn workload_pair(
         &self,
         observer: &Observer,
         description: Option<HeaderValue>,
@@ -69,12 +69,12 @@ impl Lease {
     ///
     /// # Errors
     /// [`SendError::Refused`], if the session ends first.
-    pub async fn heard(&self) -> Result<(), SendError> {
+    pub async fn wait_for_settings(&self) -> Result<(), SendError> {
         let mut heard = self.0.heard.clone();
         heard.wait_for(|heard| *heard == Word::Settings).await.map(drop).map_err(|_| SendError::Refused)
     }
 
-    /// Sends a request. The peer may still refuse the session, unless [`heard`](Self::heard) has succeeded. `silence`
+    /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings) has succeeded. `silence`
     /// is notified if the peer sends nothing for a while before it responds.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl Lease {
         request: Request<Body>,
         silence: Option<&Notify>,
     ) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
-        let sender = self.0.sender().clone();
+        let sender = self.0.lock_sender().clone();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {

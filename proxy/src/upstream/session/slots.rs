@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::locality::plan::UpstreamKey;
+use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 
@@ -29,7 +29,8 @@ impl Slot {
 
     /// Returns the shortest idle time of the usable sessions, or `None` if there are none.
     fn unused_for(&self, renewals: u64) -> Option<Duration> {
-        let usable = self.sessions.iter().filter(|session| session.is_open() && session.shows(renewals));
+        let usable =
+            self.sessions.iter().filter(|session| session.is_open() && session.has_current_certificate(renewals));
         usable.map(|session| session.idle_for()).min()
     }
 }
@@ -49,7 +50,7 @@ impl Slots {
     }
 
     /// Returns the slot, creating it if needed. `None` if too many destinations have sessions in use.
-    pub(super) fn enter(&mut self, (destination, service): &Key) -> Option<&mut Slot> {
+    pub(super) fn get_or_insert(&mut self, (destination, service): &Key) -> Option<&mut Slot> {
         let is_known = self.services.get(service).is_some_and(|slots| slots.contains_key(destination));
         if !is_known && self.adds_place(destination, service) {
             if self.places >= DESTINATIONS_MAX {
@@ -65,7 +66,7 @@ impl Slots {
     }
 
     /// Removes the slot if it has neither sessions nor a dial.
-    pub(super) fn tidy(&mut self, (destination, service): &Key) {
+    pub(super) fn remove_if_empty(&mut self, (destination, service): &Key) {
         let Some(slots) = self.services.get_mut(service) else { return };
         if !slots.get(destination).is_some_and(Slot::is_empty) {
             return;
@@ -90,7 +91,7 @@ impl Slots {
     pub(super) fn has_answering_beside(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
         let others = self.services.get(service).into_iter().flatten();
         let mut others = others.filter(|(other, _)| *other != destination && other.address() == destination.address());
-        others.any(|(_, slot)| slot.sessions.iter().any(|session| session.answers()))
+        others.any(|(_, slot)| slot.sessions.iter().any(|session| session.is_responsive()))
     }
 
     /// Whether a new destination counts against the limit: a service's sidecars behind one gateway count as one.
@@ -113,7 +114,7 @@ impl Slots {
             if let Some(slot) = self.get_mut(&key) {
                 slot.sessions.clear();
             }
-            self.tidy(&key);
+            self.remove_if_empty(&key);
         }
     }
 }
@@ -122,7 +123,7 @@ impl Slots {
 mod tests {
     use std::net::SocketAddr;
 
-    use isthmus_model::selection::{Selection, SidecarId};
+    use isthmus_model::service::selection::{Selection, SidecarId};
 
     use super::*;
 
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn sidecars_behind_a_gateway_count_as_one_place() {
+    fn sidecars_behind_a_gateway_count_as_one_destination() {
         let gateway = SocketAddr::from(([10, 0, 0, 1], 15443));
         let key = |service: usize, id: u64| {
             let selection = Selection::Sidecar { id: SidecarId(id), variant: None };
@@ -141,16 +142,16 @@ mod tests {
         let mut slots = Slots::default();
         for service in 0..DESTINATIONS_MAX {
             for id in 0..3 {
-                *slots.enter(&key(service, id)).expect("there is room") = busy();
+                *slots.get_or_insert(&key(service, id)).expect("there is room") = busy();
             }
         }
-        assert!(slots.enter(&key(DESTINATIONS_MAX, 0)).is_none(), "all are busy");
-        assert!(slots.enter(&key(0, 3)).is_some(), "a further sidecar of a known service");
+        assert!(slots.get_or_insert(&key(DESTINATIONS_MAX, 0)).is_none(), "all are busy");
+        assert!(slots.get_or_insert(&key(0, 3)).is_some(), "a further sidecar of a known service");
         for id in 0..4 {
             *slots.get_mut(&key(7, id)).unwrap_or(&mut Slot::default()) = Slot::default();
-            slots.tidy(&key(7, id));
+            slots.remove_if_empty(&key(7, id));
         }
-        assert!(slots.enter(&key(DESTINATIONS_MAX, 0)).is_some(), "there is room again");
-        assert!(slots.enter(&key(DESTINATIONS_MAX + 1, 0)).is_some(), "an idle one makes room");
+        assert!(slots.get_or_insert(&key(DESTINATIONS_MAX, 0)).is_some(), "there is room again");
+        assert!(slots.get_or_insert(&key(DESTINATIONS_MAX + 1, 0)).is_some(), "an idle one makes room");
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::Label;
-use isthmus_model::selection::{Selection, SidecarId};
+use isthmus_model::service::selection::{Selection, SidecarId};
 use isthmus_proxy::net::preface::Preface;
 use isthmus_proxy::net::splice::relay;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

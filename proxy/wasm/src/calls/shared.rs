@@ -15,7 +15,7 @@ const QUEUED_MAX: usize = 100_000;
 const ENTRY_BYTES: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedData {
     /// Each value with its CAS number.
     values: BTreeMap<Vec<u8>, (Vec<u8>, u32)>,
     changes: u32,
@@ -24,7 +24,7 @@ pub(crate) struct Shared {
     bytes: usize,
 }
 
-impl Shared {
+impl SharedData {
     /// Accounts for `more` bytes that replace `before` bytes. Fails beyond `BYTES_MAX`.
     fn take(&mut self, more: usize, before: usize) -> Result<(), Status> {
         let bytes = self.bytes.saturating_sub(before) + more;
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_value_changes_only_from_the_one_that_was_read() {
-        let mut shared = Shared::default();
+        let mut shared = SharedData::default();
         assert_eq!(shared.set(b"a", vec![1], 7), Err(Status::CasMismatch));
         assert_eq!(shared.set(b"a", vec![1], 0), Ok(()));
         let change = shared.values[&b"a"[..]].1;
@@ -163,9 +163,10 @@ mod tests {
 
     #[test]
     fn shared_data_is_bounded() {
-        let mut shared = Shared::default();
+        let mut shared = SharedData::default();
         let queue = shared.register(b"a").expect("there is room").cast_signed();
-        let full = |shared: &mut Shared| (0..100).find_map(|_| shared.enqueue(queue, vec![0; BYTES_MAX / 10]).err());
+        let full =
+            |shared: &mut SharedData| (0..100).find_map(|_| shared.enqueue(queue, vec![0; BYTES_MAX / 10]).err());
         assert_eq!(full(&mut shared), Some(Status::InternalFailure));
         while shared.dequeue(queue).is_ok() {}
         assert_eq!((shared.dequeue(queue), shared.dequeue(9)), (Err(Status::Empty), Err(Status::NotFound)));

@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 500;
 pub(super) struct Kept(http1::SendRequest<Full<Bytes>>, usize);
 
 /// An HTTP/2 connection that several clients share, and its request count.
-pub(super) type Shared = Arc<Mutex<Option<(http2::SendRequest<Full<Bytes>>, usize)>>>;
+pub(super) type SharedConnection = Arc<Mutex<Option<(http2::SendRequest<Full<Bytes>>, usize)>>>;
 
 /// Sends a GET on the keep-alive connection.
 pub(super) async fn kept(kept: &mut Option<Kept>, to: SocketAddr, service: &str) -> Result<(), Failure> {
@@ -52,7 +52,12 @@ pub(super) async fn upload(to: SocketAddr, service: &str, len: usize) -> Result<
 }
 
 /// Sends a GET, or a POST of `len` bytes, on the shared connection.
-pub(super) async fn stream(shared: &Shared, to: SocketAddr, service: &str, len: Option<usize>) -> Result<(), Failure> {
+pub(super) async fn stream(
+    shared: &SharedConnection,
+    to: SocketAddr,
+    service: &str,
+    len: Option<usize>,
+) -> Result<(), Failure> {
     let mut send = {
         let mut shared = shared.lock().await;
         let usable = shared.take().filter(|(send, requests)| !send.is_closed() && *requests < REQUESTS_MAX);

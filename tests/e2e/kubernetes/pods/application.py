@@ -59,14 +59,28 @@ def stop(*_):
         threading.Thread(target=server.shutdown).start()
 
 
+def name_each(messages, _):
+    stream_began.set()
+    return (NAME for _ in messages)
+
+
+def stop_streams():
+    """Waits for a pause in new streams first: gRPC cancels one that arrives while it stops, also without a proxy."""
+    while stream_began.wait(2):
+        stream_began.clear()
+    streams.stop(grace=10).wait()
+
+
+stream_began = threading.Event()
 streams = grpc.server(ThreadPoolExecutor(64))
-answer = grpc.stream_stream_rpc_method_handler(lambda messages, _: (NAME for _ in messages))
+answer = grpc.stream_stream_rpc_method_handler(name_each)
 streams.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("pods.Pod", {"Name": answer})])
 streams.add_insecure_port("0.0.0.0:9090")
 streams.start()
 server = Server(("", 8080), Service)
 signal.signal(signal.SIGTERM, stop)
 server.serve_forever(poll_interval=0.05)
-stopped = streams.stop(grace=10)
+stopping = threading.Thread(target=stop_streams)
+stopping.start()
 server.server_close()
-stopped.wait()
+stopping.join()

@@ -1,6 +1,7 @@
 """calls.py URL RATE SECONDS: calls so often a second on average, and so long, and prints as JSON which pods answered, how often and when last, and what failed.
 
 Most calls are GETs. Some are POSTs, some gRPC streams on one channel to the next port, and a few are uploads of 20 MB.
+While it runs, there is a file /tmp/answered-by-POD for each pod that has answered.
 """
 
 import http.client
@@ -9,6 +10,7 @@ import random
 import sys
 import threading
 import time
+from pathlib import Path
 from urllib.parse import urlparse
 
 import grpc
@@ -53,6 +55,7 @@ def call(number):
         else:
             pod = pods.setdefault(answer.strip(), {"count": 0, "last": 0})
             pod.update(count=pod["count"] + 1, last=max(pod["last"], at))
+            Path(f"/tmp/answered-by-{answer.strip()}").touch()
 
 
 KINDS = [(request, 0)] * 3 + [(request, 1_000)] + [(request, 0)] * 3 + [(request, 1_000), (request, 0), (stream, 5)]
@@ -65,4 +68,6 @@ while due - began < SECONDS:
     threads[-1].start()
 for thread in threads:
     thread.join()
+for name in pods:
+    Path(f"/tmp/answered-by-{name}").unlink()
 print(json.dumps({"pods": pods, "failed": failed}))

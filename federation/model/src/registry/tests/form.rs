@@ -42,23 +42,25 @@ fn rich() -> Registry {
         at: UnixMillis(30),
     };
     let seal = |_: NodeId, _: &Root| Ok(Envelope { encapsulated: vec![1].into(), ciphertext: vec![2].into() });
-    let restored: Result<_, Refusal> = fed.registry.restored(&restoration, seal);
-    restored.expect("restored").0
+    // The version that wrote the file reserved no addresses in a restore.
+    let vips = fed.registry.vips.clone();
+    let restored: Result<_, Refusal> = fed.registry.into_restored(&restoration, seal);
+    Registry { vips, ..restored.expect("restored").0 }
 }
 
 #[test]
-fn what_was_written_before_reads_back_and_is_written_alike() {
+fn the_stored_format_round_trips() {
     let read: Registry = serde_json::from_str(WRITTEN).expect("the form of before");
     assert_eq!(serde_json::to_string_pretty(&read).expect("a registry is JSON"), WRITTEN.trim_end());
 }
 
 #[test]
-fn the_same_entries_make_what_was_written_before() {
+fn the_same_entries_produce_the_stored_registry() {
     assert_eq!(serde_json::to_string_pretty(&rich()).expect("a registry is JSON"), WRITTEN.trim_end());
 }
 
 #[test]
-fn what_is_read_goes_on_like_what_was_applied() {
+fn a_deserialized_registry_applies_entries_like_the_original() {
     let (mut applied, mut read) = (rich(), serde_json::from_str::<Registry>(WRITTEN).expect("the form of before"));
     for command in [
         // The first service gets its old number back, the second gets the next one.

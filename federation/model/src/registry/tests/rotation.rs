@@ -163,7 +163,7 @@ fn done_by(root: u8, phase: Phase) -> Command {
 }
 
 #[test]
-fn a_roots_key_is_sealed_anew_only_by_who_can_open_it_and_only_to_members() {
+fn only_keepers_reseal_a_roots_key_and_only_to_members() {
     let mut fed = Federated::of_two();
     let reseal = |keepers: &[NodeId]| Command::Reseal {
         root: Digest([ROOT; 32]),
@@ -171,7 +171,7 @@ fn a_roots_key_is_sealed_anew_only_by_who_can_open_it_and_only_to_members() {
     };
     fed.refuses("us-west", reseal(&[2]), Refusal::NotKeeper { origin: cluster("us-west") });
     fed.refuses("us-east", reseal(&[1, 9]), Refusal::NodeUnknown { node: 9 });
-    fed.refuses("us-east", reseal(&[]), limit("gateways that keep the root's key", ENVELOPES_MAX));
+    fed.refuses("us-east", reseal(&[]), limit_reached("gateways that keep the root's key", ENVELOPES_MAX));
     let unknown = Command::Reseal { root: Digest([9; 32]), envelopes: fixture::envelopes([1]) };
     fed.refuses("us-east", unknown, Refusal::NotKeeper { origin: cluster("us-east") });
     fed.changes("us-east", reseal(&[1, 2]));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn administrators_name_who_keeps_the_roots_key() {
+fn administrators_name_the_keepers_of_the_roots_key() {
     let mut fed = Federated::of_two();
     let voters = |ids: [NodeId; 2]| ids.into_iter().collect();
     let named = |names: &[&str]| Command::SetKeepers { clusters: names.iter().map(|name| cluster(name)).collect() };
@@ -32,7 +32,7 @@ fn administrators_name_who_keeps_the_roots_key() {
 }
 
 #[test]
-fn a_rule_says_who_may_export_a_namespace_or_a_service() {
+fn a_rule_limits_the_exporters_of_a_namespace_or_a_service() {
     let mut fed = Federated::of_two();
     let rule = |scope: &str, names: &[&str]| Command::SetExporters {
         scope: scope.parse().expect("a scope"),

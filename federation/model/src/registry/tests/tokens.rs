@@ -53,7 +53,7 @@ fn every_bad_token_has_its_own_refusal() {
 }
 
 #[test]
-fn nothing_about_a_token_is_told_without_its_secret() {
+fn a_refusal_reveals_nothing_about_a_token_without_its_secret() {
     let mut fed = Federated::of_two();
     fed.changes("us-east", mint(2, workload("us-east")));
     fed.changes("us-east", mint(3, join("eu-central")));
@@ -67,7 +67,7 @@ fn nothing_about_a_token_is_told_without_its_secret() {
         };
         fed.refuses("us-east", guess, Refusal::TokenSecretMismatch);
         let token = fed.registry.token(&token_id(number)).expect("on record");
-        let vouched = token.vouches(&Digest([0; 32]), &cluster("us-east"), UnixMillis(1));
+        let vouched = token.check_workload(&Digest([0; 32]), &cluster("us-east"), UnixMillis(1));
         assert_eq!(vouched, Err(Refusal::TokenSecretMismatch));
     }
 }
@@ -90,7 +90,7 @@ fn revoking_works_until_a_token_is_used() {
 }
 
 #[test]
-fn what_a_token_vouched_for_is_taken_back_when_its_record_is_gone_and_by_its_own_cluster_alone() {
+fn only_its_cluster_revokes_a_tokens_certificates_also_after_its_record_is_gone() {
     let mut fed = Federated::of_two();
     let (east, west) = (cluster("us-east"), cluster("us-west"));
     fed.changes("us-west", mint(2, workload("us-west")));
@@ -141,7 +141,7 @@ fn a_workload_token_vouches_many_times_until_it_ends() {
     let (west, soon) = (cluster("us-west"), UnixMillis(MINUTE));
     let vouched = |number, cluster, at| {
         let token = fed.registry.token(&token_id(number)).expect("on record");
-        token.vouches(&SECRET, cluster, at).map(ToString::to_string)
+        token.check_workload(&SECRET, cluster, at).map(ToString::to_string)
     };
     assert_eq!(vouched(2, &west, soon).as_deref(), Ok("shop/reviews"));
     assert_eq!(vouched(2, &west, soon).as_deref(), Ok("shop/reviews"), "a second sidecar of the workload");
@@ -192,9 +192,9 @@ fn tokens_are_limited_and_the_long_expired_make_room() {
     };
     let id = |number: usize| TokenId::from_random((number as u64 + 1).to_be_bytes());
     fed.registry.tokens = (0..TOKENS_PER_CLUSTER_MAX).map(|number| (id(number), token.clone())).collect();
-    fed.refuses("us-east", mint(255, join("us-east")), limit("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
+    fed.refuses("us-east", mint(255, join("us-east")), limit_reached("tokens of one cluster", TOKENS_PER_CLUSTER_MAX));
     fed.registry.tokens = (0..TOKENS_MAX).map(|number| (id(number), token.clone())).collect();
-    fed.refuses("us-east", mint(255, join("eu-central")), limit("tokens", TOKENS_MAX));
+    fed.refuses("us-east", mint(255, join("eu-central")), limit_reached("tokens", TOKENS_MAX));
     // Records are swept a day after expiry, but not by a refused mint.
     fed.now = UnixMillis(10 * MINUTE).saturating_add(TOKEN_RECORD_KEPT).0;
     fed.refuses("us-east", mint(255, workload("us-west")), Refusal::NotOwner { origin: cluster("us-east") });
@@ -228,7 +228,7 @@ fn a_token_is_on_record_as_long_as_someone_waits_by_it() {
 }
 
 #[test]
-fn a_token_holds_to_its_region_its_addresses_and_its_number_of_uses() {
+fn a_token_is_limited_by_region_source_and_uses() {
     let mut fed = Federated::new();
     let west = |key| Introduction { gateway: gateway(&format!("gw-{key}")), ..introduction("us-west", key) };
     fed.changes(
@@ -254,7 +254,7 @@ fn a_token_holds_to_its_region_its_addresses_and_its_number_of_uses() {
     assert_eq!(used.iter().map(|one| (one.node, one.from)).collect::<Vec<_>>(), [(3, inside), (4, inside)]);
 
     for uses in [0, TOKEN_USES_MAX + 1] {
-        let refusal = limit("uses of one token", TOKEN_USES_MAX as usize);
+        let refusal = limit_reached("uses of one token", TOKEN_USES_MAX as usize);
         fed.refuses("us-east", mint(3, invite("us-west", |to| to.uses = uses)), refusal);
     }
 }

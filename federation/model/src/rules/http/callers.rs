@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{HttpRoute, Match, Rule};
 use crate::name::Label;
-use crate::spiffe::WorkloadName;
+use crate::name::spiffe::WorkloadName;
 
 /// Workloads with a sidecar, as Istio's `sourceNamespace` and `sourceLabels` select them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct Callers {
 impl Callers {
     /// Whether the workload at this address is selected.
     #[must_use]
-    pub fn include(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> bool {
+    pub fn matches(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> bool {
         let is_there =
             self.namespace.as_ref().is_none_or(|own| workload.is_some_and(|workload| workload.namespace == *own));
         is_there && (self.labels.is_empty() || address.is_some_and(|address| self.addresses.contains(&address)))

@@ -31,7 +31,7 @@ impl Rule {
             || self.cors.is_some()
             || !self.mirrors.is_empty()
             || of_backends.count() > 0;
-        let own = newest([(since_6, 6), (!self.processors.is_empty(), 5), (since_3, 3), (since_2, 2)]);
+        let own = newest_needed([(since_6, 6), (!self.processors.is_empty(), 5), (since_3, 3), (since_2, 2)]);
         let origins = self.cors.iter().flat_map(|cors| &cors.origins).map(TextMatch::form);
         let matches = self.matches.iter().chain(self.limits.iter().map(|limit| &limit.of)).map(Match::form);
         matches.chain(origins).fold(own, u32::max)
@@ -41,14 +41,16 @@ impl Rule {
 impl Match {
     fn form(&self) -> u32 {
         let since_6 = self.headers.iter().chain(&self.without).any(|header| valid::header(&header.name).is_err());
-        let since_3 = !self.without.is_empty() || self.port.is_some() || matches!(self.path, PathMatch::Start(_));
+        let since_3 = !self.without.is_empty()
+            || self.port.is_some()
+            || matches!(self.path, PathMatch::Start(_) | PathMatch::StartInAnyCase(_));
         let path = if let PathMatch::Regex(regex) = &self.path { regex.form() } else { 0 };
         let values = self.headers.iter().chain(&self.without).chain(&self.query).map(|one| one.value.form());
-        values.fold(newest([(since_6, 6), (since_3, 3)]).max(path), u32::max)
+        values.fold(newest_needed([(since_6, 6), (since_3, 3)]).max(path), u32::max)
     }
 }
 
 /// Returns the first version that is needed, of a list with the newest first.
-fn newest<const N: usize>(versions: [(bool, u32); N]) -> u32 {
+fn newest_needed<const N: usize>(versions: [(bool, u32); N]) -> u32 {
     versions.into_iter().find(|(is_needed, _)| *is_needed).map_or(0, |(_, version)| version)
 }

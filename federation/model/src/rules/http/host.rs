@@ -48,7 +48,7 @@ impl fmt::Display for HostPattern {
 impl HostPattern {
     /// Returns the name, unless the pattern is a wildcard.
     #[must_use]
-    pub fn exact(&self) -> Option<&str> {
+    pub fn exact_name(&self) -> Option<&str> {
         match self {
             Self::Exact(name) => Some(name),
             Self::Below(_) => None,
@@ -57,7 +57,7 @@ impl HostPattern {
 
     /// Returns the specificity: exact names rank above wildcards, and longer names above shorter ones.
     #[must_use]
-    pub fn rank(&self) -> (bool, usize) {
+    pub fn specificity(&self) -> (bool, usize) {
         match self {
             Self::Exact(name) => (true, name.len()),
             Self::Below(name) => (false, name.len()),
@@ -65,7 +65,7 @@ impl HostPattern {
     }
 
     /// Returns the pattern itself, then the wildcards that include it, most specific first.
-    pub fn covering(&self) -> impl Iterator<Item = Self> {
+    pub fn covering_patterns(&self) -> impl Iterator<Item = Self> {
         let (Self::Exact(name) | Self::Below(name)) = self;
         let above = name.match_indices('.').map(|(dot, _)| Self::Below(name[dot + 1..].to_owned()));
         std::iter::once(self.clone()).chain(above)
@@ -73,7 +73,7 @@ impl HostPattern {
 
     /// Returns the intersection of the two patterns; `None` if it is empty.
     #[must_use]
-    pub fn and(&self, other: &Self) -> Option<Self> {
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
         match (self, other) {
             (Self::Exact(name), _) => other.matches(name).then(|| self.clone()),
             (_, Self::Exact(name)) => self.matches(name).then(|| other.clone()),

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::path::after_segments;
+use crate::rules::path::{after_characters, after_segments};
 use crate::rules::text::{Regex, Replacement};
 
-/// A condition on the canonical path ([`crate::path`]).
+/// A condition on the canonical path ([`crate::rules::path`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathMatch {
     /// Exactly this path.
@@ -14,6 +14,8 @@ pub enum PathMatch {
     Prefix(String),
     /// A plain string prefix, as in Istio.
     Start(String),
+    /// A plain string prefix in any case of its ASCII letters: Istio's `ignoreUriCase`.
+    StartInAnyCase(String),
     /// A regular expression that must match the whole path.
     Regex(Regex),
 }
@@ -33,6 +35,7 @@ impl PathMatch {
             Self::Exact(exact) => path == exact,
             Self::Prefix(prefix) => after_prefix(prefix, path).is_some(),
             Self::Start(start) => path.starts_with(start.as_str()),
+            Self::StartInAnyCase(start) => path.get(..start.len()).is_some_and(|own| own.eq_ignore_ascii_case(start)),
             Self::Regex(regex) => regex.matches(path),
         }
     }
@@ -41,7 +44,7 @@ impl PathMatch {
     #[must_use]
     pub fn text(&self) -> &str {
         match self {
-            Self::Exact(path) | Self::Prefix(path) | Self::Start(path) => path,
+            Self::Exact(path) | Self::Prefix(path) | Self::Start(path) | Self::StartInAnyCase(path) => path,
             Self::Regex(regex) => regex.text(),
         }
     }
@@ -68,7 +71,7 @@ pub enum PathRewrite {
 impl PathRewrite {
     /// Whether the path is short enough for this rewrite.
     #[must_use]
-    pub fn takes(&self, written: &str) -> bool {
+    pub fn accepts_path(&self, written: &str) -> bool {
         !matches!(self, Self::Replace(replacement) if !replacement.takes(written))
     }
 
@@ -86,13 +89,11 @@ impl PathRewrite {
                 let written = format!("{}{rest}", replacement.trim_end_matches('/'));
                 if written.is_empty() { "/".to_owned() } else { written }
             }
-            (Self::Prefix(replacement), PathMatch::Start(start)) => match written.strip_prefix(start.as_str()) {
+            (Self::Prefix(replacement), PathMatch::Start(start) | PathMatch::StartInAnyCase(start)) => {
+                let rest = after_characters(start, written);
                 // Istio's users write `/` for `/old/` and for `/old` alike.
-                Some(rest) if replacement.ends_with('/') => format!("{replacement}{}", rest.trim_start_matches('/')),
-                Some(rest) => format!("{replacement}{rest}"),
-                // The canonical path has this prefix, but the client spelled it differently.
-                None => format!("{}{}", replacement.trim_end_matches('/'), after_segments(start, written)),
-            },
+                format!("{replacement}{}", if replacement.ends_with('/') { rest.trim_start_matches('/') } else { rest })
+            }
             // The whole path matched, so there is no rest to keep.
             (Self::Prefix(replacement), PathMatch::Exact(_) | PathMatch::Regex(_)) => replacement.clone(),
         }

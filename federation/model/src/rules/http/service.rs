@@ -14,16 +14,16 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::callers::{select_callers, with_matches};
-use super::table::{Entry, Request, compare_paths, entries, first, has_part, order};
+use super::table::{Entry, Request, compare_paths, first_match, has_part, rule_entries, sort_by_precedence};
 use super::{
     Action, Condition, Field, HeaderChange, HostPattern, HttpRoute, Match, Matched, PARENTS_MAX, Parent, PathRewrite,
     Rule,
 };
-use crate::catalog::{AppProtocol, ServicePort};
+use crate::name::spiffe::WorkloadName;
 use crate::name::{Label, ServiceName};
+use crate::rules::tenancy::{is_exported, is_root, rule_namespaces};
 use crate::rules::{RouteKind, RouteName, applies};
-use crate::spiffe::WorkloadName;
-use crate::tenancy::{is_exported, is_root, rule_namespaces};
+use crate::service::{AppProtocol, ServicePort};
 
 /// Maximum number of matches in all routes that one namespace has for one service. A request may be compared with each
 /// of them; the Gateway API allows 128 in a single route.
@@ -64,7 +64,7 @@ pub struct ServiceRoute {
 
 impl ServiceRoute {
     /// Splits the route, because sidecars accept at most [`PARENTS_MAX`] ports in one.
-    fn split(self) -> Vec<Self> {
+    fn split_by_ports(self) -> Vec<Self> {
         if self.ports.len() <= PARENTS_MAX {
             return vec![self];
         }
@@ -72,10 +72,10 @@ impl ServiceRoute {
     }
 
     /// Returns the specificity of the best matching server name. `None` if the route does not match the connection.
-    fn takes(&self, server_name: Option<&str>) -> Option<(bool, usize)> {
+    fn match_server_name(&self, server_name: Option<&str>) -> Option<(bool, usize)> {
         let names = self.server_names.as_ref()?;
         let matching = names.iter().filter(|name| server_name.is_some_and(|asked| name.matches(asked)));
-        matching.map(HostPattern::rank).max().or_else(|| names.is_empty().then_some((false, 0)))
+        matching.map(HostPattern::specificity).max().or_else(|| names.is_empty().then_some((false, 0)))
     }
 }
 
@@ -111,7 +111,7 @@ impl Eq for ServiceRoutes {}
 
 impl From<Vec<ServiceRoute>> for ServiceRoutes {
     fn from(routes: Vec<ServiceRoute>) -> Self {
-        Self::of(routes)
+        Self::from_routes(routes)
     }
 }
 
@@ -128,7 +128,7 @@ impl ServiceRoutes {
     /// When the routes exceed the size limits of one service.
     pub fn new(routes: Vec<ServiceRoute>) -> Result<Self, TooLarge> {
         let mut size = Size::default();
-        if routes.iter().all(|route| size.takes(route)) { Ok(Self::of(routes)) } else { Err(TooLarge) }
+        if routes.iter().all(|route| size.try_add(route)) { Ok(Self::from_routes(routes)) } else { Err(TooLarge) }
     }
 
     /// Builds the table of a VirtualService for all ports of an external host.
@@ -136,20 +136,20 @@ impl ServiceRoutes {
     /// # Errors
     /// As for [`new`](Self::new).
     pub fn for_external(route: &HttpRoute) -> Result<Self, TooLarge> {
-        Self::new(parts(RouteKind::Virtual, route, None))
+        Self::new(service_routes(RouteKind::Virtual, route, None))
     }
 
     /// Builds the table without a size check. Routes without matches have no effect and are dropped.
-    fn of(routes: Vec<ServiceRoute>) -> Self {
+    fn from_routes(routes: Vec<ServiceRoute>) -> Self {
         let has_matches = |route: &ServiceRoute| route.rules.iter().any(|rule| !rule.matches.is_empty());
-        let routes: Vec<_> = routes.into_iter().filter(has_matches).flat_map(ServiceRoute::split).collect();
+        let routes: Vec<_> = routes.into_iter().filter(has_matches).flat_map(ServiceRoute::split_by_ports).collect();
         if routes.is_empty() {
             return Self(None);
         }
         let for_requests = routes.iter().filter(|route| route.server_names.is_none());
         let mut all: Vec<_> =
-            for_requests.flat_map(|route| entries(&route.rules, route.in_order, &route.ports)).collect();
-        order(&mut all);
+            for_requests.flat_map(|route| rule_entries(&route.rules, route.in_order, &route.ports)).collect();
+        sort_by_precedence(&mut all);
         let form = |route: &ServiceRoute| {
             let rules = route.rules.iter().map(Rule::form).max().unwrap_or(0);
             match (route.in_order, route.server_names.is_some()) {
@@ -168,12 +168,12 @@ impl ServiceRoutes {
     pub fn of_caller(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> Option<Self> {
         let table = self.0.as_ref().filter(|table| table.selects_callers)?;
         let own = |one: &Match| match &one.callers {
-            Some(callers) if !callers.include(workload, address) => None,
+            Some(callers) if !callers.matches(workload, address) => None,
             _ => Some(Match { callers: None, ..one.clone() }),
         };
         let routes =
             table.routes.iter().map(|route| ServiceRoute { rules: with_matches(&route.rules, own), ..route.clone() });
-        Some(Self::of(routes.collect()))
+        Some(Self::from_routes(routes.collect()))
     }
 
     /// The routes, in the order in which they were given.
@@ -212,7 +212,8 @@ impl ServiceRoutes {
     /// The rule for a connection with this TLS server name. The most specific name has precedence, then the first route.
     #[must_use]
     pub fn find_connection(&self, port: u16, server_name: Option<&str>) -> Option<&Rule> {
-        let taking = self.connection_routes(port).filter_map(|(route, _)| Some((route.takes(server_name)?, route)));
+        let taking =
+            self.connection_routes(port).filter_map(|(route, _)| Some((route.match_server_name(server_name)?, route)));
         let (_, route) = taking.reduce(|best, other| if other.0 > best.0 { other } else { best })?;
         route.rules.first()
     }
@@ -245,8 +246,8 @@ impl<'a> PortRoutes<'a> {
 
     /// Returns the rule for a request; `None` if no rule matches.
     #[must_use]
-    pub fn find(&self, request: &impl Request) -> Option<Matched<'a>> {
-        first(self.entries, |ports| is_among(self.port, ports), request).map(Entry::matched)
+    pub fn match_request(&self, request: &impl Request) -> Option<Matched<'a>> {
+        first_match(self.entries, |ports| is_among(self.port, ports), request).map(Entry::to_matched)
     }
 }
 
@@ -259,7 +260,7 @@ struct Size {
 
 impl Size {
     /// Adds a route. Returns whether the total is still within the limits of one service.
-    fn takes(&mut self, route: &ServiceRoute) -> bool {
+    fn try_add(&mut self, route: &ServiceRoute) -> bool {
         let parts = route.ports.len().div_ceil(PARENTS_MAX).max(1);
         self.matches += parts * route.rules.iter().map(|rule| rule.matches.len()).sum::<usize>();
         self.text += parts * route.rules.iter().map(text_of).sum::<usize>();
@@ -315,7 +316,7 @@ fn text_of(rule: &Rule) -> usize {
 type Named = OrdMap<RouteName, Arc<HttpRoute>>;
 
 /// Returns the routes that changed, each with its old and new value.
-pub fn changed<'a>(
+pub fn changed_routes<'a>(
     before: &'a Named,
     now: &'a Named,
 ) -> impl Iterator<Item = (&'a RouteName, Option<&'a HttpRoute>, Option<&'a HttpRoute>)> {
@@ -340,24 +341,28 @@ pub type ByNamespace = BTreeMap<Label, ServiceRoutes>;
 impl ByService {
     /// Indexes the routes of a catalog.
     #[must_use]
-    pub fn of(routes: &Named) -> Self {
+    pub fn from_catalog(routes: &Named) -> Self {
         let mut all = Self::default();
-        all.follow(&Named::new(), routes);
+        all.apply_changes(&Named::new(), routes);
         all
     }
 
     /// Applies the changes between two versions of the catalog's routes.
-    pub fn follow(&mut self, before: &Named, now: &Named) {
-        for (name, was, is) in changed(before, now) {
+    pub fn apply_changes(&mut self, before: &Named, now: &Named) {
+        for (name, was, is) in changed_routes(before, now) {
             let own = &name.name.namespace;
             let place = |route: &HttpRoute, service: &ServiceName, part| {
                 (service.clone(), Some((own.clone(), route.created, name.clone(), part)))
             };
-            for (route, service) in was.into_iter().flat_map(|route| route.services().map(move |one| (route, one))) {
+            for (route, service) in
+                was.into_iter().flat_map(|route| route.parent_services().map(move |one| (route, one)))
+            {
                 (0..=route.connections.len()).for_each(|part| drop(self.0.remove(&place(route, service, part))));
             }
-            for (route, service) in is.into_iter().flat_map(|route| route.services().map(move |one| (route, one))) {
-                let parts = parts(name.kind, route, Some(service)).into_iter().enumerate();
+            for (route, service) in
+                is.into_iter().flat_map(|route| route.parent_services().map(move |one| (route, one)))
+            {
+                let parts = service_routes(name.kind, route, Some(service)).into_iter().enumerate();
                 self.0.extend(parts.map(|(number, part)| (place(route, service, number), part)));
             }
         }
@@ -367,13 +372,13 @@ impl ByService {
     /// `ports` are the service's ports: at each, the routes of the first namespace that has some apply. If they exceed
     /// the size limits, the oldest are kept.
     #[must_use]
-    pub fn table(&self, service: &ServiceName, ports: &[ServicePort], client: Option<&Label>) -> ServiceRoutes {
+    pub fn routes_for(&self, service: &ServiceName, ports: &[ServicePort], client: Option<&Label>) -> ServiceRoutes {
         let (mut size, mut routes) = (Size::default(), Vec::<ServiceRoute>::new());
         for namespace in rule_namespaces(client, &service.namespace) {
             // A route of the Gateway API in a root namespace is for the clients there.
             let is_near =
                 namespace == service.namespace.as_str() || client.is_some_and(|own| own.as_str() == namespace);
-            let there = self.places(service).filter(|((of, _, name, _), route)| {
+            let there = self.attachments_of(service).filter(|((of, _, name, _), route)| {
                 of.as_str() == namespace
                     && (is_near || name.kind == RouteKind::Virtual)
                     && is_exported(route.clients.as_deref(), client)
@@ -389,26 +394,29 @@ impl ByService {
                 let ports: Arc<[u16]> = free.iter().copied().filter(|port| is_among(*port, &route.ports)).collect();
                 (!ports.is_empty()).then(|| ServiceRoute { ports, ..route.clone() })
             };
-            routes.extend(there.filter_map(rest).take_while(|route| size.takes(route)));
+            routes.extend(there.filter_map(rest).take_while(|route| size.try_add(route)));
         }
-        ServiceRoutes::of(routes)
+        ServiceRoutes::from_routes(routes)
     }
 
-    /// Returns the [`table`](Self::table) of each client namespace that has its own routes for the service, or that an
+    /// Returns the [`routes_for`](Self::routes_for) of each client namespace that has its own routes for the service, or that an
     /// `exportTo` names.
     #[must_use]
     pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> ByNamespace {
         let mut namespaces = BTreeSet::new();
-        for ((namespace, ..), route) in self.places(service) {
+        for ((namespace, ..), route) in self.attachments_of(service) {
             namespaces.extend(Some(namespace).filter(|namespace| **namespace != service.namespace));
             if *namespace == service.namespace || is_root(namespace) {
                 namespaces.extend(route.clients.iter().flat_map(|clients| clients.iter()));
             }
         }
-        namespaces.into_iter().map(|client| (client.clone(), self.table(service, ports, Some(client)))).collect()
+        namespaces.into_iter().map(|client| (client.clone(), self.routes_for(service, ports, Some(client)))).collect()
     }
 
-    fn places(&self, service: &ServiceName) -> impl Iterator<Item = (&(Label, i64, RouteName, usize), &ServiceRoute)> {
+    fn attachments_of(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = (&(Label, i64, RouteName, usize), &ServiceRoute)> {
         let all = self.0.range((service.clone(), None)..).take_while(move |((of, _), _)| of == service);
         all.filter_map(|((_, place), route)| Some((place.as_ref()?, route)))
     }
@@ -422,14 +430,14 @@ impl ByService {
                 (size, last) = (Size::default(), Some((service, namespace)));
             }
             // The size only grows, so all later routes of this service and namespace are left out too.
-            if size.takes(route) { None } else { Some((service, name)) }
+            if size.try_add(route) { None } else { Some((service, name)) }
         })
     }
 }
 
 /// Returns the parts of `route` for one parent service: first its main rules (for requests or connections, depending on
 /// `kind`), then its connection rules.
-fn parts(kind: RouteKind, route: &HttpRoute, of: Option<&ServiceName>) -> Vec<ServiceRoute> {
+fn service_routes(kind: RouteKind, route: &HttpRoute, of: Option<&ServiceName>) -> Vec<ServiceRoute> {
     let asked = route.parents.iter().filter_map(|parent| match parent {
         Parent::Service { service, port } if Some(service) == of => Some(*port),
         _ => None,

@@ -79,12 +79,12 @@ struct Beginning {
 const BEGINNING_MAX: usize = 22;
 
 impl Beginning {
-    fn of(path: &PathMatch) -> Self {
+    fn from_path(path: &PathMatch) -> Self {
         let text = match path {
             PathMatch::Exact(text) | PathMatch::Start(text) => text.as_str(),
             // A prefix also matches the path without the trailing slash.
             PathMatch::Prefix(text) => text.trim_end_matches('/'),
-            PathMatch::Regex(_) => "",
+            PathMatch::StartInAnyCase(_) | PathMatch::Regex(_) => "",
         };
         let mut beginning = Self { text: [0; BEGINNING_MAX], len: 0, is_any: path.is_any() };
         for (to, from) in beginning.text.iter_mut().zip(text.bytes()) {
@@ -94,7 +94,7 @@ impl Beginning {
         beginning
     }
 
-    fn fits(&self, path: &str) -> bool {
+    fn matches_path(&self, path: &str) -> bool {
         path.as_bytes().starts_with(&self.text[..usize::from(self.len)])
     }
 }
@@ -141,9 +141,9 @@ impl Hosts {
         // Keep only the route's own host names: others may belong to other routes.
         let own = |host: &HostPattern| match route.hostnames.as_slice() {
             [] => vec![host.clone()],
-            all => all.iter().filter_map(|own| own.and(host)).collect(),
+            all => all.iter().filter_map(|own| own.intersection(host)).collect(),
         };
-        let of_istio = route.connections.iter().filter(is_here);
+        let of_istio = route.ingress_connections.as_ref().unwrap_or(&route.connections).iter().filter(is_here);
         let of_istio = of_istio.map(|one| (one.hosts.is_empty(), one.hosts.iter().flat_map(own).collect(), &one.rules));
         let whole = (route.hostnames.is_empty(), route.hostnames.clone(), &route.rules);
         for (is_for_all, hosts, rules) in name.kind.is_for_connections().then_some(whole).into_iter().chain(of_istio) {
@@ -162,7 +162,7 @@ impl Hosts {
         // The rules after a catch-all get no requests. Moving the catch-all would change that.
         let reachable = || {
             let mut is_caught = false;
-            entries(rules, route.in_order, &section).take_while(move |entry| {
+            rule_entries(rules, route.in_order, &section).take_while(move |entry| {
                 let catches = entry.in_order && entry.condition().is_catch_all() && entry.condition().port.is_none();
                 !std::mem::replace(&mut is_caught, catches)
             })
@@ -183,7 +183,7 @@ impl Hosts {
 impl Routes {
     /// Builds the table of the routes that attach to `gateway`.
     #[must_use]
-    pub fn of(routes: &OrdMap<RouteName, Arc<HttpRoute>>, gateway: &str) -> Self {
+    pub fn for_gateway(routes: &OrdMap<RouteName, Arc<HttpRoute>>, gateway: &str) -> Self {
         let attached = routes.iter().map(|(name, route)| {
             let has = |scheme: &Scheme| {
                 route.parents.iter().any(|parent| {
@@ -208,7 +208,7 @@ impl Routes {
             }
         }
         for of_host in hosts.exact.values_mut().chain(hosts.below.values_mut()).chain([&mut hosts.any]) {
-            order(of_host);
+            sort_by_precedence(of_host);
             // Of the VirtualServices for one host, the catch-alls go last (Istio's `core/gateway.go`, `SortVHostRoutes`).
             of_host.sort_by_key(|entry| entry.in_order && entry.condition().is_catch_all() && entry.is_last());
         }
@@ -225,9 +225,14 @@ impl Routes {
     /// in lower case and has no trailing dot. The most specific host name that has rules decides, even if none of them
     /// matches.
     #[must_use]
-    pub fn find(&self, scheme: Scheme, host: &str, request: &impl Request) -> Option<(Matched<'_>, &[NamespacedName])> {
-        let entry = first(self.of_host(scheme, host), |section| section.schemes.contains(&scheme), request)?;
-        Some((entry.matched(), &entry.part.gateways))
+    pub fn match_request(
+        &self,
+        scheme: Scheme,
+        host: &str,
+        request: &impl Request,
+    ) -> Option<(Matched<'_>, &[NamespacedName])> {
+        let entry = first_match(self.of_host(scheme, host), |section| section.schemes.contains(&scheme), request)?;
+        Some((entry.to_matched(), &entry.part.gateways))
     }
 
     /// Whether there are TLS passthrough rules.
@@ -242,8 +247,9 @@ impl Routes {
     #[must_use]
     pub fn find_connection(&self, server_name: &str) -> Option<(&Rule, &[NamespacedName])> {
         let matching = self.0.connections.iter().filter(|(host, _)| host.matches(server_name));
-        let (host, found) = matching.reduce(|best, other| if other.0.rank() > best.0.rank() { other } else { best })?;
-        if self.served(Scheme::Https, server_name).map(|(rank, _)| rank) > Some(host.rank()) {
+        let (host, found) =
+            matching.reduce(|best, other| if other.0.specificity() > best.0.specificity() { other } else { best })?;
+        if self.entries_for_host(Scheme::Https, server_name).map(|(rank, _)| rank) > Some(host.specificity()) {
             return None;
         }
         Some((found.rules.first()?, &found.gateways))
@@ -263,11 +269,11 @@ impl Routes {
     }
 
     fn of_host(&self, scheme: Scheme, host: &str) -> &[Sectioned] {
-        self.served(scheme, host).map_or(&self.0.any, |(_, entries)| entries)
+        self.entries_for_host(scheme, host).map_or(&self.0.any, |(_, entries)| entries)
     }
 
-    /// Returns the rank ([`HostPattern::rank`]) and the entries of the most specific host name that matches `host`.
-    fn served(&self, scheme: Scheme, host: &str) -> Option<((bool, usize), &[Sectioned])> {
+    /// Returns the rank ([`HostPattern::specificity`]) and the entries of the most specific host name that matches `host`.
+    fn entries_for_host(&self, scheme: Scheme, host: &str) -> Option<((bool, usize), &[Sectioned])> {
         let are_served = |entries: &&Vec<Sectioned>| has_part(entries, |section| section.schemes.contains(&scheme));
         if let Some(exact) = self.0.exact.get(host).filter(are_served) {
             return Some(((true, host.len()), exact));
@@ -284,20 +290,20 @@ impl Routes {
 }
 
 /// Returns all matches of a route's rules, except those restricted to selected callers, which only sidecars apply.
-pub(super) fn entries<P: Clone>(rules: &Arc<[Rule]>, in_order: bool, part: &P) -> impl Iterator<Item = Entry<P>> {
+pub(super) fn rule_entries<P: Clone>(rules: &Arc<[Rule]>, in_order: bool, part: &P) -> impl Iterator<Item = Entry<P>> {
     let matches = rules.iter().enumerate().flat_map(|(rule, of)| {
         let for_all = of.matches.iter().enumerate().filter(|(_, one)| one.callers.is_none());
         for_all.map(move |(matched, _)| (rule, matched))
     });
     matches.map(move |(rule, matched)| {
-        let beginning = Beginning::of(&rules[rule].matches[matched].path);
+        let beginning = Beginning::from_path(&rules[rule].matches[matched].path);
         Entry { rules: rules.clone(), rule, matched, in_order, beginning, part: part.clone() }
     })
 }
 
 /// Sorts matches by precedence. The sort is stable: ties go to the oldest route, then the first by name, then its first
 /// rule.
-pub(super) fn order<P>(entries: &mut [Entry<P>]) {
+pub(super) fn sort_by_precedence<P>(entries: &mut [Entry<P>]) {
     entries.sort_by_key(Entry::precedence);
 }
 
@@ -312,23 +318,23 @@ pub(super) fn has_part<P>(entries: &[Entry<P>], is_meant: impl Fn(&P) -> bool) -
 }
 
 /// Returns the first entry that matches a request to the given part of the parent.
-pub(super) fn first<'a, P>(
+pub(super) fn first_match<'a, P>(
     entries: &'a [Entry<P>],
     is_meant: impl Fn(&P) -> bool,
     request: &impl Request,
 ) -> Option<&'a Entry<P>> {
     let path = request.path();
     entries.iter().find(|entry| {
-        if !entry.beginning.fits(path) {
+        if !entry.beginning.matches_path(path) {
             return false;
         }
         let condition = entry.condition();
-        condition.path.matches(path) && is_meant(&entry.part) && condition.holds_beside_path(request)
+        condition.path.matches(path) && is_meant(&entry.part) && condition.matches_except_path(request)
     })
 }
 
 impl<P> Entry<P> {
-    pub(super) fn matched(&self) -> Matched<'_> {
+    pub(super) fn to_matched(&self) -> Matched<'_> {
         Matched { rule: &self.rules[self.rule], path: &self.condition().path }
     }
 
@@ -351,7 +357,9 @@ impl<P> Entry<P> {
         let (kind, length) = match &condition.path {
             PathMatch::Exact(path) => (2, path.len()),
             PathMatch::Regex(regex) => (1, regex.text().len()),
-            PathMatch::Prefix(path) | PathMatch::Start(path) => (0, path.trim_end_matches('/').len()),
+            PathMatch::Prefix(path) | PathMatch::Start(path) | PathMatch::StartInAnyCase(path) => {
+                (0, path.trim_end_matches('/').len())
+            }
         };
         let conditions = (condition.headers.len(), condition.query.len());
         Reverse((kind, length, condition.method.is_some(), conditions))
@@ -361,8 +369,8 @@ impl<P> Entry<P> {
 impl Match {
     /// Whether a request meets all conditions.
     #[must_use]
-    pub fn holds(&self, request: &impl Request) -> bool {
-        self.path.matches(request.path()) && self.holds_beside_path(request)
+    pub fn matches(&self, request: &impl Request) -> bool {
+        self.path.matches(request.path()) && self.matches_except_path(request)
     }
 
     /// Whether every request matches, whatever its port: Istio's `IsCatchAllRoute`.
@@ -375,7 +383,7 @@ impl Match {
             && self.query.is_empty()
     }
 
-    fn holds_beside_path(&self, request: &impl Request) -> bool {
+    fn matches_except_path(&self, request: &impl Request) -> bool {
         let is_known = |header: &&Condition| request.has_checked_token() || !header.name.starts_with(CLAIMS);
         self.method.as_deref().is_none_or(|method| method == request.method())
             && self.port.is_none_or(|port| request.has_port(port))

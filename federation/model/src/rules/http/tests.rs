@@ -82,13 +82,13 @@ fn routes(routes: Vec<HttpRoute>) -> Routes {
         let name = RouteName { kind: RouteKind::Http, name };
         (name, Arc::new(route))
     });
-    Routes::of(&named.collect::<OrdMap<_, _>>(), "public")
+    Routes::for_gateway(&named.collect::<OrdMap<_, _>>(), "public")
 }
 
 /// The service that a request goes to.
 fn found(routes: &Routes, host: &str, asked: &Asked) -> String {
-    let rule = routes.find(Scheme::Https, host, asked);
-    rule.and_then(|(matched, _)| matched.rule.backend(0))
+    let rule = routes.match_request(Scheme::Https, host, asked);
+    rule.and_then(|(matched, _)| matched.rule.pick_backend(0))
         .map_or("-".to_owned(), |backend| backend.service.name.to_string())
 }
 
@@ -153,12 +153,14 @@ fn a_route_is_for_its_parents_only() {
         "secure",
         "a host that is not served over TLS hides nothing there"
     );
-    let clear = routes.find(Scheme::Http, "a.example", &get("/x")).and_then(|(matched, _)| matched.rule.backend(0));
+    let clear = routes
+        .match_request(Scheme::Http, "a.example", &get("/x"))
+        .and_then(|(matched, _)| matched.rule.pick_backend(0));
     assert_eq!(clear.map(|backend| backend.service.name.to_string()).as_deref(), Some("clear"));
 }
 
 #[test]
-fn hosts_are_what_they_say() {
+fn host_patterns_match_their_names() {
     for text in ["", "*", "*.", "a..b", "A.b", "a.b.", "*.*.a", "10.0.0.1", "a.b:80", "a_b"] {
         assert!(text.parse::<HostPattern>().is_err(), "{text}");
     }
@@ -168,7 +170,7 @@ fn hosts_are_what_they_say() {
 }
 
 #[test]
-fn paths_are_rewritten_by_what_matched() {
+fn a_rewrite_replaces_the_matched_part_of_a_path() {
     let replace = |to: &str| PathRewrite::Prefix(to.to_owned());
     let matched = |path: &str| PathMatch::Prefix(path.to_owned());
     for (rewrite, matched, path, expected) in [
@@ -195,11 +197,13 @@ fn weights_share_requests_out() {
     };
     let shared = weighted(&[3, 0, 1]);
     let hits = |service: &str| {
-        (0..400).filter(|random| shared.backend(*random).is_some_and(|b| b.service.name.as_str() == service)).count()
+        (0..400)
+            .filter(|random| shared.pick_backend(*random).is_some_and(|b| b.service.name.as_str() == service))
+            .count()
     };
     assert_eq!((hits("b0"), hits("b1"), hits("b2")), (300, 0, 100));
-    assert_eq!(weighted(&[0, 0]).backend(7), None);
-    assert_eq!(weighted(&[]).backend(7), None);
+    assert_eq!(weighted(&[0, 0]).pick_backend(7), None);
+    assert_eq!(weighted(&[]).pick_backend(7), None);
 }
 
 /// Finds the rule by checking every rule, as a reference for the table.
@@ -226,7 +230,9 @@ fn slowly<'a>(all: &'a [HttpRoute], host: &str, asked: &Asked) -> Option<&'a Rul
                     let (exact, length) = match &condition.path {
                         PathMatch::Exact(path) => (2, path.len()),
                         PathMatch::Regex(regex) => (1, regex.text().len()),
-                        PathMatch::Prefix(path) | PathMatch::Start(path) => (0, path.trim_end_matches('/').len()),
+                        PathMatch::Prefix(path) | PathMatch::Start(path) | PathMatch::StartInAnyCase(path) => {
+                            (0, path.trim_end_matches('/').len())
+                        }
                     };
                     candidates.push(((exact, length, usize::from(condition.method.is_some())), rule));
                 }
@@ -258,7 +264,7 @@ fn any_route() -> impl Strategy<Value = HttpRoute> {
 
 proptest! {
     #[test]
-    fn the_table_finds_what_looking_at_every_rule_finds(
+    fn the_table_agrees_with_a_linear_search(
         all in prop::collection::vec(any_route(), 0..5),
         host in prop::sample::select(vec!["a.b", "c.a.b", "d.a.b", "b", "z"]),
         path in "(/[xy]){1,3}",
@@ -266,13 +272,13 @@ proptest! {
     ) {
         let asked = Asked { method: method.to_owned(), ..get(&path) };
         let table = routes(all.clone());
-        let fast = table.find(Scheme::Https, host, &asked).map(|(matched, _)| matched.rule);
+        let fast = table.match_request(Scheme::Https, host, &asked).map(|(matched, _)| matched.rule);
         prop_assert_eq!(fast, slowly(&all, host, &asked));
     }
 
     /// Istio's order: the first matching rule of the first route wins, even if another is more specific.
     #[test]
-    fn of_rules_in_order_the_first_one_holds(
+    fn the_first_match_wins_among_ordered_rules(
         all in prop::collection::vec(any_route(), 0..5),
         path in "(/[xy]){1,3}",
         method in prop::sample::select(vec!["GET", "POST"]),
@@ -285,7 +291,7 @@ proptest! {
         };
         let expected = all.iter().flat_map(|route| route.rules.iter()).find(|rule| rule.matches.iter().any(holds));
         let table = routes(all.clone());
-        prop_assert_eq!(table.find(Scheme::Http, "a.b", &asked).map(|(matched, _)| matched.rule), expected);
+        prop_assert_eq!(table.match_request(Scheme::Http, "a.b", &asked).map(|(matched, _)| matched.rule), expected);
     }
 }
 
@@ -296,7 +302,14 @@ fn a_beginning_is_replaced_as_in_istio() {
         ("/ratings", "/", "/ratings/7", "/7"),
         ("/ratings/", "/", "/ratings/7", "/7"),
         ("/rat", "/x", "/ratings", "/xings"),
+        ("/rat", "/x", "/r%61tings/%41", "/xings/%41"),
+        ("/v1/rat", "/x", "//v1///ratings//7", "/xings//7"),
+        ("/a%2Fb/", "/x/", "/a%2fb/7", "/x/7"),
+        ("/shopA/", "/", "/shopA/books/New", "/books/New"),
     ] {
+        let any_case = PathMatch::StartInAnyCase(start.to_uppercase());
+        assert!(any_case.matches(&crate::rules::path::canonical(path).expect("valid")) && !any_case.matches("/other"));
+        assert_eq!(PathRewrite::Prefix(to.to_owned()).apply(&any_case, path), expected, "{start} {to} {path}");
         let rewritten = PathRewrite::Prefix(to.to_owned()).apply(&PathMatch::Start(start.to_owned()), path);
         assert_eq!(rewritten, expected, "{start} {to} {path}");
     }
@@ -321,7 +334,7 @@ fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
         ("VirtualService shop/old", of_istio),
     ];
     let routes = routes.map(|(name, route)| (name.to_owned().try_into().expect("valid"), Arc::new(route)));
-    let routes = Routes::of(&routes.into_iter().collect(), "public");
+    let routes = Routes::for_gateway(&routes.into_iter().collect(), "public");
     for (name, expected) in
         [("vault.example.com", true), ("www.example.com", false), ("a.example.org", true), ("foreign.example", false)]
     {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{CLAIMS, HostPattern, RETRIES_MAX, WEIGHT_MAX};
-use crate::path::{PathError, canonical};
+use crate::rules::path::{PathError, canonical};
 use crate::rules::text::{Regex, RegexError, Replacement};
 
 /// The longest path, as in the Gateway API.
@@ -25,58 +25,58 @@ pub const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     /// A text that is too long.
-    #[error("it has more than {0} bytes")]
+    #[error("the value has more than {0} bytes")]
     TooLong(usize),
     /// An invalid path.
     #[error(transparent)]
     Path(#[from] PathError),
     /// A path that is not in canonical form.
-    #[error("it is not in its canonical form: write {0:?}")]
+    #[error("the path is not in its canonical form: write {0:?}")]
     NotCanonical(String),
     /// Characters that a path cannot contain.
-    #[error("it has characters that a path does not have: encode them as %3F for ?")]
+    #[error("the path has characters that must be percent-encoded, such as %3F for ?")]
     PathText,
     /// Not a method.
-    #[error("it is none of {}", METHODS.join(", "))]
+    #[error("the method must be one of {}", METHODS.join(", "))]
     Method,
     /// An invalid header name.
-    #[error("it is not the name of a header")]
+    #[error("the value is not the name of a header")]
     HeaderName,
     /// A header that frames messages, or whose value data planes guarantee.
-    #[error("it cannot be written by a route")]
+    #[error("this header cannot be written by a route")]
     NotWritable,
     /// A value with characters that would terminate its header field.
-    #[error("it has control characters")]
+    #[error("the value has control characters")]
     Control,
     /// Not a host name.
-    #[error("it is not a host name")]
+    #[error("the value is not a host name")]
     Host,
     /// Not a valid response status.
-    #[error("it is no status of a response: use 200 to 599")]
+    #[error("the status of a response must be 200 to 599")]
     Response,
     /// Not a redirect status.
-    #[error("it is no redirection: use 301, 302, 303, 307 or 308")]
+    #[error("the status of a redirect must be 301, 302, 303, 307 or 308")]
     Status,
     /// Not a status that can be retried.
-    #[error("it is no status of a failure: use 400 to 599")]
+    #[error("the status of a failure must be 400 to 599")]
     Failure,
     /// Too many retries.
-    #[error("it is more than {}", RETRIES_MAX)]
+    #[error("the number of retries is more than {}", RETRIES_MAX)]
     Retries,
     /// Not a regular expression.
     #[error(transparent)]
     Regex(#[from] RegexError),
     /// Not a method, the name of a header, or `*`.
-    #[error("it is neither a name nor *")]
+    #[error("the value is neither a name nor *")]
     Token,
     /// An invalid port.
-    #[error("it is no port")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
     /// A weight above the maximum.
-    #[error("it is more than {}", WEIGHT_MAX)]
+    #[error("the weight is more than {}", WEIGHT_MAX)]
     Weight,
     /// A timeout above the maximum.
-    #[error("it is more than 24 hours")]
+    #[error("the duration is more than 24 hours")]
     Timeout,
 }
 
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_long_is_neither_looked_at_nor_copied() {
+    fn an_oversized_value_is_neither_parsed_nor_copied() {
         let long = "/../".repeat(2_000);
         assert_eq!(path(&long), Err(Invalid::TooLong(PATH_BYTES_MAX)));
         assert_eq!(header(&long), Err(Invalid::TooLong(NAME_BYTES_MAX)));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_data_planes_vouch_for_cannot_be_written_in_any_spelling() {
+    fn protected_headers_cannot_be_written_in_any_spelling() {
         for name in ["X-Forwarded-Client-Cert", "x_forwarded_client_cert", "Forwarded", "X-Isthmus-Http", "HOST", "te"]
         {
             assert_eq!(writable(name), Err(Invalid::NotWritable), "{name}");

@@ -37,11 +37,11 @@ pub enum Part<'a> {
 }
 
 /// Splits a value. `%%` is a percent sign, and so is one that begins no variable.
-pub fn parts(value: &str) -> impl Iterator<Item = Part<'_>> {
+pub fn split_value(value: &str) -> impl Iterator<Item = Part<'_>> {
     let mut rest = value;
     std::iter::from_fn(move || {
         let (part, after) = match rest.strip_prefix('%') {
-            Some(after) => variable(after).unwrap_or((Part::Text("%"), after.strip_prefix('%').unwrap_or(after))),
+            Some(after) => parse_variable(after).unwrap_or((Part::Text("%"), after.strip_prefix('%').unwrap_or(after))),
             None if rest.is_empty() => return None,
             None => {
                 let (text, after) = rest.split_at(rest.find('%').unwrap_or(rest.len()));
@@ -54,7 +54,7 @@ pub fn parts(value: &str) -> impl Iterator<Item = Part<'_>> {
 }
 
 /// Reads `NAME%`, `NAME(argument)%` or `NAME(argument):length%`, and returns the rest too.
-fn variable(text: &str) -> Option<(Part<'_>, &str)> {
+fn parse_variable(text: &str) -> Option<(Part<'_>, &str)> {
     let (name, rest) = text.split_at(text.find(|one: char| !one.is_ascii_uppercase() && one != '_')?);
     let (argument, rest) = rest.strip_prefix('(').map_or(Some(("", rest)), |rest| rest.split_once(')'))?;
     let (length, rest) = rest.split_once('%').filter(|_| name.len() > 2)?;
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn values_are_split_at_their_variables() {
-        let split = |value| parts(value).collect::<Vec<_>>();
+        let split = |value| split_value(value).collect::<Vec<_>>();
         assert_eq!(split("a %REQ(x?y):8%"), [Part::Text("a "), Part::Request("x?y", 8)]);
         assert_eq!(split("t=%START_TIME(%s.%3f)%"), [Part::Text("t="), Part::Time("%s.%3f")]);
         assert_eq!(
@@ -97,7 +97,7 @@ mod tests {
         for (value, literal) in
             [("100%%", "100%"), ("%C3%AB%", "%C3%AB%"), ("%%PROTOCOL%%", "%PROTOCOL%"), ("é%é", "é%é")]
         {
-            let texts = parts(value).map(|part| if let Part::Text(text) = part { text } else { "?" });
+            let texts = split_value(value).map(|part| if let Part::Text(text) = part { text } else { "?" });
             assert_eq!(texts.collect::<String>(), literal);
         }
     }

@@ -3,13 +3,14 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::authorization::{AccessRules, Action, AuthorizationPolicy, Selector};
-use crate::catalog::ServiceSettings;
 use crate::name::NamespacedName;
+use crate::rules::authorization::{AccessRules, Action, AuthorizationPolicy};
 use crate::rules::http::{Action as HttpAction, HttpRoute, Match, Parent, PathMatch, Rule};
+use crate::rules::selector::Selector;
+use crate::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use crate::rules::{RouteKind, RouteName};
-use crate::selection::SidecarGroup;
-use crate::traffic::{CircuitBreaker, TrafficPolicy};
+use crate::service::ServiceSettings;
+use crate::service::selection::SidecarGroup;
 
 const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.
@@ -240,7 +241,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn it_is_the_one_that_is_made_from_nothing(steps in prop::collection::vec(any_step(), 0..40)) {
+    fn an_incremental_view_equals_a_fresh_one(steps in prop::collection::vec(any_step(), 0..40)) {
         let mut world = World::of_three();
         let mut builder = Builder::new(world.sources());
         let mut last = builder.view().clone();
@@ -264,7 +265,7 @@ proptest! {
 }
 
 fn at(view: &View, host: u8) -> Vec<String> {
-    view.at([127, 0, 11, host].into()).map(|service| service.name.to_string()).collect()
+    view.services_at([127, 0, 11, host].into()).map(|service| service.name.to_string()).collect()
 }
 
 #[test]
@@ -324,7 +325,7 @@ fn a_service_has_its_routes_and_keeps_its_place_if_they_stay() {
 }
 
 #[test]
-fn a_policy_is_about_whom_it_selects() {
+fn a_policy_applies_to_the_workloads_that_it_selects() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21)]);
     let builder = Builder::new(world.sources());
@@ -347,8 +348,8 @@ fn a_policy_is_about_whom_it_selects() {
     }
     let about = |text, host| {
         let name = workload(text);
-        let rules = view.access_rules_for(PolicyTarget::Workload(Some(&name), [127, 0, 11, host].into()));
-        rules.map(|(name, _)| name.name.clone()).collect::<Vec<_>>()
+        let rules = view.access_rules_for(PolicyTarget::Workload(Some(&name), [127, 0, 11, host].into()), 80);
+        rules.map(|policy| policy.name.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(about("shop/reviews", 21), ["p0", "p1", "p2", "p3"]);
     assert_eq!(about("shop/ratings", 22), ["p0", "p1"]);
@@ -356,8 +357,8 @@ fn a_policy_is_about_whom_it_selects() {
     assert_eq!(about("bank/vault", 22), ["p0"]);
     let at_ingress = |gateway: &str| {
         let gateways = [gateway.to_owned().try_into().expect("a name")];
-        let rules = view.access_rules_for(PolicyTarget::Ingress(&gateways));
-        rules.map(|(name, _)| name.name.clone()).collect::<Vec<_>>()
+        let rules = view.access_rules_for(PolicyTarget::Ingress(&gateways), 80);
+        rules.map(|policy| policy.name.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
         (at_ingress("edge/public"), at_ingress("edge/other")),
@@ -366,7 +367,7 @@ fn a_policy_is_about_whom_it_selects() {
 }
 
 #[test]
-fn what_is_offered_follows_what_is_exported_and_answers() {
+fn offered_capacity_follows_exports_and_probes() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22)]);
     world.runs("shop/internal", false, &[endpoint(21)]);

@@ -1,13 +1,16 @@
 //! Tests that authorization policies arrive with the services that they apply to, or else no peer is admitted.
 
-use isthmus_model::authentication::{ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace};
-use isthmus_model::authorization::external::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
-use isthmus_model::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Operation, Pattern, PatternError, Property, Rule, Selector,
-    Source, ValueMatch,
-};
 use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::authentication::{
+    ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace,
+};
+use isthmus_model::rules::authorization::{
+    AccessRules, Action, AuthorizationPolicy, Condition, Operation, Property, Rule, Source, ValueMatch,
+};
 use isthmus_model::rules::http::Field;
+use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
+use isthmus_model::rules::pattern::{Pattern, PatternError};
+use isthmus_model::rules::selector::Selector;
 
 use super::*;
 
@@ -28,7 +31,8 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     let labels = || pattern(Pattern::of_labels, &["shop", "sh*", "*op"]);
     let texts = || pattern(Pattern::of_texts, &["a b", "https://idp.example/*", "*"]);
     let networks = || vec(prop::sample::select(std::vec!["10.0.0.0/8", "2001:db8::/32"]), 0..2);
-    let networks = || networks().prop_map(|all| ValueMatch::of(all.iter().map(|text| text.parse().expect("valid"))));
+    let networks =
+        || networks().prop_map(|all| ValueMatch::any_of(all.iter().map(|text| text.parse().expect("valid"))));
     let source = (principals, labels(), labels(), networks(), networks(), texts()).prop_map(
         |(principals, namespaces, clusters, addresses, client_addresses, token_principals)| Source {
             principals,
@@ -44,8 +48,8 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     let hosts = pattern(Pattern::of_hosts, &["a.example", "a.example:*"]);
     let operation = (vec((0..3_u8).prop_map(service_name), 0..2), vec(any::<u16>(), 0..2), methods, paths, hosts);
     let operation = operation.prop_map(|(services, ports, methods, paths, hosts)| Operation {
-        services: ValueMatch::of(services),
-        ports: ValueMatch::not(ports),
+        services: ValueMatch::any_of(services),
+        ports: ValueMatch::none_of(ports),
         methods,
         paths,
         hosts,
@@ -78,6 +82,10 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     });
     let [grpc, http] = custom;
     let action = prop_oneof![Just(Action::Allow), Just(Action::Deny), Just(Action::Audit), grpc, http];
+    let at_ports = (0..3_u8).prop_map(service_name).prop_map(Selector::TargetPorts);
+    let waypoint = prop::option::of(Just("shop/waypoint".parse().expect("valid")));
+    let selector =
+        (prop_oneof![selector, at_ports], waypoint).prop_map(|(selector, waypoint)| selector.behind(waypoint));
     let policy = (vec(selector, 1..3), action, vec(rule, 0..2)).prop_map(|(selects, action, rules)| {
         AuthorizationPolicy { selects, says: Arc::new(AccessRules { action, rules }) }
     });

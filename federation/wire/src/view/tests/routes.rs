@@ -1,12 +1,12 @@
 //! Tests that every route that a manifest can express reaches a sidecar unchanged, and that other routes are refused.
 
+use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::rules::http::valid::Invalid;
 use isthmus_model::rules::http::{
     Action, Backend, BackendHeaders, Callers, Condition, Cors, DirectResponse, Fault, Field, HeaderChange, Match,
     PathMatch, PathRewrite, Processed, Processor, RateLimit, Redirect, Retry, Rule, Scheme, ServiceRoute, TooLarge,
 };
 use isthmus_model::rules::text::{Replacement, TextMatch};
-use isthmus_model::spiffe::WorkloadName;
 
 use super::refusals::spoilt;
 use super::*;
@@ -38,7 +38,7 @@ fn rewrite() -> impl Strategy<Value = PathRewrite> {
 fn condition() -> impl Strategy<Value = Match> {
     let path = || text(&["/", "/a%2Fb", "/a/"]);
     let regex = text(&["/v[0-9]+", ".*"]).prop_map(|text| PathMatch::Regex(text.parse().expect("valid")));
-    let start = path().prop_map(PathMatch::Start);
+    let start = prop_oneof![path().prop_map(PathMatch::Start), path().prop_map(PathMatch::StartInAnyCase)];
     let path = prop_oneof![path().prop_map(PathMatch::Exact), path().prop_map(PathMatch::Prefix), start, regex];
     let method = prop::option::of(text(&["GET", "POST"]));
     let port = prop::option::of(1..3_u16);

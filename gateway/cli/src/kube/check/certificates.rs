@@ -7,7 +7,7 @@ use isthmus_api::CaRequests;
 use isthmus_api::ca::Ca;
 use isthmus_api::time::moment;
 use isthmus_identity::{ROOT_VALIDITY_LEFT_MIN, certificate_summary};
-use isthmus_model::time::UnixMillis;
+use isthmus_model::value::time::UnixMillis;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, ResourceExt};

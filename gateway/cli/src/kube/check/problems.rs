@@ -2,7 +2,7 @@
 
 use isthmus_api::{Problem, Problems};
 
-use super::{Finding, warning};
+use super::{Finding, broken, warning};
 use crate::table::printable;
 
 /// The most problems that are listed individually.
@@ -13,11 +13,11 @@ const LISTED_MAX: usize = 10;
 pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
     let serious = problems.iter().filter(|problem| problem.severity != "notice");
     let (objects, others): (Vec<&Problem>, Vec<_>) = serious.partition(|problem| problem.object.is_some());
-    // These are only warnings: some problems, such as an API server's restart, are reported for a minute after they
-    // end.
+    // Only outages are errors: other problems, such as an API server's restart, stay listed for a minute.
     let finding = |problem: &Problem| {
         let about = problem.about.as_deref().unwrap_or("services");
-        warning(printable(&format!("{about}: {}", problem.reason)), "")
+        let what = printable(&format!("{about}: {}", problem.reason));
+        if problem.is_outage() { broken(what, "") } else { warning(what, "") }
     };
     let mut findings: Vec<Finding> = others.into_iter().take(LISTED_MAX).map(finding).collect();
     if !objects.is_empty() {

@@ -1,6 +1,6 @@
 //! The plan's remarks about Linkerd's pods, Services and policies. Pure.
 
-use isthmus_model::catalog::OPAQUE_PORTS;
+use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_sources::{Remark, Survey};
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! Tests of rate limits, TLS and source matches in rules.
 
-use isthmus_model::external::ENTRIES_MAX;
+use isthmus_model::rules::external::ENTRIES_MAX;
 use isthmus_model::rules::http::Rule;
 
 use super::*;

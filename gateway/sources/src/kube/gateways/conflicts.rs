@@ -1,11 +1,15 @@
-//! Listeners that cannot share a port, and hosts that belong to another namespace. The older object wins.
+//! Listeners that cannot share a port, and hosts that belong to another namespace.
+//!
+//! Trusted namespaces come first, then the listeners that are served already, then the older objects. Age alone would
+//! let a team edit an old object to take the hosts of all younger ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::catalog::{IngressGateway, IngressListener, ListenerProtocol, Refusal};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::tenancy::SharedLimit;
+use isthmus_model::rules::http::HostPattern;
+use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol, Refusal};
+use isthmus_model::rules::tenancy::{SharedLimit, TrustedNamespaces};
 
 use super::{ISTIO, SET, name_in_istio};
 use crate::kube::attachment::Gateways;
@@ -45,83 +49,168 @@ pub(super) fn within(gateway: &mut IngressGateway) {
     }
 }
 
-/// A listener that is served.
-struct Taken {
-    object: NamespacedName,
-    /// The Gateway, if `object` is a ListenerSet.
-    owner: NamespacedName,
-    listener: IngressListener,
+/// The [claims](IngressListener::claim) that are served, by the Gateway whose address they are at; `None` is the shared one.
+pub(super) type Claims = BTreeMap<Option<NamespacedName>, BTreeSet<String>>;
+
+/// Returns the claims of the listeners that are served.
+#[must_use]
+pub fn claims_of(gateways: &Gateways) -> Claims {
+    let mut claims = Claims::new();
+    for (name, gateway) in gateways {
+        for listener in &gateway.listeners {
+            let addresses =
+                [Some(owner_of(name, gateway).clone())].into_iter().chain(listener.is_shared.then_some(None));
+            addresses.for_each(|address| claims.entry(address).or_default().extend(listener.claim(&name.namespace)));
+        }
+    }
+    claims
 }
 
-impl Taken {
+/// Returns the Gateway itself, or the parent of a ListenerSet.
+fn owner_of<'a>(name: &'a NamespacedName, gateway: &'a IngressGateway) -> &'a NamespacedName {
+    gateway.parent.as_ref().unwrap_or(name)
+}
+
+/// A listener that may be served.
+#[derive(Clone, Copy)]
+struct Candidate<'a> {
+    object: &'a NamespacedName,
+    /// The Gateway, if `object` is a ListenerSet.
+    owner: &'a NamespacedName,
+    listener: &'a IngressListener,
+    /// The position of the object, and of the listener in it.
+    place: (usize, usize),
+}
+
+impl Candidate<'_> {
+    /// Returns the precedence at an address where these claims are served; the lowest wins.
+    fn rank(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
+        let namespace = &self.object.namespace;
+        let (claim, host) = (self.listener.claim(namespace), self.listener.claim_to_host(namespace));
+        let is_served = served.zip(claim).is_some_and(|(served, claim)| served.contains(&claim));
+        let next = served.and_then(|served| served.range(host.clone()..).next());
+        (!trusted.contains(namespace), !is_served, !next.is_some_and(|claim| claim.starts_with(&host)), self.place)
+    }
+
     fn refusal(&self, reason: &str) -> Refusal {
-        let NamespacedName { namespace, name } = &self.object;
+        let NamespacedName { namespace, name } = self.object;
         let (kind, name) =
             name.strip_prefix(SET).map_or(("Gateway", name.trim_start_matches(ISTIO)), |name| ("ListenerSet", name));
         let what = if reason == HOSTNAME_CONFLICT { "these hosts" } else { "this port" };
-        Refusal::new(
-            reason,
-            format!("the {kind} {namespace}/{name} is older and has {what}: use others, or its listeners"),
-        )
+        Refusal::new(reason, format!("the {kind} {namespace}/{name} has {what}: use others, or its listeners"))
     }
 
-    /// Checks a listener of another Gateway at the shared address. One team must not get the traffic for another team's
-    /// hosts, at any port: it could pass the challenges of certificate authorities.
-    fn disputes(&self, owner: &NamespacedName, listener: &IngressListener) -> Option<Refusal> {
-        let (own, is_same_team) = (&self.listener, self.owner.namespace == owner.namespace);
-        let has_hosts = [own, listener].iter().all(|one| one.protocol != Ok(ListenerProtocol::Tcp));
-        let overlaps =
-            own.host.as_ref().zip(listener.host.as_ref()).is_none_or(|(one, other)| one.and(other).is_some());
-        let is_taken = !is_same_team && has_hosts && overlaps;
-        let reason =
-            is_taken.then_some(HOSTNAME_CONFLICT).or_else(|| conflict(own, listener, is_same_team || has_hosts));
-        Some(self.refusal(reason?))
+    /// Whether the other listener is of another team, and has some of the same hosts. One team must not get the traffic
+    /// for another team's hosts, at any port: it could pass the challenges of certificate authorities.
+    fn has_hosts_of(&self, other: &Self) -> bool {
+        let hosts = self.listener.host.as_ref().zip(other.listener.host.as_ref());
+        self.object.namespace != other.object.namespace
+            && self.both_have_hosts(other)
+            && hosts.is_none_or(|(one, other)| one.intersection(other).is_some())
+    }
+
+    fn both_have_hosts(&self, other: &Self) -> bool {
+        [self, other].iter().all(|one| one.listener.protocol != Ok(ListenerProtocol::Tcp))
+    }
+
+    /// Checks a listener of another object of the same Gateway. Listeners without a host, and the Gateway's wildcards,
+    /// are defaults below which ListenerSets have their hosts.
+    fn disputes_within(&self, other: &Self) -> Option<Refusal> {
+        let is_default = |host: &HostPattern| self.object == self.owner && host.exact_name().is_none();
+        let names_hosts =
+            other.listener.host.is_some() && self.listener.host.as_ref().is_some_and(|host| !is_default(host));
+        let taken = (names_hosts && self.has_hosts_of(other)).then_some(HOSTNAME_CONFLICT);
+        Some(self.refusal(conflict(self.listener, other.listener, false).or(taken)?))
+    }
+
+    /// Checks a listener of another Gateway at the shared address.
+    fn disputes_shared(&self, other: &Self) -> Option<Refusal> {
+        let may_merge = self.object.namespace == other.object.namespace || self.both_have_hosts(other);
+        let taken = self.has_hosts_of(other).then_some(HOSTNAME_CONFLICT);
+        Some(self.refusal(taken.or_else(|| conflict(self.listener, other.listener, may_merge))?))
     }
 }
 
-/// Returns the gateways with the reason in each listener that is not served.
-pub(super) fn settle(mut gateways: Vec<(NamespacedName, IngressGateway)>) -> Gateways {
-    // A Gateway's own listeners come before those of its ListenerSets.
+type Objects = Vec<(NamespacedName, IngressGateway)>;
+
+fn candidates(objects: &Objects) -> impl Iterator<Item = Candidate<'_>> {
+    objects.iter().enumerate().flat_map(|(number, (object, gateway))| {
+        let served = gateway.listeners.iter().enumerate().filter(|(_, listener)| listener.protocol.is_ok());
+        let owner = owner_of(object, gateway);
+        served.map(move |(index, listener)| Candidate { object, owner, listener, place: (number, index) })
+    })
+}
+
+/// Returns the places of the listeners that lose against an earlier one, with the reasons.
+fn losers<'a>(
+    ranked: &[Candidate<'a>],
+    disputes: impl Fn(&Candidate<'a>, &Candidate<'a>) -> Option<Refusal>,
+) -> Vec<((usize, usize), Refusal)> {
+    let (mut winners, mut losers) = (Vec::new(), Vec::new());
+    for candidate in ranked {
+        match winners.iter().find_map(|winner| disputes(winner, candidate)) {
+            Some(refusal) => losers.push((candidate.place, refusal)),
+            None => winners.push(*candidate),
+        }
+    }
+    losers
+}
+
+/// Returns the gateways with the reason in each listener that is not served. `served` are the claims served so far.
+pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: &Claims) -> Gateways {
     let owners: BTreeMap<_, _> =
-        gateways.iter().map(|(name, one)| (name.clone(), (one.since, one.infrastructure.is_some()))).collect();
-    let owner_of =
-        |name: &NamespacedName, gateway: &IngressGateway| gateway.parent.clone().unwrap_or_else(|| name.clone());
-    gateways.sort_by_cached_key(|(name, gateway)| {
-        let since = owners.get(&owner_of(name, gateway)).map_or(0, |(since, _)| *since).max(gateway.since);
+        objects.iter().map(|(name, one)| (name.clone(), (one.since, one.infrastructure.is_some()))).collect();
+    objects.sort_by_cached_key(|(name, gateway)| {
+        let since = owners.get(owner_of(name, gateway)).map_or(0, |(since, _)| *since).max(gateway.since);
         (since, gateway.parent.is_some(), gateway.since, name.clone())
     });
-    let ports = gateways.iter().flat_map(|(name, gateway)| {
-        let served = gateway.listeners.iter().filter(|listener| listener.protocol.is_ok() && gateway.refused.is_none());
-        served.map(move |listener| (&name.namespace, (gateway.since, owner_of(name, gateway), listener.port), 1))
+    refuse_unserved(&mut objects);
+
+    let mut by_owner: BTreeMap<&NamespacedName, Vec<Candidate<'_>>> = BTreeMap::new();
+    candidates(&objects).for_each(|one| by_owner.entry(one.owner).or_default().push(one));
+    let lost = by_owner.into_iter().flat_map(|(owner, mut siblings)| {
+        // The Gateway API puts a Gateway's own listeners before those of its ListenerSets.
+        let served = served.get(&Some(owner.clone()));
+        siblings.sort_by_cached_key(|one| (one.object != owner, one.rank(trusted, served)));
+        losers(&siblings, |winner, one| winner.disputes_within(one).filter(|_| winner.object != one.object))
     });
-    let admitted = PORTS.admit(ports);
-    let (mut by_owner, mut shared): (BTreeMap<NamespacedName, Vec<Taken>>, Vec<Taken>) = Default::default();
-    for (name, gateway) in &mut gateways {
-        let (owner, since) = (owner_of(name, gateway), gateway.since);
-        let has_service = owners.get(&owner).is_some_and(|(_, has_service)| *has_service);
-        let siblings = by_owner.entry(owner.clone()).or_default();
+    for ((number, index), refusal) in lost.collect::<Vec<_>>() {
+        objects[number].1.listeners[index].protocol = Err(refusal);
+    }
+    // A listener that lost against another object takes none of its own object with it.
+    objects.iter_mut().for_each(|(_, gateway)| within(gateway));
+
+    let mut shared: Vec<_> = candidates(&objects).filter(|one| one.listener.is_shared).collect();
+    shared.sort_by_cached_key(|one| one.rank(trusted, served.get(&None)));
+    let lost = losers(&shared, |winner, one| winner.disputes_shared(one).filter(|_| winner.owner != one.owner));
+    for ((number, index), refusal) in lost {
+        let (name, gateway) = &mut objects[number];
+        let has_service = owners.get(owner_of(name, gateway)).is_some_and(|(_, has_service)| *has_service);
+        gateway.listeners[index].is_shared = false;
+        if !has_service {
+            gateway.listeners[index].protocol = Err(refusal);
+        }
+    }
+    objects.into_iter().map(|(name, gateway)| (name, Arc::new(gateway))).collect()
+}
+
+/// Refuses the listeners of refused objects, and those beyond the limit of ports.
+fn refuse_unserved(objects: &mut Objects) {
+    let wanted = objects.iter().filter(|(_, gateway)| gateway.refused.is_none()).flat_map(|(name, gateway)| {
+        let served = gateway.listeners.iter().filter(|listener| listener.protocol.is_ok());
+        served
+            .map(move |listener| (&name.namespace, (gateway.since, owner_of(name, gateway).clone(), listener.port), 1))
+    });
+    let admitted = PORTS.admit(wanted);
+    for (name, gateway) in objects {
+        let (since, owner) = (gateway.since, owner_of(name, gateway).clone());
         for listener in gateway.listeners.iter_mut().filter(|listener| listener.protocol.is_ok()) {
             listener.is_shared |= name_in_istio(name).is_some();
-            let mut earlier = siblings.iter();
-            let mut at_shared = shared.iter().filter(|taken| listener.is_shared && taken.owner != owner);
-            let disputed = at_shared.find_map(|taken| taken.disputes(&owner, listener));
-            listener.is_shared &= disputed.is_none();
             let is_beyond = !admitted.contains(&(since, owner.clone(), listener.port));
-            let refusal = (gateway.refused.clone())
-                .or_else(|| earlier.find_map(|taken| Some(taken.refusal(conflict(&taken.listener, listener, false)?))))
-                .or(disputed.filter(|_| !has_service))
-                .or_else(|| is_beyond.then(|| Refusal::new("PortUnavailable", PORTS.left_out(&name.namespace))));
-            if let Some(refusal) = refusal {
+            let beyond = || is_beyond.then(|| Refusal::new("PortUnavailable", PORTS.left_out(&name.namespace)));
+            if let Some(refusal) = gateway.refused.clone().or_else(beyond) {
                 listener.protocol = Err(refusal);
             }
         }
-        // A listener that lost against an older object takes none of its own object with it.
-        within(gateway);
-        for listener in gateway.listeners.iter().filter(|listener| listener.protocol.is_ok()) {
-            let taken = || Taken { object: name.clone(), owner: owner.clone(), listener: listener.clone() };
-            shared.extend(listener.is_shared.then(taken));
-            siblings.push(taken());
-        }
     }
-    gateways.into_iter().map(|(name, gateway)| (name, Arc::new(gateway))).collect()
 }

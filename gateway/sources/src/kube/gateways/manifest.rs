@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::catalog::{
-    Authority, ClientMode, ClientValidation, Infrastructure, IngressGateway, IngressListener, ListenerProtocol, Refusal,
-};
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteKind;
 use isthmus_model::rules::http::HostPattern;
+use isthmus_model::rules::ingress::{
+    Authority, ClientMode, ClientValidation, Infrastructure, IngressGateway, IngressListener, ListenerProtocol, Refusal,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::Selector;
 use serde::Deserialize;
@@ -157,6 +157,7 @@ fn infrastructure(own: &Label, spec: &Value) -> Result<Infrastructure, Refusal> 
         addresses: items(&spec["addresses"]).filter_map(address).collect::<Result<_, _>>()?,
         labels: texts(&given["labels"]),
         annotations: texts(&given["annotations"]),
+        class_parameters: None,
         parameters: parameters(&given["parametersRef"], Some(own.clone()))?
             .filter(|map| map.namespace == *own)
             .into_iter()

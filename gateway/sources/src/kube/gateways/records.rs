@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use isthmus_model::catalog::{Authority, IngressGateway, IngressListener, IngressService, ListenerProtocol, Refusal};
 use isthmus_model::name::{Label, NamespacedName};
+use isthmus_model::rules::ingress::{
+    Authority, IngressGateway, IngressListener, IngressService, ListenerProtocol, Refusal,
+};
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use kube::core::SelectorExt;
 use serde::Serialize;
 
 use super::manifest::{Allowed, GatewayRecord};
 use super::{GATEWAY_NAMESPACE, INGRESS, INVALID_PARAMETERS, Part, conflicts};
-use crate::catalog::WITHOUT_GRANT;
 use crate::kube::attachment::Gateways;
 use crate::object::{GrantRecord, Kind};
 
@@ -116,12 +118,14 @@ impl Records {
         self.served().map(|(name, ..)| name)
     }
 
-    /// Returns these and Istio's gateways, without the listeners that conflict.
+    /// Returns these and Istio's gateways, without the listeners that conflict. Those that were served `before` stay.
     pub(in crate::kube) fn gateways(
         &self,
         of_istio: impl Iterator<Item = (NamespacedName, IngressGateway)>,
         namespaces: &Namespaces,
         grants: &Grants<'_>,
+        trusted: &TrustedNamespaces,
+        before: &Gateways,
     ) -> Gateways {
         let sharing = self.sharing();
         let own = self.served().map(|(name, record, (owner_name, owner))| {
@@ -136,7 +140,7 @@ impl Records {
             }
             let class = self.class(&owner.class).cloned().unwrap_or(Ok(None));
             if let Some(infrastructure) = &mut gateway.infrastructure {
-                infrastructure.parameters.splice(..0, class.clone().ok().flatten());
+                infrastructure.class_parameters = class.clone().ok().flatten();
             }
             let has_parameters = class != Ok(None)
                 || owner.gateway.infrastructure.as_ref().is_some_and(|own| !own.parameters.is_empty());
@@ -158,7 +162,12 @@ impl Records {
             gateway.infrastructure.take_if(|_| sharing == IngressSharing::Shared);
             (name.clone(), gateway)
         });
-        conflicts::settle(own.chain(of_istio).collect())
+        // A gateway that has just started learns from the Services what the others serve.
+        let mut served = conflicts::claims_of(before);
+        for service in self.services().iter() {
+            served.entry(service.gateway.clone()).or_default().extend(service.claims.iter().cloned());
+        }
+        conflicts::settle(own.chain(of_istio).collect(), trusted, &served)
     }
 }
 
@@ -179,7 +188,7 @@ fn forbidden((kind, own): Referrer<'_>, of: Kind, object: &NamespacedName, grant
     let mut there = grants.iter().filter(|(of, _)| *of == namespace);
     let is_permitted = namespace == own || there.any(|(_, grant)| grant.permits_listeners(kind, own, of, name));
     let message =
-        || format!("{WITHOUT_GRANT} in namespace {namespace} lets {kind}s of namespace {own} use {of:?} {name}");
+        || format!("no ReferenceGrant in namespace {namespace} lets {kind}s of namespace {own} use {of:?} {name}");
     (!is_permitted).then(|| Refusal::new("RefNotPermitted", message()))
 }
 

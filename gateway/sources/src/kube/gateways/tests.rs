@@ -1,6 +1,6 @@
 //! Gateways as their objects describe them, alone and beside each other.
 
-use isthmus_model::catalog::{ClientMode, IngressGateway};
+use isthmus_model::rules::ingress::{ClientMode, IngressGateway};
 use serde_json::json;
 
 use super::*;
@@ -38,7 +38,13 @@ fn records(objects: &[Value], sharing: Option<IngressSharing>) -> Records {
 /// Resolves objects, the oldest first, in a cluster whose namespace `shop` has a label.
 fn resolved(objects: &[Value], sharing: IngressSharing, grants: &[(&Label, &GrantRecord)]) -> Gateways {
     let namespaces = [("shop".parse().expect("valid"), [("team".to_owned(), "web".to_owned())].into())].into();
-    records(objects, Some(sharing)).gateways(std::iter::empty(), &namespaces, grants)
+    records(objects, Some(sharing)).gateways(
+        std::iter::empty(),
+        &namespaces,
+        grants,
+        &Default::default(),
+        &Gateways::new(),
+    )
 }
 
 /// A gateway with these listeners.
@@ -83,6 +89,63 @@ fn hosts_belong_to_the_oldest_namespace_only_where_gateways_share_an_address() {
     let both = resolved(&all, IngressSharing::Both, &[]);
     let at_shared: Vec<bool> = both.values().flat_map(|gateway| &gateway.listeners).map(|one| one.is_shared).collect();
     assert_eq!((reasons(&both), at_shared), (vec!["ok"; 6], vec![true, true, true, false, true, false]));
+}
+
+fn gateway_for(name: &str, listeners: &[Value]) -> Value {
+    object("Gateway", name, json!({ "allowedListeners": { "namespaces": { "from": "All" } }, "listeners": listeners }))
+}
+
+fn set_for(name: &str, listeners: &[Value]) -> Value {
+    object(
+        "ListenerSet",
+        name,
+        json!({ "parentRef": { "name": "public", "namespace": "edge" }, "listeners": listeners }),
+    )
+}
+
+#[test]
+fn an_object_counts_as_its_own_namespace_and_trusted_ones_win() {
+    let www = |port| listener(port, "HTTP", "www.example.com");
+    let parent = gateway_for("edge/public", &[listener(80, "HTTP", "*.example.org")]);
+    let at_shared = |objects: &[Value]| resolved(objects, IngressSharing::Shared, &[]);
+    let beside_parent = [parent.clone(), gateway_for("edge/second", &[www(80)]), set_for("shop/a", &[www(80)])];
+    assert_eq!(reasons(&at_shared(&beside_parent)), ["ok", "ok", HOSTNAME_CONFLICT]);
+    let below = listener(80, "HTTP", "a.example.org");
+    let siblings = [parent, set_for("shop/a", &[www(80), below]), set_for("team/a", &[www(81)])];
+    assert_eq!(reasons(&resolved(&siblings, IngressSharing::Separate, &[])), ["ok", "ok", "ok", HOSTNAME_CONFLICT]);
+    let operator_is_late = [gateway_for("shop/a", &[www(80)]), gateway_for("isthmus-system/a", &[www(80)])];
+    assert_eq!(reasons(&at_shared(&operator_is_late)), ["ok", HOSTNAME_CONFLICT]);
+}
+
+#[test]
+fn an_edit_takes_no_host_or_port_that_another_namespace_serves() {
+    let (own, www) = (listener(81, "HTTP", "old.example.org"), listener(80, "HTTP", "www.example.com"));
+    let settled = |objects: &[Value], before: &Gateways| {
+        let records = records(objects, Some(IngressSharing::Shared));
+        records.gateways(std::iter::empty(), &Namespaces::new(), &[], &Default::default(), before)
+    };
+    for more in [www.clone(), listener(82, "HTTP", "*.example.com"), listener(80, "HTTP", ""), listener(80, "TCP", "")]
+    {
+        for kind in [gateway_for, set_for] {
+            let with = |old: &[Value]| {
+                vec![gateway_for("edge/public", &[]), kind("old/a", old), kind("young/a", std::slice::from_ref(&www))]
+            };
+            let before = settled(&with(std::slice::from_ref(&own)), &Gateways::new());
+            let mut edited = with(&[own.clone(), more.clone()]);
+            let after = settled(&edited, &before);
+            assert_eq!([reasons(&after)[0], reasons(&after)[2]], ["ok"; 2], "{more}");
+            // A gateway without a memory reads the claims from the Services.
+            for (gateway, claims) in claims_of(&after) {
+                let name = gateway.as_ref().map_or(SHARED_SERVICE.to_owned(), |gateway| gateway.namespace.to_string());
+                let mut service = object("Service", &format!("isthmus-system/{name}"), json!({}));
+                let serves = gateway.map_or("all".to_owned(), |gateway| gateway.to_string());
+                service["metadata"]["annotations"] =
+                    json!({ SERVES: serves, CLAIMS: Vec::from_iter(claims).join(" ") });
+                edited.push(service);
+            }
+            assert_eq!(settled(&edited, &Gateways::new()), after, "{more}");
+        }
+    }
 }
 
 #[test]

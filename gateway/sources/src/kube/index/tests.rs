@@ -1,8 +1,9 @@
 mod fields;
+mod limits;
+mod narrowing;
 mod tenancy;
 
-use isthmus_model::catalog::ListenerProtocol;
-use isthmus_model::catalog::{IngressGateway, IngressListener};
+use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::DynamicObject;
@@ -28,7 +29,10 @@ fn service(port: i32) -> Change {
     let service: Service = from(json!({"spec": {"ports": [{"name": "http", "port": port}]}}));
     let mut warnings = Vec::new();
     let object = service::convert(&service, &ReadOptions::default(), &mut warnings).map(Object::Service);
-    Change::Object(key(Kind::Service, "reviews"), Box::new(Reading { warnings, ..Reading::of(|_| object) }))
+    Change::Object(
+        key(Kind::Service, "reviews"),
+        Box::new(ParsedObject { warnings, ..ParsedObject::from_parser(|_| object) }),
+    )
 }
 
 /// A slice with the pods `reviews-1`, `reviews-2` and so on.
@@ -43,7 +47,7 @@ fn slice(name: &str, pods: &[u8]) -> Change {
     let read = |warnings: &mut _| {
         endpoint_slice::convert(&slice, &ReadOptions::default(), warnings).map(Object::EndpointSlice)
     };
-    Change::Object(key(Kind::EndpointSlice, name), Box::new(Reading::of(read)))
+    Change::Object(key(Kind::EndpointSlice, name), Box::new(ParsedObject::from_parser(read)))
 }
 
 /// The documents of a text.
@@ -80,7 +84,7 @@ fn from<T: serde::de::DeserializeOwned>(value: Value) -> T {
 fn export() -> Change {
     Change::Object(
         key(Kind::ServiceExport, "reviews"),
-        Box::new(Reading::of(|_| Ok(Object::ServiceExport(ExportRecord::default())))),
+        Box::new(ParsedObject::from_parser(|_| Ok(Object::ServiceExport(ExportRecord::default())))),
     )
 }
 
@@ -102,12 +106,12 @@ fn index(changes: impl IntoIterator<Item = Change>) -> Index {
 }
 
 #[test]
-fn endpoints_are_what_their_pods_are() {
+fn endpoints_get_their_properties_from_their_pods() {
     let mut index = index([service(80), slice("a", &[1]), slice("b", &[2]), pod(1, "reader"), export()]);
     let catalog = index.catalog();
     let service = &catalog.services[&name()];
     assert!(service.exported);
-    let of = |service: &isthmus_model::catalog::LocalService| {
+    let of = |service: &isthmus_model::service::LocalService| {
         let all = service.endpoints.iter();
         all.map(|endpoint| (endpoint.workload.to_string(), endpoint.sidecar_port)).collect::<Vec<_>>()
     };
@@ -120,7 +124,7 @@ fn endpoints_are_what_their_pods_are() {
 }
 
 #[test]
-fn what_is_missing_from_a_new_list_goes_at_its_end() {
+fn objects_missing_from_a_relist_are_removed_at_its_end() {
     let mut index = index([service(80), slice("a", &[1]), export()]);
     let before = index.catalog();
     index.apply(Change::ListBegins(SERVICES));
@@ -166,14 +170,14 @@ fn an_istio_gateway_without_hosts_of_its_own_is_reported() {
         let object =
             Object::IstioGateway(IngressGateway { since, listeners: vec![listener], ..IngressGateway::default() });
         let key = ObjectKey { namespace: namespace.parse().expect("valid"), ..key(Kind::IstioGateway, "public") };
-        Change::Object(key, Box::new(Reading::of(|_| Ok(object))))
+        Change::Object(key, Box::new(ParsedObject::from_parser(|_| Ok(object))))
     };
     let mut index = index([gateway("shop", 2), gateway("books", 1)]);
     index.catalog();
     let problems: Vec<String> = index.problems().list.into_iter().map(|problem| problem.to_string()).collect();
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(
-        problems[0].contains("IstioGateway shop/public: http/*: the Gateway books/public is older"),
+        problems[0].contains("IstioGateway shop/public: http/*: the Gateway books/public has these hosts"),
         "{problems:?}"
     );
 }

@@ -4,8 +4,8 @@
 //! way, `cluster.local` and its aliases mean every cluster where a match refuses a caller, and the own cluster and the
 //! aliases where it admits one. Other trust domains are taken literally.
 
-use isthmus_model::authorization::{Pattern, PatternError};
 use isthmus_model::name::TrustDomain;
+use isthmus_model::rules::pattern::{Pattern, PatternError};
 
 use super::super::ReadOptions;
 

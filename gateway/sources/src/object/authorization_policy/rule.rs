@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use isthmus_model::authorization::{Condition, Operation, Pattern, PatternError, Property, Rule, Source, ValueMatch};
 use isthmus_model::name::Label;
+use isthmus_model::rules::authorization::{Condition, Operation, Property, Rule, Source, ValueMatch};
 use isthmus_model::rules::http::valid;
+use isthmus_model::rules::pattern::{Pattern, PatternError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -249,12 +250,12 @@ impl RuleReader<'_> {
 
     /// Reports a condition that cannot be checked, and fails closed.
     fn unsupported(&mut self, about: &str, what: &str) -> Result<(), Never> {
-        let (outcome, holds) = match self.allows {
+        let (outcome, matches) = match self.allows {
             true => ("what it would allow is not allowed", Err(Never)),
             false => ("the policy denies as if it always held", Ok(())),
         };
         self.warnings.push(FieldError::about(about, format!("{what} is not supported: {outcome}")));
-        holds
+        matches
     }
 
     /// Reads the values of a condition and of its negation.

@@ -1,7 +1,9 @@
 use std::time::Duration;
 
-use isthmus_model::authorization::external::{CheckProtocol, ExternalAuthorizer};
-use isthmus_model::authorization::{Condition, Operation, Pattern, Property, Selector, Source, ValueMatch};
+use isthmus_model::rules::authorization::{Condition, Operation, Property, Source, ValueMatch};
+use isthmus_model::rules::http::authorizer::{CheckProtocol, ExternalAuthorizer};
+use isthmus_model::rules::pattern::Pattern;
+use isthmus_model::rules::selector::Selector;
 use serde_json::{Value, json};
 
 use super::*;
@@ -45,10 +47,10 @@ fn principals_are_written_as_in_istio() {
     ] {
         let (rules, warnings) = rules("ALLOW", json!([{"from": [{"source": {"principals": [text]}}]}]));
         assert_eq!(warnings, 0, "{text}");
-        assert_eq!(rules[0].from[0].principals, ValueMatch::of([Pattern::of_principals(expected).expect("valid")]));
+        assert_eq!(rules[0].from[0].principals, ValueMatch::any_of([Pattern::of_principals(expected).expect("valid")]));
     }
     let account = json!([{"from": [{"source": {"serviceAccounts": ["web"]}}]}]);
-    let expected = ValueMatch::of([Pattern::of_principals("*/ns/shop/sa/web").expect("valid")]);
+    let expected = ValueMatch::any_of([Pattern::of_principals("*/ns/shop/sa/web").expect("valid")]);
     assert_eq!(rules("ALLOW", account).0[0].from[0].principals, expected);
 }
 
@@ -79,14 +81,17 @@ fn what_is_not_understood_denies_and_never_allows() {
     // An invalid exclusion excludes no request from a deny policy, and every request from an allow policy.
     let excluded = json!([{"to": [{"operation": {"notPaths": ["public", "/open"]}}]}]);
     assert!(rules("ALLOW", excluded.clone()).0.is_empty());
-    assert_eq!(rules("DENY", excluded).0[0].to[0].paths, ValueMatch::not([Pattern::of_paths("/open").expect("valid")]));
+    assert_eq!(
+        rules("DENY", excluded).0[0].to[0].paths,
+        ValueMatch::none_of([Pattern::of_paths("/open").expect("valid")])
+    );
 }
 
 #[test]
 fn conditions_are_read_by_their_keys() {
     let text =
-        |property, text: &str| Condition::Text(property, ValueMatch::of([Pattern::of_texts(text).expect("valid")]));
-    let network = |text: &str| ValueMatch::of([text.parse().expect("a network")]);
+        |property, text: &str| Condition::Text(property, ValueMatch::any_of([Pattern::of_texts(text).expect("valid")]));
+    let network = |text: &str| ValueMatch::any_of([text.parse().expect("a network")]);
     let source = |source| Condition::Source(source);
     for (key, value, expected) in [
         ("request.headers[User-Agent]", "Mozilla*", text(Property::Header("user-agent".to_owned()), "Mozilla*")),
@@ -104,7 +109,7 @@ fn conditions_are_read_by_their_keys() {
         (
             "destination.port",
             "80",
-            Condition::Operation(Operation { ports: ValueMatch::of([80]), ..Operation::default() }),
+            Condition::Operation(Operation { ports: ValueMatch::any_of([80]), ..Operation::default() }),
         ),
     ] {
         for action in ["ALLOW", "DENY"] {
@@ -114,7 +119,7 @@ fn conditions_are_read_by_their_keys() {
     }
     let clusters = json!([{"from": [{"source": {"trustDomains": ["cluster.local", "us-west.acme.mesh"]}}]}]);
     let expected = ["us-east", "us-west"].map(|cluster| Pattern::of_labels(cluster).expect("valid"));
-    assert_eq!(rules("ALLOW", clusters).0[0].from[0].clusters, ValueMatch::of(expected));
+    assert_eq!(rules("ALLOW", clusters).0[0].from[0].clusters, ValueMatch::any_of(expected));
 }
 
 #[test]

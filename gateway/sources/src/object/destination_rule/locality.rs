@@ -1,8 +1,8 @@
 //! `localityLbSetting`: the localities that receive the local cluster's requests.
 
-use isthmus_model::locality::Locality;
 use isthmus_model::name::Label;
-use isthmus_model::traffic::LocalityShare;
+use isthmus_model::name::locality::Locality;
+use isthmus_model::rules::traffic::LocalityShare;
 
 use super::super::{FieldError, label};
 use super::manifest::{DistributeSpec, FailoverSpec, LocalitySpec};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use isthmus_model::rules::http::valid;
-use isthmus_model::server_tls::{NAMES_MAX, ServerTls};
+use isthmus_model::rules::server_tls::{NAMES_MAX, ServerTls};
 use serde_json::Value;
 
 use super::super::FieldError;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use isthmus_model::authorization::Pattern;
-use isthmus_model::authorization::external::{
+use isthmus_model::name::Label;
+use isthmus_model::rules::http::authorizer::{
     BODY_MAX, BodyCheck, CheckProtocol, ExternalAuthorizer, HEADERS_MAX, HttpCheck,
 };
-use isthmus_model::name::Label;
 use isthmus_model::rules::http::valid;
+use isthmus_model::rules::pattern::Pattern;
 
 use super::super::FieldError;
 use super::manifest::{AuthSpec, HttpAuthSpec};

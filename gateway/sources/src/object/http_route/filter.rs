@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use isthmus_model::name::Label;
-use isthmus_model::rules::http::valid;
 use isthmus_model::rules::http::{
     Action, BACKENDS_MAX, Backend, BackendHeaders, CHANGES_MAX, Field, HeaderChange, PathRewrite, Redirect, Rule,
-    Scheme, WEIGHT_MAX,
+    Scheme, WEIGHT_MAX, valid,
 };
 
 use super::super::FieldError;

@@ -89,7 +89,7 @@ fn what_is_not_understood_refuses_the_route() {
         ),
         (rule(json!({"matches": [{"path": {"value": "/a/../b"}}]})), "write \"/b\""),
         (rule(json!({"matches": [{"path": {"value": "a"}}]})), "does not begin with a slash"),
-        (rule(json!({"matches": [{"method": "get"}]})), "is none of GET"),
+        (rule(json!({"matches": [{"method": "get"}]})), "must be one of GET"),
         (rule(json!({"matches": [{"headers": [{"name": "a b", "value": "1"}]}]})), "not the name of a header"),
         (
             rule(json!({"matches": [{"queryParams": [{"type": "Prefix", "name": "a", "value": "1"}]}]})),
@@ -124,7 +124,7 @@ fn what_is_not_understood_refuses_the_route() {
         ),
         (rule(json!({"timeouts": {"request": "10"}})), "not a duration"),
         (rule(json!({"timeouts": {"request": "5s", "backendRequest": "10s"}})), "longer than the request"),
-        (rule(json!({"retry": {"codes": [200]}})), "no status of a failure"),
+        (rule(json!({"retry": {"codes": [200]}})), "must be 400 to 599"),
         (rule(json!({"sessionPersistence": {"type": "Cookie"}})), "use a DestinationRule with consistentHash"),
         (rule(json!({"retry": {"backoff": "soon"}})), "retry.backoff: \"soon\" is not a duration"),
         (rule(json!({"filters": [{"type": "CORS", "cors": {"allowOrigins": ["example.com"]}}]})), "write https://"),
@@ -241,7 +241,7 @@ fn what_a_route_for_a_service_cannot_say_refuses_it() {
     connecting["rules"] = connect.clone();
     for (spec, expected) in [
         (parent(json!({"namespace": "Other"})), "parentRefs.namespace"),
-        (parent(json!({"port": 0})), "no port"),
+        (parent(json!({"port": 0})), "from 1 to 65535"),
         (parent(json!({"name": "a.b"})), "parentRefs.name"),
         (json!({"parentRefs": [{"name": "public", "port": 80}]}), "chosen by sectionName"),
         (json!({"parentRefs": vec![json!({"name": "public"}); 33]}), "32 are allowed"),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use isthmus_model::telemetry::{METRICS, MetricRule, PerSide, REMOVED_LABELS_MAX};
+use isthmus_model::rules::telemetry::{METRICS, MetricRule, PerSide, REMOVED_LABELS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::{Mode, Provider, sides};

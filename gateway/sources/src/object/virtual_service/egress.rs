@@ -38,7 +38,7 @@ pub(super) fn connection(own: ConnectionRule, of_gateway: &[ConnectionRule]) -> 
     let overlaps = |next: &&ConnectionRule| {
         own.hosts.is_empty()
             || next.hosts.is_empty()
-            || next.hosts.iter().any(|host| own.hosts.iter().any(|one| one.and(host).is_some()))
+            || next.hosts.iter().any(|host| own.hosts.iter().any(|one| one.intersection(host).is_some()))
     };
     match of_gateway.iter().find(overlaps) {
         Some(next) => ConnectionRule { rules: requests(&own.rules, &next.rules), ..own },

@@ -90,9 +90,16 @@ fn path(spec: StringMatch, ignores_case: bool) -> Result<PathMatch, FieldError> 
     let regex = |text: &str| checked(FIELD, text, valid::regex(text)).map(PathMatch::Regex);
     match spec {
         StringMatch { exact: Some(path), .. } if ignores_case => regex(&format!("(?i:{})", escape(&path))),
-        StringMatch { prefix: Some(path), .. } if ignores_case => regex(&format!("(?i:{}).*", escape(&path))),
         StringMatch { exact: Some(path), .. } => valid(path).map(PathMatch::Exact),
         StringMatch { prefix: Some(path), .. } if path.is_empty() || path == "/" => Ok(Match::default().path),
+        StringMatch { prefix: Some(path), .. } if ignores_case => {
+            // Canonical escapes are in upper case. An expression also takes the beginnings that are no valid paths.
+            let start = [path.clone(), path.to_ascii_uppercase()].into_iter().find(|one| valid::path(one).is_ok());
+            start.map_or_else(
+                || regex(&format!("(?i:{}).*", escape(&path))),
+                |start| Ok(PathMatch::StartInAnyCase(start)),
+            )
+        }
         StringMatch { prefix: Some(path), .. } => valid(path).map(PathMatch::Start),
         StringMatch { regex: Some(text), .. } => regex(&text),
         _ => Ok(Match::default().path),

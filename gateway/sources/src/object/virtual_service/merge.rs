@@ -41,6 +41,10 @@ fn both(outer: &Match, inner: &Match) -> Option<Match> {
         {
             path
         }
+        (
+            outer @ PathMatch::StartInAnyCase(_),
+            path @ (PathMatch::Start(text) | PathMatch::StartInAnyCase(text) | PathMatch::Exact(text)),
+        ) if outer.matches(text) => path,
         _ => return None,
     };
     let all = |outer: &[Condition], inner: &[Condition]| {

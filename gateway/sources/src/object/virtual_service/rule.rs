@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::name::Label;
-use isthmus_model::name::NamespacedName;
+use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::http::valid::{self, Invalid};
 use isthmus_model::rules::http::{
     Action, BACKENDS_MAX, Backend, BackendHeaders, CALLED_PORT, Cors, DirectResponse, Fault, Field, HeaderChange,

@@ -1,7 +1,7 @@
 //! The table of one service.
 
 use super::*;
-use crate::catalog::{AppProtocol, ServicePort};
+use crate::service::{AppProtocol, ServicePort};
 
 const SERVICE: &str = "shop/reviews";
 
@@ -24,18 +24,18 @@ fn all(routes: Vec<HttpRoute>) -> OrdMap<RouteName, Arc<HttpRoute>> {
 }
 
 fn table(routes: Vec<HttpRoute>) -> ServiceRoutes {
-    ByService::of(&all(routes)).table(&service_name(SERVICE), &[], None)
+    ByService::from_catalog(&all(routes)).routes_for(&service_name(SERVICE), &[], None)
 }
 
 /// The service that a request goes to; "itself" where the port has no routes.
 fn found(routes: &ServiceRoutes, port: u16, asked: &Asked) -> String {
     let Some(routes) = routes.for_port(port) else { return "itself".to_owned() };
-    let rule = routes.find(asked).and_then(|matched| matched.rule.backend(0));
+    let rule = routes.match_request(asked).and_then(|matched| matched.rule.pick_backend(0));
     rule.map_or("-".to_owned(), |backend| backend.service.name.to_string())
 }
 
 #[test]
-fn a_port_without_routes_is_told_from_one_where_none_matches() {
+fn a_port_without_routes_differs_from_one_without_a_match() {
     let canary = Match { headers: vec![condition("x-canary", "1")], ..Match::default() };
     let mut elsewhere = for_service(None, vec![rule(vec![Match::default()], to("other"))]);
     elsewhere.parents = vec![
@@ -61,7 +61,7 @@ fn a_port_without_routes_is_told_from_one_where_none_matches() {
 }
 
 #[test]
-fn the_most_special_match_holds_and_of_equals_the_first_by_name() {
+fn the_most_specific_match_wins_and_the_name_breaks_ties() {
     let routes = table(vec![
         for_service(None, vec![rule(vec![prefix("/")], to("root"))]),
         for_service(Some(80), vec![rule(vec![prefix("/api")], to("first")), rule(vec![exact("/api")], to("exact"))]),
@@ -91,7 +91,7 @@ fn one_parent_without_a_port_is_all_ports() {
 }
 
 #[test]
-fn what_is_too_much_is_left_out_from_the_first_that_does_not_fit() {
+fn routes_are_left_out_from_the_first_that_exceeds_the_limit() {
     let matches = |count| for_service(None, vec![rule(vec![Match::default(); count], to("any")); 16]);
     let long = "a".repeat(4_096);
     let wordy = Match { headers: vec![condition("a", &long); 16], ..Match::default() };
@@ -105,8 +105,8 @@ fn what_is_too_much_is_left_out_from_the_first_that_does_not_fit() {
     ] {
         let left_out = routes.len() - taken;
         let routes = all(routes);
-        let by_service = ByService::of(&routes);
-        assert_eq!(by_service.table(&service_name(SERVICE), &[], None).routes().len(), taken);
+        let by_service = ByService::from_catalog(&routes);
+        assert_eq!(by_service.routes_for(&service_name(SERVICE), &[], None).routes().len(), taken);
         let reported: Vec<_> = by_service.left_out().map(|(_, name)| name.clone()).collect();
         assert_eq!(reported, (taken..taken + left_out).map(named).collect::<Vec<_>>());
         let given = routes.values().map(|route| ServiceRoute {
@@ -133,10 +133,10 @@ fn clients_of_another_namespace_follow_its_routes() {
         let name = RouteName::try_from(format!("{kind} {namespace}/own")).expect("valid");
         routes.insert(name, Arc::new(for_service(port, all(service))));
     }
-    let (routes, name) = (ByService::of(&routes), service_name(SERVICE));
+    let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
     let own = routes.by_namespace(&name, &[port(80), port(81)]);
     let asked = |routes: &ServiceRoutes| [80, 81].map(|port| found(routes, port, &get("/")));
-    assert_eq!(asked(&routes.table(&name, &[], None)), ["for-all"; 2]);
+    assert_eq!(asked(&routes.routes_for(&name, &[], None)), ["for-all"; 2]);
     let own: Vec<_> = own.iter().map(|(namespace, routes)| (namespace.as_str(), asked(routes))).collect();
     let expected = [("books", ["for-books", "for-all"]), ("games", ["for-games"; 2]), ("jobs", ["for-all"; 2])];
     assert_eq!(own, expected.map(|(namespace, found)| (namespace, found.map(str::to_owned))));
@@ -149,8 +149,8 @@ fn a_route_may_be_for_some_namespaces_only() {
         HttpRoute { clients, ..for_service(None, vec![rule(vec![Match::default()], to(service))]) }
     };
     let routes = all(vec![route("for-shop", Some("shop")), route("for-books", Some("books")), route("for-all", None)]);
-    let (routes, name) = (ByService::of(&routes), service_name(SERVICE));
-    assert_eq!(found(&routes.table(&name, &[], None), 80, &get("/")), "for-all");
+    let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
+    assert_eq!(found(&routes.routes_for(&name, &[], None), 80, &get("/")), "for-all");
     let own = routes.by_namespace(&name, &[ServicePort { port: 80, name: None, protocol: AppProtocol::Http }]);
     let own: Vec<_> = own.iter().map(|(namespace, of)| (namespace.as_str(), found(of, 80, &get("/")))).collect();
     assert_eq!(own, [("books", "for-books".to_owned()), ("shop", "for-shop".to_owned())]);
@@ -170,7 +170,7 @@ fn connections_follow_the_most_special_name() {
         route.hostnames = hosts.iter().map(|host| host.parse().expect("valid")).collect();
         routes.insert(RouteName::try_from(format!("{kind} shop/{name}")).expect("valid"), Arc::new(route));
     }
-    let routes = ByService::of(&routes).table(&service_name(SERVICE), &[], None);
+    let routes = ByService::from_catalog(&routes).routes_for(&service_name(SERVICE), &[], None);
     assert_eq!(
         [80, 443, 5432].map(|port| routes.for_connections(port, AppProtocol::Detect)),
         [None, Some(true), Some(false)]
@@ -183,7 +183,7 @@ fn connections_follow_the_most_special_name() {
         (443, None, "all"),
         (5432, None, "bytes"),
     ] {
-        let found = routes.find_connection(port, name).and_then(|rule| rule.backend(0));
+        let found = routes.find_connection(port, name).and_then(|rule| rule.pick_backend(0));
         assert_eq!(found.map(|backend| backend.service.name.as_str()), Some(expected), "{name:?}");
     }
     assert!(routes.find_connection(80, None).is_none());
@@ -197,7 +197,7 @@ fn a_route_may_have_rules_for_connections_too() {
         rules: Arc::from([rule(vec![Match::default()], to("db"))]),
     }];
     let route = HttpRoute { connections, ..for_service(None, vec![rule(vec![Match::default()], to("web"))]) };
-    let routes = ByService::of(&all(vec![route])).table(&service_name(SERVICE), &[], None);
+    let routes = ByService::from_catalog(&all(vec![route])).routes_for(&service_name(SERVICE), &[], None);
     assert_eq!(found(&routes, 80, &get("/")), "web");
     for (port, protocol, expected) in
         [(5432, AppProtocol::Tcp, Some(false)), (5432, AppProtocol::Detect, None), (80, AppProtocol::Tcp, None)]
@@ -215,7 +215,7 @@ fn routes_of_two_namespaces_are_no_more_than_a_sidecar_takes() {
         let mut routes = all(vec![for_service(None, matches(of_all))]);
         let name = RouteName::try_from("HTTPRoute books/own".to_owned()).expect("valid");
         routes.insert(name, Arc::new(for_service(Some(1), matches(400))));
-        let own = ByService::of(&routes).by_namespace(&service_name(SERVICE), &ports);
+        let own = ByService::from_catalog(&routes).by_namespace(&service_name(SERVICE), &ports);
         let own = own.values().next().expect("one").routes();
         assert_eq!(own.iter().map(|route| route.ports.len()).collect::<Vec<_>>(), expected, "{of_all}");
         assert!(ServiceRoutes::new(own.to_vec()).is_ok());
@@ -246,9 +246,9 @@ proptest! {
                 }
                 None => drop(catalog.remove(&named(number))),
             }
-            followed.follow(&before, &catalog);
+            followed.apply_changes(&before, &catalog);
             let name = service_name(SERVICE);
-            prop_assert_eq!(followed.table(&name, &[], None), ByService::of(&catalog).table(&name, &[], None));
+            prop_assert_eq!(followed.routes_for(&name, &[], None), ByService::from_catalog(&catalog).routes_for(&name, &[], None));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! No field of the published schemas is lost in silence.
 
-use isthmus_model::tenancy::TrustedNamespaces;
+use isthmus_model::rules::tenancy::TrustedNamespaces;
 use serde::Deserialize;
 
 use super::*;

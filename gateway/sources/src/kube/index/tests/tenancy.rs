@@ -8,8 +8,9 @@ use proptest::sample::subsequence;
 
 use super::*;
 use crate::kube::gateways::INGRESS;
+use crate::problem::PROBLEMS_MAX;
 
-const SHOP: &str = include_str!("tenancy/shop.yaml");
+pub(super) const SHOP: &str = include_str!("tenancy/shop.yaml");
 const OTHER: &str = include_str!("tenancy/other.yaml");
 const HOST: &str = "shop.example.com";
 
@@ -20,6 +21,10 @@ fn view(namespace: &str, others: &[Value], has_gateways: bool) -> (View, Arc<Loc
     let options = ReadOptions { has_gateways, ingress, ..ReadOptions::default() };
     let shop = objects(SHOP).into_iter().map(|object| created(&object, "shop", 1, &options));
     let catalog = index(shop.chain(others.iter().map(|object| created(object, namespace, 2, &options)))).catalog();
+    (view_of(&catalog, has_gateways), catalog)
+}
+
+pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
     let site = Site {
         federation: "acme.mesh".parse().expect("valid"),
         cluster: "us".parse().expect("valid"),
@@ -34,25 +39,26 @@ fn view(namespace: &str, others: &[Value], has_gateways: bool) -> (View, Arc<Loc
         vip_range: None,
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
+        forwarders: Arc::default(),
         agreement: Default::default(),
     };
-    (sources.build(1), catalog)
+    sources.build(1)
 }
 
 /// All state that affects the traffic of `shop`.
 fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
     let (view, catalog) = view(others.0, others.1, has_gateways);
     let policies = |target: PolicyTarget<'_>| {
-        let rules: Vec<_> = view.access_rules_for(target).collect();
+        let rules: Vec<_> = view.access_rules_for(target, 8080).collect();
         let (tokens, telemetry): (Vec<_>, Vec<_>) =
-            (view.jwt_rules_for(target).collect(), view.telemetry_for(target).collect());
+            (view.jwt_rules_for(target, 8080).collect(), view.telemetry_for(target).collect());
         format!("{rules:?} {tokens:?} {telemetry:?} {:?} {:?}", view.plugins_for(target), view.egress_for(target))
     };
     let workload = "shop/default".parse().expect("valid");
     let at_workload = policies(PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into()));
     let from_outside = catalog.routes.values().filter(|route| {
         route.parents.iter().any(|parent| matches!(parent, Parent::Gateway { .. }))
-            && route.hostnames.iter().any(|host| host.exact() == Some(HOST))
+            && route.hostnames.iter().any(|host| host.exact_name() == Some(HOST))
             // Other Gateways have other addresses.
             && (!has_gateways || route.gateways.iter().any(|gateway| gateway.namespace == workload.namespace))
     });
@@ -68,7 +74,7 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
         .ingress_ports
         .iter()
         .filter(|(name, _)| name.gateway.as_ref().is_some_and(|own| own.namespace == workload.namespace));
-    let tables = own.filter_map(|(_, port)| Some(&port.chain(HOST)?.routes)).chain([&view.routes]);
+    let tables = own.filter_map(|(_, port)| Some(&port.chain_for_host(HOST)?.routes)).chain([&view.routes]);
     let passed: Vec<_> = tables.filter_map(|routes| routes.find_connection(HOST)).collect();
     vec![at_workload, format!("{at_ingress:?} {:?}", passed), format!("{outside:?}"), format!("{called:?}")]
 }

@@ -1,0 +1,19 @@
+//! Decisions of data planes and gateways, as functions of a view or of the registry.
+//!
+//! | decision | modules |
+//! | --- | --- |
+//! | the destinations of an outgoing request | [`plan`], [`failback`], [`affinity`] |
+//! | the admission of an incoming request | [`membership`], [`quota`] |
+//! | the roles of gateways | [`voters`], [`speaker`] |
+//! | the capacity that a draining cluster reports | [`drain`] |
+
+pub mod affinity;
+pub mod caller;
+pub mod drain;
+pub mod failback;
+pub mod membership;
+pub mod plan;
+pub mod quota;
+pub mod speaker;
+pub mod survival;
+pub mod voters;

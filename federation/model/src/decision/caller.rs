@@ -1,0 +1,72 @@
+//! Turns a connection into a caller, and decides whether its statements about another client are believed.
+//!
+//! | certificate | caller | believed |
+//! | --- | --- | --- |
+//! | none | anonymous | as far as the listener trusts its proxies |
+//! | a workload's, of the federation | workload | never |
+//! | a workload's, of istiod | workload | if it has an account of Istio's ingress, in a trusted namespace |
+//! | a gateway's | gateway or ingress | if its cluster is the own one, or trusted |
+
+use std::net::IpAddr;
+
+use crate::name::spiffe::SpiffeId;
+use crate::rules::authorization::{Caller, Client, Identity, has_ingress_account};
+use crate::view::View;
+
+/// The certificate that the other end of a connection has shown.
+#[derive(Clone, Copy, Debug)]
+pub enum Credential<'a> {
+    /// None.
+    None,
+    /// One of the federation.
+    Federation(&'a SpiffeId),
+    /// One of the own cluster's istiod.
+    Istio(&'a SpiffeId),
+}
+
+/// A caller's statement about the client for which it calls.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Statement<'a> {
+    /// The client's address.
+    pub client: Option<IpAddr>,
+    /// The Gateway objects of its route, if it came to the ingress.
+    pub ingress: Option<&'a str>,
+}
+
+/// Returns the caller that has connected from `address`.
+#[must_use]
+pub fn identify<'a>(
+    view: &'a View,
+    credential: Credential<'a>,
+    address: Option<IpAddr>,
+    statement: Statement<'a>,
+) -> Caller<'a> {
+    let (Credential::Federation(id) | Credential::Istio(id)) = credential else {
+        let client = statement.client.or(address).map_or(Client::Hidden, Client::At);
+        return Caller { address, client, ..Caller::default() };
+    };
+    let (cluster, trusted) = (&id.trust_domain.cluster, &view.forwarders);
+    let is_own = *cluster == view.site.cluster;
+    let (identity, is_believed) = match id.as_workload() {
+        Some(workload) => {
+            let is_ingress = matches!(credential, Credential::Istio(_)) && has_ingress_account(workload);
+            (Identity::Workload(id), is_ingress && trusted.namespaces.contains(&workload.namespace))
+        }
+        None => {
+            let ingress = statement.ingress.map(|objects| Identity::Ingress { gateway: id, objects, is_own });
+            (ingress.unwrap_or(Identity::Gateway(id)), is_own || trusted.clusters.contains(cluster))
+        }
+    };
+    // A connection from another cluster has the address of a gateway.
+    let address = address.filter(|_| is_own);
+    let client = match (identity, statement.client) {
+        (Identity::Workload(_), None) => address.map_or(Client::Hidden, Client::At),
+        (_, Some(client)) if is_believed => Client::At(client),
+        // A gateway that names no client still calls for one.
+        _ => Client::Unverified,
+    };
+    Caller { identity, region: view.region_of(cluster), address, client, is_believed }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,324 @@
+//! The commands that can be proposed to the registry.
+//!
+//! A command carries everything needed to apply it, including the time, so that every replica applies it identically.
+//! Each is idempotent: retrying after an ambiguous result is always safe.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
+use super::token::{ClusterRole, Grant, TokenId};
+use super::trust::{Envelopes, Phase, Root};
+use super::vip::VipNumber;
+use crate::name::locality::Locality;
+use crate::name::{ClusterName, FederationDomain, Label, NameError, ServiceName};
+use crate::service::Export;
+use crate::value::blob::Blob;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
+
+/// A command with its authenticated author and the time at which the leader accepted it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The cluster whose gateway proposed it. Set by the leader from the proposer's certificate; a
+    /// cluster's own records can be changed under no other origin.
+    pub origin: ClusterName,
+    /// The leader's clock when it accepted the command.
+    pub at: UnixMillis,
+    /// The command.
+    pub command: Command,
+    /// Proves that a gateway of the origin proposed it, once the registry requires signatures.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signature: Option<Signature>,
+}
+
+impl Entry {
+    /// An entry without a signature.
+    #[must_use]
+    pub fn new(origin: ClusterName, at: UnixMillis, command: Command) -> Self {
+        Self { origin, at, command, signature: None }
+    }
+}
+
+/// A gateway's signature of a command that it proposed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signature {
+    /// The gateway.
+    pub node: NodeId,
+    /// The gateway's sequence number. The registry accepts each number once, so the command cannot be replayed.
+    pub number: u64,
+    /// The key with which the gateway authenticates to other gateways (SubjectPublicKeyInfo, DER).
+    pub key: Blob,
+    /// The ECDSA signature, made with this key.
+    pub bytes: Blob,
+}
+
+/// A change to the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Command {
+    /// Starts the federation. Only the first entry of a registry can be this.
+    Found {
+        /// The federation's domain.
+        federation: FederationDomain,
+        /// The federated root.
+        root: Root,
+        /// The first gateway.
+        founder: Introduction,
+        /// The certificates that the root signed for the first gateway.
+        certificates: Certificates,
+        /// Whether clusters have roles, and commands are signed, from the start. Since protocol 5.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        with_roles: bool,
+    },
+    /// Records a token. The registry learns only the hash of its secret.
+    MintToken {
+        /// Public part of the token.
+        id: TokenId,
+        /// SHA-256 of the secret part.
+        secret_hash: Digest,
+        /// The permission that the token grants.
+        grant: Grant,
+        /// The time of expiry.
+        expires_at: UnixMillis,
+        /// The gateway at which an operator requested the token.
+        gateway: Label,
+        /// The key digest of the root that the token pins.
+        root: Digest,
+    },
+    /// Revokes a token.
+    RevokeToken {
+        /// The token's id.
+        id: TokenId,
+    },
+    /// Redeems a join token and admits the gateway that presented it. The gateway is a member once it is certified.
+    RedeemToken {
+        /// The token's id.
+        id: TokenId,
+        /// SHA-256 of the secret that was presented.
+        secret_hash: Digest,
+        /// The gateway that presented the token.
+        newcomer: Introduction,
+        /// The newcomer's source address, as seen by the gateway that it contacted.
+        from: Option<IpAddr>,
+    },
+    /// Asks for new certificates for one of the origin's own gateways: a renewal.
+    RequestCertificates {
+        /// The gateway.
+        node: NodeId,
+        /// The certificate requests for its new keys.
+        requests: Requests,
+    },
+    /// Records the certificates that answer a gateway's pending requests.
+    Issue {
+        /// The gateway.
+        node: NodeId,
+        /// The authority key of the requests, which distinguishes a late answer to superseded requests.
+        authority_key: Digest,
+        /// The signed certificates.
+        certificates: Certificates,
+    },
+    /// Seals a root's key to a new set of gateways: the current keepers.
+    Reseal {
+        /// The digest of the root's key.
+        root: Digest,
+        /// The root's private key, sealed to each of these gateways.
+        envelopes: Envelopes,
+    },
+    /// Sets the clusters that keep the roots' keys.
+    SetKeepers {
+        /// The clusters; empty if their roles decide.
+        clusters: BTreeSet<ClusterName>,
+    },
+    /// Sets a cluster's role.
+    SetRole {
+        /// The cluster.
+        cluster: ClusterName,
+        /// Its role.
+        role: ClusterRole,
+    },
+    /// Carries changes over from a registry that this one has replaced.
+    Merge {
+        /// The changes, which are applied in order.
+        changes: Vec<Carried>,
+    },
+    /// Starts a root rotation.
+    StartRotation {
+        /// The new root.
+        root: Root,
+    },
+    /// Reports that a gateway and its sidecars have completed a phase of the rotation.
+    Acknowledge {
+        /// The gateway.
+        node: NodeId,
+        /// The digest of the new root's key.
+        root: Digest,
+        /// The phase.
+        phase: Phase,
+    },
+    /// Advances the rotation once all gateways have completed a phase.
+    AdvanceRotation {
+        /// The digest of the new root's key.
+        root: Digest,
+        /// The phase to end.
+        from: Phase,
+    },
+    /// Aborts a rotation whose new root has not signed anything yet.
+    AbortRotation,
+    /// Updates the addresses or the locality of one of the origin's own gateways.
+    UpdateNode {
+        /// The gateway.
+        node: NodeId,
+        /// Its new east-west address.
+        east_west: SocketAddr,
+        /// The new address of its control port, if its cluster's sidecars can reach it.
+        control: Option<SocketAddr>,
+        /// The new locality of its cluster.
+        locality: Locality,
+    },
+    /// Starts or ends moving traffic away from a cluster.
+    Drain {
+        /// The cluster.
+        cluster: ClusterName,
+        /// Whether to start or to end the drain.
+        draining: bool,
+    },
+    /// Ends a cluster's membership gracefully.
+    Leave {
+        /// The cluster.
+        cluster: ClusterName,
+    },
+    /// Ends a cluster's membership immediately, and denies all of its keys.
+    Fence {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The operator's reason.
+        why: String,
+    },
+    /// Lifts a fence, unless the cluster has rejoined since.
+    Unfence {
+        /// The cluster.
+        cluster: ClusterName,
+    },
+    /// Grants or removes the administrator role, which lets a cluster's operators act on other clusters.
+    SetAdministrator {
+        /// The cluster.
+        cluster: ClusterName,
+        /// Whether to grant or to remove the role.
+        administrator: bool,
+    },
+    /// Exports a service of the origin to the federation, or changes the export.
+    SetExport {
+        /// The service.
+        service: ServiceName,
+        /// The export.
+        export: Export,
+    },
+    /// Sets the clusters that may export a namespace or a service.
+    SetExporters {
+        /// The namespace or service that the rule covers.
+        scope: ExportScope,
+        /// The clusters that may export; empty to remove the rule.
+        clusters: BTreeSet<ClusterName>,
+    },
+    /// Makes the registry accept only signed commands from this entry on.
+    RequireSignatures,
+    /// Releases the address numbers of services that have long been withdrawn, so that other services can use them.
+    ReleaseAddresses {
+        /// The services. Any that have been exported again keep their numbers.
+        services: Vec<ServiceName>,
+    },
+    /// Withdraws an export of the origin.
+    WithdrawExport {
+        /// The service.
+        service: ServiceName,
+    },
+}
+
+impl Command {
+    /// Whether this is the last command of a gateway's return.
+    #[must_use]
+    pub fn ends_return(&self) -> bool {
+        matches!(self, Self::Merge { changes } if matches!(changes.last(), Some(Carried::Return { .. })))
+    }
+}
+
+/// A change that was made in a replaced registry, and holds in this one too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Carried {
+    /// A cluster was fenced, for this reason.
+    Fence(ClusterName, String),
+    /// A cluster left.
+    Leave(ClusterName),
+    /// A cluster is not an administrator.
+    Dismissal(ClusterName),
+    /// A cluster has a lesser role.
+    Demotion(ClusterName, ClusterRole),
+    /// Only these clusters may export. An empty set allows none.
+    Exporters(ExportScope, BTreeSet<ClusterName>),
+    /// A cluster's workload token was revoked.
+    Revocation(ClusterName, TokenId),
+    /// A cluster's key is denied. Its last certificate expires at this time.
+    Denial(ClusterName, Digest, UnixMillis),
+    /// A gateway joined, with its cluster's role.
+    Gateway(NodeId, Box<Node>, ClusterRole),
+    /// A gateway renewed its certificates.
+    Renewal(NodeId, Issued),
+    /// Clients have resolved a service to the address of this number.
+    Address(ServiceName, VipNumber),
+    /// A gateway has given up its registry. Every replica builds a snapshot here, from which the gateway starts.
+    Return {
+        /// The gateway.
+        node: NodeId,
+        /// The lineage that a takeover began, and the revision up to which the replaced registry is merged.
+        merged: Option<(Digest, u64)>,
+        /// Whether the gateway's sidecars know a later takeover than this registry's, whose epoch has to pass it.
+        is_later: bool,
+    },
+}
+
+/// The namespace or service that an export rule covers: `shop`, or `shop/reviews`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum ExportScope {
+    /// The services of a namespace that have no rule of their own.
+    Namespace(Label),
+    /// One service.
+    Service(ServiceName),
+}
+
+impl fmt::Display for ExportScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Namespace(namespace) => namespace.fmt(f),
+            Self::Service(service) => service.fmt(f),
+        }
+    }
+}
+
+impl FromStr for ExportScope {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        if text.contains('/') { text.parse().map(Self::Service) } else { text.parse().map(Self::Namespace) }
+    }
+}
+
+impl TryFrom<String> for ExportScope {
+    type Error = NameError;
+
+    fn try_from(text: String) -> Result<Self, NameError> {
+        text.parse()
+    }
+}
+
+impl From<ExportScope> for String {
+    fn from(scope: ExportScope) -> Self {
+        scope.to_string()
+    }
+}

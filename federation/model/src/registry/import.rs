@@ -1,0 +1,116 @@
+//! Merges the exports of several clusters under one name into one service. In a conflict, the oldest export wins
+//! (KEP-1645).
+
+use std::collections::BTreeSet;
+
+use super::exports::Offers;
+use crate::name::{ClusterName, Label};
+use crate::service::{Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport};
+
+/// The service that other clusters see.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImportedService {
+    /// The union of all clusters' ports.
+    pub ports: Vec<ServicePort>,
+    /// The union of the ports whose traffic the federation does not carry.
+    pub other_ports: Vec<OtherPort>,
+    /// The remaining settings, from the oldest export.
+    pub settings: ServiceSettings,
+}
+
+impl ImportedService {
+    /// Merges the exports into one service.
+    #[must_use]
+    pub fn from_exports(offers: &Offers) -> Self {
+        let mut imported = Self::default();
+        let (mut names, mut numbers) = (BTreeSet::<Label>::new(), BTreeSet::<(Option<Transport>, u16)>::new());
+        for (index, (_, offer)) in offers.oldest_first().into_iter().enumerate() {
+            let export = &offer.export;
+            if index == 0 {
+                imported.settings = export.settings.as_deref().cloned().unwrap_or_default();
+            }
+            let mut is_new = |name: &Option<Label>, transport, port| {
+                let is_free = !numbers.contains(&(transport, port))
+                    && !name.as_ref().is_some_and(|name| names.contains(name))
+                    && numbers.len() < PORTS_PER_SERVICE_MAX;
+                if is_free {
+                    numbers.insert((transport, port));
+                    names.extend(name.clone());
+                }
+                is_free
+            };
+            imported.ports.extend(export.ports.iter().filter(|port| is_new(&port.name, None, port.port)).cloned());
+            let others = export.settings.iter().flat_map(|settings| &settings.other_ports);
+            let others = others.filter(|port| is_new(&port.name, Some(port.transport), port.port));
+            imported.other_ports.extend(others.cloned());
+        }
+        imported
+    }
+}
+
+/// A property on which the exports of different clusters can conflict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The ports.
+    Ports,
+    /// Whether the service is headless.
+    Headless,
+    /// Whether session affinity is enabled.
+    Affinity,
+    /// The session affinity timeout.
+    AffinityTime,
+    /// `internalTrafficPolicy`.
+    TrafficPolicy,
+    /// `trafficDistribution`.
+    TrafficDistribution,
+    /// `exportedLabels`.
+    Labels,
+    /// `exportedAnnotations`.
+    Annotations,
+}
+
+impl Subject {
+    const ALL: [Self; 8] = [
+        Self::Ports,
+        Self::Headless,
+        Self::Affinity,
+        Self::AffinityTime,
+        Self::TrafficPolicy,
+        Self::TrafficDistribution,
+        Self::Labels,
+        Self::Annotations,
+    ];
+
+    fn differs_between(self, one: &Export, other: &Export) -> bool {
+        let defaults = ServiceSettings::default();
+        let [a, b] = [one, other].map(|export| export.settings.as_deref().unwrap_or(&defaults));
+        // Only HTTP protocols are compared: one cluster's policy may allow requests on a port that is plain TCP
+        // elsewhere.
+        let protocol = |port: &ServicePort| Some(port.protocol).filter(|protocol| protocol.is_http());
+        let port = |port: &ServicePort| (port.port, port.name.clone(), protocol(port));
+        let ports = |export: &Export| export.ports.iter().map(port).collect::<BTreeSet<_>>();
+        match self {
+            Self::Ports => ports(one) != ports(other) || a.other_ports != b.other_ports,
+            Self::Headless => a.headless != b.headless,
+            Self::Affinity => a.affinity_secs.is_some() != b.affinity_secs.is_some(),
+            Self::AffinityTime => a.affinity_secs.zip(b.affinity_secs).is_some_and(|(a, b)| a != b),
+            Self::TrafficPolicy => a.is_node_local != b.is_node_local,
+            Self::TrafficDistribution => a.traffic_distribution != b.traffic_distribution,
+            Self::Labels => a.labels != b.labels,
+            Self::Annotations => a.annotations != b.annotations,
+        }
+    }
+}
+
+/// Returns each conflicting property with the clusters that differ from the oldest export. Empty if all agree.
+#[must_use]
+pub fn conflicts(offers: &Offers) -> Vec<(Subject, Vec<&ClusterName>)> {
+    let offers = offers.oldest_first();
+    let Some(((_, oldest), others)) = offers.split_first() else { return Vec::new() };
+    let differing = |subject: Subject| {
+        let others = others.iter().filter(|(_, other)| subject.differs_between(&oldest.export, &other.export));
+        let clusters: Vec<&ClusterName> = others.map(|(cluster, _)| *cluster).collect();
+        (!clusters.is_empty()).then_some((subject, clusters))
+    };
+    Subject::ALL.into_iter().filter_map(differing).collect()
+}

@@ -1,0 +1,152 @@
+//! Keeps in force what a replaced registry took away, when its gateways return after a takeover.
+//!
+//! Logs are never mixed. A returning gateway sends a [`Report`], `plan` compares it with the new registry, and the
+//! differences are committed as commands of the cluster that took over.
+
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use plan::{Conflict, Consent};
+use serde::{Deserialize, Serialize};
+
+use super::audit::Event;
+use super::command::Carried;
+use super::departure::{Denied, DepartureKind};
+use super::node::{Node, NodeId};
+use super::outcome::{Outcome, Refusal};
+use super::restoration::Lineage;
+use super::takeover::Rights;
+use super::token::{Grant, TokenId};
+use super::vip::VipNumber;
+use super::{NODES_MAX, Registry, limit_reached};
+use crate::name::{ClusterName, ServiceName};
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
+
+/// The part of a registry that must not be lost with it. Exports are not in it: each cluster writes its own again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The registry's lineage, and then those that it replaced, latest first.
+    ancestry: Vec<Option<Lineage>>,
+    restored_at: UnixMillis,
+    revision: u64,
+    /// The revision up to which its entries are known to be committed. Other replicas may differ after it.
+    committed: u64,
+    roots: BTreeSet<Digest>,
+    rights: Rights,
+    departed: BTreeMap<ClusterName, DepartureKind>,
+    nodes: BTreeMap<NodeId, Node>,
+    /// The token with which each gateway joined, while it is on record.
+    joined_with: BTreeMap<NodeId, TokenId>,
+    denied: BTreeMap<Digest, Denied>,
+    revoked: BTreeMap<ClusterName, BTreeSet<TokenId>>,
+    addresses: BTreeMap<ServiceName, VipNumber>,
+}
+
+impl Registry {
+    /// The report with which a gateway gives this registry up, of which it knows revision `committed` to be committed.
+    #[must_use]
+    pub fn report(&self, committed: u64) -> Report {
+        let replaced = self.forks().iter().rev().map(|fork| fork.signed.takeover.replaces);
+        let redeemed =
+            self.tokens.iter().flat_map(|(id, token)| token.redemptions.iter().map(|used| (used.node, id.clone())));
+        Report {
+            ancestry: [self.lineage().copied()].into_iter().chain(replaced).collect(),
+            restored_at: self.epoch().restored_at,
+            revision: self.revision,
+            committed,
+            roots: self.root_keys(),
+            rights: self.rights(),
+            departed: self.departed.iter().map(|(cluster, gone)| (cluster.clone(), gone.manner.clone())).collect(),
+            nodes: self.members().map(|(id, node)| (*id, node.clone())).collect(),
+            joined_with: redeemed.collect(),
+            denied: self.denied.clone().into_iter().collect(),
+            revoked: self
+                .withdrawn
+                .iter()
+                .map(|(cluster, all)| (cluster.clone(), all.keys().cloned().collect()))
+                .collect(),
+            addresses: self.vips.services().map(|(service, number)| (service.clone(), number)).collect(),
+        }
+    }
+
+    fn root_keys(&self) -> BTreeSet<Digest> {
+        self.trust().iter().flat_map(|trust| trust.roots()).map(|root| root.key).collect()
+    }
+
+    /// Applies all changes or none. They can record keys for any cluster, so only a keeper, which could sign those keys,
+    /// may propose them, and only after a takeover.
+    pub(super) fn merge(
+        &mut self,
+        origin: &ClusterName,
+        changes: &[Carried],
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        if self.forks().is_empty() || !self.keeper_clusters().contains(origin) {
+            return Err(Refusal::NotKeeper { origin: origin.clone() });
+        }
+        let mut merged = self.clone();
+        changes.iter().try_for_each(|change| merged.carry(origin, change, at))?;
+        *self = merged;
+        Ok(Outcome::Changed)
+    }
+
+    fn carry(&mut self, origin: &ClusterName, change: &Carried, at: UnixMillis) -> Result<(), Refusal> {
+        if !matches!(change, Carried::Return { .. }) {
+            self.check_administrator(origin)?;
+        }
+        match change {
+            Carried::Fence(cluster, why) => _ = self.fence_cluster(origin, cluster, why, at)?,
+            Carried::Leave(cluster) => _ = self.leave_federation(origin, cluster, at)?,
+            Carried::Dismissal(cluster) => _ = self.set_administrator(origin, cluster, false, at)?,
+            Carried::Demotion(cluster, role) => _ = self.set_role(origin, cluster, *role, at)?,
+            Carried::Exporters(scope, clusters) => {
+                self.export_rules.insert(scope.clone(), clusters.clone());
+                self.enforce_rule(scope);
+                self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+            }
+            Carried::Revocation(cluster, id) => {
+                if let Some(token) = self.tokens.get_mut(id)
+                    && matches!(&token.grant, Grant::Workload { cluster: granted, .. } if granted == cluster)
+                {
+                    token.revoked_at.get_or_insert(at);
+                }
+                self.withdraw_voucher(cluster, id, at);
+            }
+            Carried::Denial(cluster, key, not_after) => self.deny_key(*key, cluster, *not_after, at),
+            Carried::Gateway(id, ..) if self.nodes.contains_key(id) => {}
+            Carried::Gateway(..) if self.nodes.len() >= NODES_MAX => return Err(limit_reached("gateways", NODES_MAX)),
+            Carried::Gateway(id, node, role) => {
+                if !self.is_member(&node.cluster) {
+                    self.record_role(&node.cluster, Some(*role));
+                }
+                self.insert_gateway(*id, Node::clone(node), at);
+            }
+            Carried::Renewal(id, issued) => {
+                let node = self.nodes.get_mut(id).ok_or(Refusal::NodeUnknown { node: *id })?;
+                if !node.issued.contains(issued) {
+                    node.pending.take_if(|pending| pending.requests.gateway_key == issued.gateway_key);
+                    node.push_issued(issued.clone(), at);
+                }
+            }
+            Carried::Address(service, number) => self.vips.adopt(service, *number),
+            Carried::Return { node, merged, is_later } => {
+                let Node { cluster, gateway, .. } =
+                    self.nodes.get(node).ok_or(Refusal::NodeUnknown { node: *node })?.clone();
+                let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
+                if let Some((lineage, revision)) = merged
+                    && let Some(fork) =
+                        federation.forks.iter_mut().find(|fork| fork.signed.takeover.lineage == *lineage)
+                {
+                    fork.merged = fork.merged.max(*revision);
+                }
+                if *is_later {
+                    federation.restored_at = Some(at);
+                }
+                self.record(at, origin, Event::Returned { cluster, gateway });
+            }
+        }
+        Ok(())
+    }
+}

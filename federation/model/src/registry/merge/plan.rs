@@ -1,0 +1,295 @@
+//! Compares a returning gateway's registry with the new one, and with their common state at the takeover.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::Report;
+use crate::name::ClusterName;
+use crate::registry::admission::DER_LEN_MAX;
+use crate::registry::command::{Carried, ExportScope};
+use crate::registry::departure::DepartureKind;
+use crate::registry::exporters::ExportRules;
+use crate::registry::node::{ISSUED_MAX, Issued, Node, NodeId};
+use crate::registry::takeover::Fork;
+use crate::registry::token::ClusterRole;
+use crate::registry::voucher::WITHDRAWN_PER_CLUSTER_MAX;
+use crate::registry::{NODES_MAX, Registry};
+use crate::value::digest::Digest;
+
+/// The author of the decision that a gateway gives up its registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consent {
+    /// The gateway itself. Nothing that took trust away may be lost.
+    Automatic,
+    /// Its operator. What conflicts with the new registry is dropped.
+    Operator,
+}
+
+/// The reason why a gateway cannot return.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    /// No takeover on record parted the two registries.
+    #[error("no takeover links the two registries: stop the gateway, and run `isthmus registry discard`")]
+    Unrelated,
+    /// The gateway is not in the new registry, and cannot be carried over.
+    #[error("the gateway is not a member of the other registry: let it join again, with an empty data directory")]
+    NotMember,
+    /// The registries have different roots.
+    #[error("one side has changed the root")]
+    RootChanged,
+    /// The former registry restricted the cluster that took over.
+    #[error("this side has taken rights from cluster {0}")]
+    TakerRestricted(ClusterName),
+    /// The gateway's cluster is not trusted to report on others.
+    #[error(
+        "this side has {0} restrictions that the other lacks, and only a keeper or an administrator can bring them there: wait for one, or promote this cluster there if it was one"
+    )]
+    Unconfirmed(usize),
+}
+
+impl Registry {
+    /// The changes with which `taker` lets gateway `node` of `cluster` return with `report`.
+    ///
+    /// # Errors
+    /// The [`Conflict`].
+    pub fn plan_return(
+        &self,
+        taker: &ClusterName,
+        (cluster, node): (&ClusterName, NodeId),
+        report: &Report,
+        consent: Consent,
+    ) -> Result<Vec<Carried>, Conflict> {
+        if report.nodes.len() > NODES_MAX {
+            return Err(Conflict::Unrelated);
+        }
+        let is_common = |fork: &&Fork| report.ancestry.contains(&fork.signed.takeover.replaces);
+        let fork = self.forks().iter().rfind(is_common).ok_or(Conflict::Unrelated)?;
+        let keys = self.nodes.values().flat_map(Node::keys).chain(self.denied.keys().copied()).collect();
+        let sides = Sides { ours: self, theirs: report, fork, keys };
+        let is_parent = report.ancestry.first() == Some(&fork.signed.takeover.replaces);
+        let all = if is_parent && report.revision <= fork.merged { Vec::new() } else { sides.differences() };
+        let is_trusted = sides.is_trusted(cluster);
+        let (against, all): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| sides.restricts(change, taker));
+        let (mut changes, dropped): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|change| is_trusted || sides.is_own_affair(change, cluster));
+        let is_carried = changes.iter().any(|change| matches!(change, Carried::Gateway(id, ..) if *id == node));
+        let record = report.nodes.get(&node).filter(|record| record.cluster == *cluster);
+        if !record.is_some_and(|record| is_carried || sides.same_gateway(node, record).is_some()) {
+            return Err(Conflict::NotMember);
+        }
+        let lost = dropped.iter().filter(|change| sides.must_be_carried(change)).count();
+        match consent {
+            Consent::Automatic if report.roots != self.root_keys() => return Err(Conflict::RootChanged),
+            Consent::Automatic if !against.is_empty() => return Err(Conflict::TakerRestricted(taker.clone())),
+            Consent::Automatic if lost > 0 => return Err(Conflict::Unconfirmed(lost)),
+            Consent::Automatic | Consent::Operator => {}
+        }
+        let merged = (is_parent && is_trusted).then_some((fork.signed.takeover.lineage, report.committed));
+        changes.push(Carried::Return { node, merged, is_later: report.restored_at >= self.epoch().restored_at });
+        Ok(changes)
+    }
+}
+
+/// The new registry, the replaced one, and the point at which they parted.
+struct Sides<'a> {
+    ours: &'a Registry,
+    theirs: &'a Report,
+    fork: &'a Fork,
+    /// The keys that the new registry trusts or denies.
+    keys: BTreeSet<Digest>,
+}
+
+impl Sides<'_> {
+    /// Whether a cluster is believed about others: it could act on them at the takeover, and still can.
+    fn is_trusted(&self, cluster: &ClusterName) -> bool {
+        let before = &self.fork.rights;
+        (before.administrators.contains(cluster) || before.roles.get(cluster) == Some(&ClusterRole::Keeper))
+            && (self.ours.is_administrator(cluster) || self.ours.role_of(cluster) == ClusterRole::Keeper)
+            && self.is_old_member(cluster)
+    }
+
+    /// Whether a cluster has been a member of the new registry since the takeover.
+    fn is_old_member(&self, cluster: &ClusterName) -> bool {
+        let (before, departure) = (&self.fork.rights, self.ours.departed.get(cluster));
+        before.roles.contains_key(cluster)
+            && departure.is_none_or(|gone| before.departures.get(cluster) == Some(&gone.at))
+    }
+
+    /// The node ids that only the replaced registry has assigned.
+    fn skipped_ids(&self) -> RangeInclusive<NodeId> {
+        self.fork.last_node + 1..=self.fork.last_node + NODES_MAX as NodeId
+    }
+
+    /// Whether a cluster came with an earlier return.
+    fn was_carried(&self, cluster: &ClusterName) -> bool {
+        self.ours.nodes.range(self.skipped_ids()).any(|(_, node)| node.cluster == *cluster)
+    }
+
+    /// Whether what the replaced registry granted can be trusted: all who could grant it still are administrators here.
+    fn may_widen(&self) -> bool {
+        self.fork
+            .rights
+            .administrators
+            .iter()
+            .all(|cluster| self.ours.is_administrator(cluster) && self.is_old_member(cluster))
+    }
+
+    /// Whether a change takes a right from `cluster`, or is a part of its fence.
+    fn restricts(&self, change: &Carried, cluster: &ClusterName) -> bool {
+        match change {
+            Carried::Fence(one, _) | Carried::Leave(one) | Carried::Dismissal(one) | Carried::Demotion(one, _) => {
+                one == cluster
+            }
+            Carried::Denial(owner, ..) => owner == cluster && self.has_departed_there(cluster),
+            _ => false,
+        }
+    }
+
+    /// Whether a change concerns no cluster but this one.
+    fn is_own_affair(&self, change: &Carried, cluster: &ClusterName) -> bool {
+        match change {
+            Carried::Revocation(owner, _) => owner == cluster,
+            // A full list would drop a valid key, which a fence could then not deny.
+            Carried::Renewal(id, _) => {
+                self.ours.nodes.get(id).zip(self.theirs.nodes.get(id)).is_some_and(|(ours, theirs)| {
+                    ours.cluster == *cluster && ours.issued.len() + theirs.issued.len() <= ISSUED_MAX
+                })
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether dropping a change would give trust back, or let an address mean another service.
+    fn must_be_carried(&self, change: &Carried) -> bool {
+        match change {
+            Carried::Gateway(..) | Carried::Renewal(..) => false,
+            Carried::Address(_, number) => !self.ours.vips.is_reserved(*number),
+            _ => true,
+        }
+    }
+
+    /// The new registry's record of a gateway. Two takeovers may have given its id to two.
+    fn same_gateway(&self, id: NodeId, theirs: &Node) -> Option<&Node> {
+        self.ours.nodes.get(&id).filter(|ours| ours.has_name_of(theirs) && ours.sealing_key == theirs.sealing_key)
+    }
+
+    fn differences(&self) -> Vec<Carried> {
+        let (ours, theirs) = (self.ours, self.theirs);
+        let members =
+            ours.clusters().into_iter().filter(|cluster| self.is_old_member(cluster) || self.was_carried(cluster));
+        let mut changes: Vec<Carried> = members.flat_map(|cluster| self.lost_rights(cluster)).collect();
+        changes.extend(theirs.nodes.iter().flat_map(|(id, node)| self.keys_of(*id, node)));
+        // The keys of a cluster that was fenced before the takeover are denied here too, unless the fence was lifted.
+        let is_pardoned =
+            |cluster| self.fork.rights.departures.contains_key(cluster) && !ours.departed.contains_key(cluster);
+        let denied = theirs.denied.iter().filter(|(key, denied)| {
+            denied.until > ours.now && !ours.denied.contains_key(*key) && !is_pardoned(&denied.cluster)
+        });
+        changes.extend(denied.map(|(key, denied)| Carried::Denial(denied.cluster.clone(), *key, denied.until)));
+        for (cluster, tokens) in &theirs.revoked {
+            let missing =
+                tokens.iter().filter(|token| !ours.is_withdrawn(cluster, token)).take(WITHDRAWN_PER_CLUSTER_MAX);
+            changes.extend(missing.map(|token| Carried::Revocation(cluster.clone(), token.clone())));
+        }
+        let rules = [&self.fork.rights.export_rules, &ours.export_rules, &theirs.rights.export_rules];
+        let scopes: BTreeSet<&ExportScope> = rules.into_iter().flat_map(ExportRules::keys).collect();
+        changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, self.may_widen())));
+        let addresses = theirs.addresses.iter().filter(|(service, number)| !ours.vips.has_adopted(service, **number));
+        // Free numbers first, so that none of them goes to a service that loses its own.
+        let taken: BTreeSet<_> = ours.vips.services().map(|(_, number)| number).collect();
+        let (contested, free): (Vec<_>, Vec<_>) = addresses.partition(|(_, number)| taken.contains(number));
+        changes.extend(
+            free.into_iter().chain(contested).map(|(service, number)| Carried::Address(service.clone(), *number)),
+        );
+        changes
+    }
+
+    /// The rights that the replaced registry took from a cluster that both had.
+    fn lost_rights(&self, cluster: &ClusterName) -> Vec<Carried> {
+        let (before, after) = (&self.fork.rights, &self.theirs.rights);
+        if self.has_departed_there(cluster) {
+            return vec![match self.theirs.departed.get(cluster) {
+                Some(DepartureKind::Fenced { why }) => Carried::Fence(cluster.clone(), why.clone()),
+                _ => Carried::Leave(cluster.clone()),
+            }];
+        }
+        let is_dismissed = before.administrators.contains(cluster) && !after.administrators.contains(cluster);
+        let dismissal =
+            (is_dismissed && self.ours.is_administrator(cluster)).then(|| Carried::Dismissal(cluster.clone()));
+        let (was, present) = (before.roles.get(cluster).copied(), self.ours.role_of(cluster));
+        let role = match after.roles.get(cluster).copied().filter(|role| Some(*role) != was) {
+            Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_key(),
+            Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present != ClusterRole::Guest => lesser,
+            _ => present,
+        };
+        dismissal.into_iter().chain((role != present).then(|| Carried::Demotion(cluster.clone(), role))).collect()
+    }
+
+    fn has_departed_there(&self, cluster: &ClusterName) -> bool {
+        self.theirs.rights.departures.get(cluster) > self.fork.rights.departures.get(cluster)
+    }
+
+    /// Records or denies the keys that the replaced registry certified for a gateway. A key that is neither would stay
+    /// trusted, and no fence would reach it.
+    fn keys_of(&self, id: NodeId, node: &Node) -> Vec<Carried> {
+        let ours = self.ours;
+        let is_unknown = |key| !self.keys.contains(&key);
+        let is_new = |issued: &&Issued| {
+            let certificates = &issued.certificates;
+            is_unknown(issued.gateway_key)
+                && is_unknown(issued.authority_key)
+                && certificates.not_after > ours.now
+                && certificates.gateway.0.len().max(certificates.intermediate.0.len()) <= DER_LEN_MAX
+        };
+        let new = node.issued.iter().take(ISSUED_MAX).filter(is_new);
+        if self.same_gateway(id, node).is_some() {
+            return new.map(|issued| Carried::Renewal(id, issued.clone())).collect();
+        }
+        if self.may_stay(id, node) {
+            let role = self.theirs.rights.roles.get(&node.cluster).copied().unwrap_or(ClusterRole::Guest);
+            return vec![Carried::Gateway(id, Box::new(node.clone()), role)];
+        }
+        let deny = |issued: &Issued| {
+            [issued.gateway_key, issued.authority_key]
+                .map(|key| Carried::Denial(node.cluster.clone(), key, issued.certificates.not_after))
+        };
+        new.flat_map(deny).collect()
+    }
+
+    /// Whether a gateway that joined the replaced registry becomes a member of the new one. Its id and its names must
+    /// mean nothing else here, and its token must not be one that the takeover revoked.
+    fn may_stay(&self, id: NodeId, node: &Node) -> bool {
+        let (ours, skipped, cluster) = (self.ours, self.skipped_ids(), &node.cluster);
+        let mut siblings = ours.nodes.iter().filter(|(_, known)| known.cluster == *cluster);
+        let is_name_free = if self.is_old_member(cluster) {
+            !self.has_departed_there(cluster)
+                && siblings.all(|(known_id, known)| *known_id < id || !known.has_name_of(node))
+        } else {
+            !ours.departed.contains_key(cluster) && siblings.all(|(known_id, _)| skipped.contains(known_id))
+        };
+        let is_revoked = self.theirs.joined_with.get(&id).is_some_and(|token| ours.tokens.contains_key(token));
+        skipped.contains(&id) && !ours.nodes.contains_key(&id) && is_name_free && !is_revoked && self.may_widen()
+    }
+}
+
+/// The rule for `scope`, if the replaced registry has changed it. If both sides have, a cluster that either excluded
+/// stays excluded.
+fn merged_rule(
+    rules @ [base_rules, our_rules, their_rules]: [&ExportRules; 3],
+    scope: &ExportScope,
+    may_widen: bool,
+) -> Option<Carried> {
+    let [base, ours, theirs] = rules.map(|rules| match scope {
+        ExportScope::Service(service) if !rules.contains_key(scope) => {
+            rules.get(&ExportScope::Namespace(service.namespace.clone()))
+        }
+        _ => rules.get(scope),
+    });
+    let theirs = theirs.filter(|_| theirs != base || their_rules.get(scope) != base_rules.get(scope))?;
+    let stays = |cluster: &&ClusterName| theirs.contains(*cluster) || base.is_some_and(|base| !base.contains(*cluster));
+    let merged = match ours.filter(|_| ours != base || !may_widen) {
+        Some(ours) => ours.iter().filter(stays).cloned().collect(),
+        None => theirs.clone(),
+    };
+    (our_rules.get(scope) != Some(&merged)).then(|| Carried::Exporters(scope.clone(), merged))
+}

@@ -1,0 +1,134 @@
+//! The role of each cluster: whether it keeps the root's key, votes, and exports services.
+//!
+//! A registry of version 0.2.0 has no roles until an administrator sets the first one, so that an upgrade gives no cluster
+//! more than it had, and can be rolled back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Registry;
+use super::audit::Event;
+use super::outcome::{Outcome, Refusal};
+use super::token::{ClusterRole, Grant, Invitation, Token};
+use super::trust::{Custody, Trust};
+use crate::name::ClusterName;
+use crate::value::time::UnixMillis;
+
+/// The clusters that get the root's key unless an operator says otherwise. Each further one is a place to steal it from.
+const KEEPERS_DEFAULT: usize = 3;
+
+/// The role of each member, and of each fenced cluster.
+pub type Roles = BTreeMap<ClusterName, ClusterRole>;
+
+impl Registry {
+    /// The recorded roles; `None` in a registry of version 0.2.0.
+    #[must_use]
+    pub fn roles(&self) -> Option<&Roles> {
+        self.federation()?.roles.as_ref()
+    }
+
+    /// A cluster's role. The keepers that administrators named overrule the recorded one.
+    #[must_use]
+    pub fn role_of(&self, cluster: &ClusterName) -> ClusterRole {
+        let recorded = match self.roles() {
+            Some(roles) => roles.get(cluster).copied().unwrap_or(ClusterRole::Guest),
+            None if self.can_issue(cluster) => ClusterRole::Keeper,
+            None => ClusterRole::Voter,
+        };
+        match self.trust().and_then(Trust::keepers) {
+            Some(named) if named.contains(cluster) => ClusterRole::Keeper,
+            Some(_) => recorded.without_key(),
+            None => recorded,
+        }
+    }
+
+    /// Whether a gateway of `cluster` can open the signing root's key, or may import what an offline root signed.
+    pub(super) fn can_issue(&self, cluster: &ClusterName) -> bool {
+        self.trust().is_some_and(|trust| match &trust.issuer().custody {
+            Custody::Sealed { envelopes } => {
+                envelopes.0.keys().any(|keeper| self.nodes.get(keeper).is_some_and(|node| node.cluster == *cluster))
+            }
+            Custody::Offline => self.is_administrator(cluster),
+        })
+    }
+
+    /// The members with the role of a keeper.
+    #[must_use]
+    pub fn keeper_clusters(&self) -> BTreeSet<&ClusterName> {
+        self.clusters().into_iter().filter(|cluster| self.role_of(cluster) == ClusterRole::Keeper).collect()
+    }
+
+    /// The role for a new cluster whose token names none. Open tokens count as the keepers that they will admit.
+    #[must_use]
+    pub fn default_role(&self, invitation: &Invitation, now: UnixMillis) -> ClusterRole {
+        let is_open = |token: &&Token| token.revoked_at.is_none() && token.expires_at > now && !token.is_used_up();
+        let invited = self.tokens.values().filter(is_open).filter_map(|token| match &token.grant {
+            Grant::Join(open) if open.role == Some(ClusterRole::Keeper) => Some(open),
+            _ => None,
+        });
+        let waiting = self.nodes.values().map(|node| &node.cluster);
+        let mut named: BTreeSet<_> = waiting.filter(|cluster| self.role_of(cluster) == ClusterRole::Keeper).collect();
+        let mut unnamed = 0;
+        for invitation in invited.chain([invitation]) {
+            match &invitation.cluster {
+                Some(cluster) => drop(named.insert(cluster)),
+                None => unnamed += invitation.uses as usize,
+            }
+        }
+        let is_decided = self.trust().and_then(Trust::keepers).is_some();
+        if is_decided || named.len() + unnamed > KEEPERS_DEFAULT { ClusterRole::Voter } else { ClusterRole::Keeper }
+    }
+
+    /// Records the roles that the clusters of an upgraded registry have in fact.
+    pub(super) fn begin_roles(&mut self) {
+        if self.roles().is_none() {
+            let fenced = self.departed.values().flat_map(|gone| gone.nodes.values());
+            let all = self.nodes.values().chain(fenced);
+            let roles = all.map(|node| (node.cluster.clone(), self.role_of(&node.cluster))).collect();
+            if let Some(federation) = self.federation_mut() {
+                federation.roles = Some(roles);
+            }
+        }
+    }
+
+    /// Records or removes a role, if the registry has roles.
+    pub(super) fn record_role(&mut self, cluster: &ClusterName, role: Option<ClusterRole>) {
+        let Some(roles) = self.federation_mut().and_then(|federation| federation.roles.as_mut()) else { return };
+        match role {
+            Some(role) => roles.insert(cluster.clone(), role),
+            None => roles.remove(cluster),
+        };
+    }
+
+    pub(super) fn set_role(
+        &mut self,
+        origin: &ClusterName,
+        cluster: &ClusterName,
+        role: ClusterRole,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        self.check_named(origin, &BTreeSet::from([cluster.clone()]))?;
+        if self.roles().and_then(|roles| roles.get(cluster)) == Some(&role) && self.role_of(cluster) == role {
+            return Ok(Outcome::Unchanged);
+        }
+        if role != ClusterRole::Keeper && self.is_last_keeper(cluster) {
+            return Err(Refusal::LastKeeper { cluster: cluster.clone() });
+        }
+        self.begin_roles();
+        self.record_role(cluster, Some(role));
+        let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
+        if role == ClusterRole::Keeper {
+            trust.add_keeper(cluster)
+        } else {
+            trust.forget_cluster(cluster)
+        }
+        if role == ClusterRole::Witness {
+            self.withdraw_all(cluster);
+        }
+        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role });
+        Ok(Outcome::Changed)
+    }
+
+    pub(super) fn is_last_keeper(&self, cluster: &ClusterName) -> bool {
+        self.keeper_clusters().into_iter().eq([cluster])
+    }
+}

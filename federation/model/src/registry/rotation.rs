@@ -1,0 +1,80 @@
+//! The commands that replace a root of trust, phase by phase.
+
+use super::Registry;
+use super::audit::Event;
+use super::command::Command;
+use super::node::{Node, NodeId};
+use super::outcome::{Outcome, Refusal};
+use super::trust::Phase;
+use crate::name::ClusterName;
+use crate::value::time::UnixMillis;
+
+impl Registry {
+    /// The gateways that have not completed the current phase of a rotation. In the last phase an acknowledgement is
+    /// not enough: the gateway's latest certificates must be signed by the new root.
+    #[must_use]
+    pub fn rotation_waits_for(&self) -> Vec<NodeId> {
+        let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
+        else {
+            return Vec::new();
+        };
+        let reissued = |node: &Node| node.latest().is_some_and(|issued| issued.certificates.root == root.key);
+        let done = |id: &NodeId, node: &Node| {
+            rotation.done.contains(id) && (rotation.phase < Phase::Reissue || reissued(node))
+        };
+        self.members().filter(|(id, node)| !done(id, node)).map(|(id, _)| *id).collect()
+    }
+
+    /// Applies a command that reseals or rotates a root.
+    pub(super) fn change_trust(
+        &mut self,
+        origin: &ClusterName,
+        command: &Command,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        match command {
+            Command::Reseal { root, envelopes } => self.check_reseal(origin, root, envelopes)?,
+            Command::Acknowledge { node, .. } => {
+                self.own_node(origin, *node)?;
+            }
+            _ => self.check_administrator(origin)?,
+        }
+        if let Command::StartRotation { root } = command {
+            self.check_envelopes(&root.custody)?;
+        }
+        let missing = self.rotation_waits_for();
+        let has_signed = self.has_signed_since_its_rotation();
+        let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
+        let (changed, event) = match command {
+            Command::Reseal { root, envelopes } => {
+                let keepers = envelopes.0.keys().copied().collect();
+                (trust.reseal(root, envelopes)?, Some(Event::Resealed { root: *root, keepers }))
+            }
+            Command::StartRotation { root } => {
+                (trust.start(root, at)?, Some(Event::RotationStarted { root: root.key }))
+            }
+            Command::Acknowledge { node, root, phase } => (trust.acknowledge_phase(*node, root, *phase), None),
+            Command::AdvanceRotation { root, from } => {
+                (trust.advance_rotation(root, *from, missing, at)?, Some(Event::RotationAdvanced { from: *from }))
+            }
+            _ => (trust.abort_rotation(has_signed)?, Some(Event::RotationAborted)),
+        };
+        if !changed {
+            return Ok(Outcome::Unchanged);
+        }
+        if let Some(event) = event {
+            self.record(at, origin, event);
+        }
+        Ok(Outcome::Changed)
+    }
+
+    /// Whether the new root has signed any certificate during the current rotation.
+    fn has_signed_since_its_rotation(&self) -> bool {
+        let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
+        else {
+            return false;
+        };
+        let mut issued = self.nodes.values().flat_map(|node| &node.issued);
+        issued.any(|one| one.certificates.root == root.key && one.at >= rotation.started_at)
+    }
+}

@@ -1,0 +1,102 @@
+//! Roles: the root's key, votes and exports, and the losses that the federation survives.
+
+use super::*;
+use crate::decision::survival::Survival;
+use crate::registry::token::ClusterRole::{self, Guest, Keeper, Voter, Witness};
+use crate::registry::token::Invitation;
+
+pub(super) fn set_role(name: &str, role: ClusterRole) -> Command {
+    Command::SetRole { cluster: cluster(name), role }
+}
+
+impl Federated {
+    /// The keepers `us-east` (node 1) and `us-west` (node 2).
+    pub(super) fn of_keepers() -> Self {
+        let mut fed = Self::of_two();
+        fed.changes("us-east", set_role("us-west", Keeper));
+        fed.changes("us-east", Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, 2]) });
+        fed
+    }
+
+    /// Has `by` admit the gateway `gw-KEY` of a cluster.
+    #[track_caller]
+    pub(super) fn admits(&mut self, by: &str, name: &str, key: u8, role: ClusterRole) -> NodeId {
+        self.changes(by, mint(key, invite(name, |invitation| invitation.role = Some(role))));
+        let admitted = self.apply(by, redeem(key, fixture::introduction(name, &format!("gw-{key}"), "r1", key)));
+        let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
+        self.changes(by, issue(node, key, ROOT));
+        node
+    }
+}
+
+#[test]
+fn every_gateway_of_a_keeper_gets_the_key_and_no_other_voter() {
+    let mut fed = Federated::of_keepers();
+    let (voter, sibling) = (fed.admits("us-east", "eu", 3, Voter), fed.admits("us-east", "us-west", 4, Guest));
+    assert_eq!(fed.registry.keepers(&[1, voter].into()), [1, 2, sibling].into());
+    let reseal = Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, voter]) };
+    fed.refuses("us-east", reseal, Refusal::NotKeeper { origin: cluster("eu") });
+    fed.changes("us-east", Command::SetKeepers { clusters: [cluster("us-east"), cluster("eu")].into() });
+    assert_eq!(fed.registry.keepers(&[1].into()), [1, voter].into(), "the named keepers decide");
+}
+
+#[test]
+fn a_large_cluster_leaves_envelopes_for_the_others() {
+    let mut fed = Federated::of_keepers();
+    (10..30).for_each(|key| _ = fed.admits("us-east", "us-east", key, Keeper));
+    let last = fed.admits("us-east", "eu", 3, Keeper);
+    assert!(fed.registry.keepers(&[1].into()).is_superset(&[1, 2, last].into()));
+}
+
+#[test]
+fn a_cluster_cannot_raise_its_own_role() {
+    let mut fed = Federated::of_keepers();
+    fed.admits("us-east", "shop", 3, Guest);
+    fed.refuses("shop", set_role("shop", Keeper), Refusal::NotAdministrator { origin: cluster("shop") });
+    fed.changes("shop", mint(4, invite("shop", |invitation| invitation.role = Some(Keeper))));
+    fed.apply("shop", redeem(4, fixture::introduction("shop", "gw-3", "r1", 4))).expect("it replaces itself");
+    assert_eq!(fed.registry.role_of(&cluster("shop")), Guest);
+}
+
+#[test]
+fn three_clusters_get_the_key_by_default_even_if_all_tokens_are_made_first() {
+    let mut fed = Federated::of_keepers();
+    let role = |fed: &Federated, name: Option<&str>, uses| {
+        fed.registry
+            .default_role(&Invitation { cluster: name.map(cluster), uses, ..Invitation::default() }, UnixMillis(1))
+    };
+    assert_eq!([role(&fed, Some("eu"), 5), role(&fed, None, 1), role(&fed, None, 2)], [Keeper, Keeper, Voter]);
+    fed.changes("us-east", mint(3, invite("eu", |invitation| invitation.role = Some(Keeper))));
+    assert_eq!([role(&fed, Some("eu"), 1), role(&fed, Some("ap"), 1)], [Keeper, Voter]);
+}
+
+#[test]
+fn a_witness_exports_nothing_and_the_last_keeper_stays() {
+    let mut fed = Federated::of_keepers();
+    fed.changes("us-west", set("shop/reviews", export([80])));
+    fed.changes("us-east", set_role("us-west", Witness));
+    assert!(fed.registry.exports().is_empty());
+    let refusal = Refusal::NotExporter { origin: cluster("us-west"), service: service("shop/reviews") };
+    fed.refuses("us-west", set("shop/reviews", export([80])), refusal);
+    fed.refuses("us-east", set_role("us-east", Voter), Refusal::LastKeeper { cluster: cluster("us-east") });
+}
+
+#[test]
+fn the_status_line_follows_the_voters_and_the_gateways_that_are_up() {
+    let line = |fed: &Federated, voters: &[NodeId], up: &[NodeId]| {
+        Survival { registry: &fed.registry, voters: voters.iter().copied().collect(), up: up.iter().copied().collect() }
+            .describe()
+    };
+    let upgraded = line(&Federated::of_two(), &[1], &[1, 2]);
+    assert_eq!(upgraded, "only gateways without a vote, and us-west; if us-east is lost, only a backup helps");
+    let mut fed = Federated::of_keepers();
+    fed.admits("us-east", "us-east", 3, Keeper);
+    assert_eq!(
+        line(&fed, &[1, 2, 3], &[1, 2, 3]),
+        "any one gateway, and us-west; if us-east is lost, take over in us-west"
+    );
+    assert!(line(&fed, &[1, 2, 3], &[1, 2]).starts_with("only gateways without a vote; "));
+    assert!(line(&fed, &[1, 2, 3], &[2]).starts_with("nothing"));
+    fed.admits("us-east", "witness", 4, Witness);
+    assert_eq!(line(&fed, &[1, 2, 4], &[1, 2, 3, 4]), "any one gateway, and any one cluster");
+}

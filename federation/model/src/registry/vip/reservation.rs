@@ -1,0 +1,80 @@
+//! Keeps an address from meaning one service in a lost registry, and another in the one that replaces it.
+
+use std::collections::BTreeSet;
+
+use super::{Held, RANGES, VIP_COUNT_MAX, VipNumber, VipTable};
+use crate::name::ServiceName;
+
+/// The fewest numbers that a restore or a takeover reserves.
+const RESERVED_MIN: u32 = 32;
+
+/// The name under which a number is reserved. As a withdrawn service, it is released after the usual quarantine, and
+/// earlier versions can read the table.
+fn reservation(number: VipNumber) -> ServiceName {
+    format!("isthmus-system/reserved-{}", number.0).parse().expect("a number is valid in a label")
+}
+
+/// The name that blocks a resolved number which its service cannot keep. A new name restarts the quarantine.
+fn contested(number: VipNumber) -> ServiceName {
+    format!("isthmus-system/contested-{}", number.0).parse().expect("a number is valid in a label")
+}
+
+impl VipTable {
+    /// Reserves the numbers that would be assigned next, which a lost registry may have given to other services: half of
+    /// those that are left in the range, so that new services still get an address in it.
+    pub(crate) fn reserve_next(&mut self) {
+        let starts: BTreeSet<u32> = self.held.values().map(Held::lowest_number).chain([1]).collect();
+        for least in starts {
+            let first_new = least.max(self.highest() + 1);
+            let end = (first_new + 1).next_power_of_two().max(RANGES[0]);
+            let freed = self.free.range(VipNumber(least)..).copied();
+            let next = freed.chain((first_new..=VIP_COUNT_MAX).map(VipNumber));
+            let next: Vec<VipNumber> = next.take(((end - first_new) / 2).max(RESERVED_MIN) as usize).collect();
+            next.into_iter().for_each(|number| self.assign_retired(&reservation(number), number));
+        }
+    }
+
+    /// Gives a free number to a service that is not exported.
+    fn assign_retired(&mut self, service: &ServiceName, number: VipNumber) {
+        if self.assign_from(number.0, service).is_some() {
+            self.retired.push(service);
+        }
+    }
+
+    pub(crate) fn is_reserved(&self, number: VipNumber) -> bool {
+        self.get(&reservation(number)) == Some(number)
+    }
+
+    /// Whether [`adopt`](Self::adopt) has nothing to do.
+    pub(crate) fn has_adopted(&self, service: &ServiceName, number: VipNumber) -> bool {
+        self.get(service) == Some(number) || self.get(&contested(number)).is_some()
+    }
+
+    /// The services that have a number, without reservations.
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&ServiceName, VipNumber)> {
+        let all = self.assigned.iter().map(|(service, number)| (service, *number));
+        all.filter(|(_, number)| !self.is_reserved(*number))
+    }
+
+    /// Makes `number` mean `service`, or nothing if that has another number. If the number means another service here, it
+    /// is taken from both, because clients may have resolved either.
+    pub(crate) fn adopt(&mut self, service: &ServiceName, number: VipNumber) {
+        if self.has_adopted(service, number) || !(1..=VIP_COUNT_MAX).contains(&number.0) {
+            return;
+        }
+        self.release(&reservation(number));
+        let is_free = self.free.contains(&number) || number.0 > self.highest();
+        let rival = if is_free { None } else { self.assigned.iter().find(|(_, known)| **known == number) };
+        let Some(rival) = rival.map(|(rival, _)| rival.clone()) else {
+            let owner = if self.get(service).is_none() { service.clone() } else { contested(number) };
+            return self.assign_retired(&owner, number);
+        };
+        let is_exported = !self.retired.turns.contains_key(&rival);
+        self.retired.push(&rival);
+        self.release(&rival);
+        self.assign_retired(&contested(number), number);
+        if is_exported {
+            self.assign(&rival);
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! Authorization policies, enforced by the cluster that receives a call.
+//!
+//! The terms and the evaluation order are Istio's (`AuthorizationPolicy`, `security.istio.io/v1`). A request that
+//! matches a `DENY` policy is denied. Otherwise, if there are `ALLOW` policies, one of them must match. Otherwise the
+//! request is allowed. The policies of a waypoint and those of the workload are two layers, and a request has to pass
+//! both. All of this comes after the default check ([`crate::decision::membership`]), which no rule here can
+//! loosen.
+//!
+//! An unknown value, such as the address of a caller in another cluster, equals none of the values that a rule lists,
+//! and an `ALLOW` policy that excludes values does not match it. On TCP connections, HTTP conditions count as met in
+//! `DENY` policies and as unmet in `ALLOW` policies. The absence of a token is known, and meets every exclusion. If applications can interpret a path in several ways, one matching
+//! interpretation is enough to deny, and all must match to allow.
+//!
+//! Patterns are valid by construction ([`Pattern`]). Code that reads rules from an outside source checks their size
+//! with [`AccessRules::check_size`].
+//!
+//! Policies protect applications behind a sidecar, or behind a gateway that terminates TLS. Clients of the same cluster
+//! reach an instance without a sidecar directly, so no policy applies to them there. Istio does not protect workloads
+//! outside its mesh either.
+
+mod caller;
+mod judge;
+
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::name::ServiceName;
+use crate::rules::http::authorizer::ExternalAuthorizer;
+use crate::rules::pattern::Pattern;
+use crate::rules::selector::Selector;
+
+pub use caller::{Caller, Client, Identity, has_ingress_account};
+pub use judge::{AccessRequest, AppliedPolicy, Audited, Denial, HttpRequest, MTLS, Permitted, evaluate_policies};
+
+/// The first version of the rule format that supports `AUDIT` policies.
+const AUDIT_FORM: u32 = 4;
+/// The first version that supports dry runs.
+const DRY_RUN_FORM: u32 = 6;
+/// Maximum total of rules, sources, operations and values in one policy: each request may be compared with all of them.
+pub const SIZE_MAX: usize = 4_096;
+
+/// A policy and the workloads that it applies to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuthorizationPolicy {
+    /// The policy applies to workloads that match any of these selectors.
+    pub selects: Vec<Selector>,
+    /// The policy's action and rules.
+    pub says: Arc<AccessRules>,
+}
+
+/// The action for requests that match.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// Allows them, and denies requests that no `ALLOW` policy matches.
+    Allow,
+    /// Denies them, even if another policy allows them.
+    Deny,
+    /// Delegates the decision to an external authorizer, unless another policy denies them.
+    Custom(Arc<ExternalAuthorizer>),
+    /// Logs them, without affecting the decision.
+    Audit,
+    /// Logs and counts the requests that [`Allow`](Self::Allow) would deny.
+    DryAllow,
+    /// Logs and counts the requests that [`Deny`](Self::Deny) would deny.
+    DryDeny,
+}
+
+impl Action {
+    /// Returns the first version of the rule format that has the action, if it only logs. Older sidecars can do without
+    /// such a policy, because it protects nothing.
+    #[must_use]
+    pub fn logs_since(&self) -> Option<u32> {
+        match self {
+            Self::Allow | Self::Deny | Self::Custom(_) => None,
+            Self::Audit => Some(AUDIT_FORM),
+            Self::DryAllow | Self::DryDeny => Some(DRY_RUN_FORM),
+        }
+    }
+
+    /// Whether a match admits the request.
+    #[must_use]
+    pub fn is_allow(&self) -> bool {
+        matches!(self, Self::Allow | Self::DryAllow)
+    }
+}
+
+/// A policy's action and rules. Without rules it matches nothing, so an empty `ALLOW` policy admits nobody.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessRules {
+    /// The action for requests that match any rule.
+    pub action: Action,
+    /// The rules.
+    pub rules: Vec<Rule>,
+}
+
+/// The conditions under which a request matches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rule {
+    /// The caller must match one of these. Empty means any caller.
+    pub from: Vec<Source>,
+    /// The operation must match one of these. Empty means any operation.
+    pub to: Vec<Operation>,
+    /// Additional conditions, all of which must be met.
+    #[serde(default)]
+    pub when: Vec<Condition>,
+}
+
+/// Conditions on the caller, all of which must match. A caller without an identity matches no `ALLOW` rule with a
+/// condition on its identity, and every `DENY` rule that has only exclusions. Gateways forward the requests of such
+/// callers and are treated like them, unless a value names the gateway or its ingress ([`Identity`]).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The caller's SPIFFE ID.
+    pub principals: ValueMatch<Pattern>,
+    /// The namespace of the calling workload. A gateway has none.
+    pub namespaces: ValueMatch<Pattern>,
+    /// The cluster that issued the caller's identity.
+    pub clusters: ValueMatch<Pattern>,
+    /// The caller's address. Known for callers in the local cluster and for clients of this gateway.
+    #[serde(default)]
+    pub addresses: ValueMatch<IpNet>,
+    /// The original client's address if the caller is a gateway, otherwise the caller's.
+    #[serde(default)]
+    pub client_addresses: ValueMatch<IpNet>,
+    /// The issuer and subject of the request's token.
+    #[serde(default)]
+    pub token_principals: ValueMatch<Pattern>,
+}
+
+/// Conditions on the target of a call, all of which must match.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Operation {
+    /// The service by which the workload is called.
+    pub services: ValueMatch<ServiceName>,
+    /// The port on which the application listens.
+    pub ports: ValueMatch<u16>,
+    /// The HTTP method. A WebSocket handshake counts as GET.
+    pub methods: ValueMatch<Pattern>,
+    /// The path, in canonical form and without the query.
+    pub paths: ValueMatch<Pattern>,
+    /// The host, with or without the port.
+    #[serde(default)]
+    pub hosts: ValueMatch<Pattern>,
+}
+
+/// An additional condition of a rule (`when`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Condition {
+    /// A condition on the caller.
+    Source(Source),
+    /// A condition on the target of the call.
+    Operation(Operation),
+    /// A property of the request.
+    Text(Property, ValueMatch<Pattern>),
+    /// The address of the destination workload.
+    Destination(ValueMatch<IpNet>),
+}
+
+/// A property of a request whose value is text.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Property {
+    /// A header, by its lower-case name.
+    Header(String),
+    /// The server name of the TLS handshake.
+    ServerName,
+    /// The region of the caller's cluster.
+    Region,
+    /// A claim of the request's token, by its path.
+    Claim(Vec<String>),
+}
+
+/// Lists of included and excluded values.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ValueMatch<T> {
+    /// The value must match one of these. Empty means any value.
+    pub any_of: Vec<T>,
+    /// The value must match none of these.
+    pub none_of: Vec<T>,
+}
+
+impl<T> Default for ValueMatch<T> {
+    fn default() -> Self {
+        Self { any_of: Vec::new(), none_of: Vec::new() }
+    }
+}
+
+impl<T> ValueMatch<T> {
+    /// Matches any of `values`.
+    #[must_use]
+    pub fn any_of(values: impl IntoIterator<Item = T>) -> Self {
+        Self { any_of: values.into_iter().collect(), none_of: Vec::new() }
+    }
+
+    /// Matches everything except `values`.
+    #[must_use]
+    pub fn none_of(values: impl IntoIterator<Item = T>) -> Self {
+        Self { any_of: Vec::new(), none_of: values.into_iter().collect() }
+    }
+
+    /// Whether both lists are empty, so that every value matches.
+    #[must_use]
+    pub fn is_any(&self) -> bool {
+        self.any_of.is_empty() && self.none_of.is_empty()
+    }
+
+    fn matches(&self, is: impl Fn(&T) -> bool) -> bool {
+        (self.any_of.is_empty() || self.any_of.iter().any(&is)) && !self.none_of.iter().any(&is)
+    }
+
+    fn values(&self) -> impl Iterator<Item = &T> {
+        self.any_of.iter().chain(&self.none_of)
+    }
+
+    fn size(&self) -> usize {
+        self.any_of.len() + self.none_of.len()
+    }
+}
+
+/// A policy that is too large.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it has {0} rules, sources, operations and values; {SIZE_MAX} together are possible: split it")]
+pub struct TooLarge(pub usize);
+
+impl AccessRules {
+    /// Checks the policy's size against [`SIZE_MAX`].
+    ///
+    /// # Errors
+    /// [`TooLarge`].
+    pub fn check_size(&self) -> Result<(), TooLarge> {
+        let size = self.rules.iter().map(Rule::size).sum();
+        if size <= SIZE_MAX { Ok(()) } else { Err(TooLarge(size)) }
+    }
+
+    /// Whether any rule has a condition on the path.
+    #[must_use]
+    pub fn is_about_paths(&self) -> bool {
+        self.rules.iter().flat_map(Rule::operations).any(|operation| !operation.paths.is_any())
+    }
+
+    /// Whether the policy may decide differently about two requests of one connection.
+    #[must_use]
+    pub fn is_about_requests(&self) -> bool {
+        match self.action {
+            Action::Allow | Action::Deny => self.rules.iter().any(Rule::is_about_requests),
+            Action::Custom(_) => true,
+            Action::Audit | Action::DryAllow | Action::DryDeny => false,
+        }
+    }
+
+    /// Returns the first version of the rule format that can express the policy ([`FORM`](crate::rules::FORM)).
+    #[must_use]
+    pub fn form(&self) -> u32 {
+        if self.action.logs_since().is_some() {
+            return 1;
+        }
+        let is_first =
+            matches!(self.action, Action::Allow | Action::Deny) && self.rules.iter().all(Rule::is_of_first_form);
+        if is_first { 1 } else { 3 }
+    }
+}
+
+impl Rule {
+    fn size(&self) -> usize {
+        let when = self.when.iter().map(Condition::size).sum::<usize>();
+        1 + self.from.iter().map(Source::size).sum::<usize>()
+            + self.to.iter().map(Operation::size).sum::<usize>()
+            + when
+    }
+
+    fn operations(&self) -> impl Iterator<Item = &Operation> {
+        let further = self.when.iter().filter_map(|condition| match condition {
+            Condition::Operation(operation) => Some(operation),
+            _ => None,
+        });
+        self.to.iter().chain(further)
+    }
+
+    fn is_about_requests(&self) -> bool {
+        let has_token = |source: &Source| !source.token_principals.is_any();
+        let is_of_request = |condition: &Condition| match condition {
+            Condition::Source(source) => has_token(source),
+            Condition::Text(property, _) => matches!(property, Property::Header(_) | Property::Claim(_)),
+            Condition::Operation(_) | Condition::Destination(_) => false,
+        };
+        self.operations().any(|one| !(one.methods.is_any() && one.paths.is_any() && one.hosts.is_any()))
+            || self.from.iter().any(has_token)
+            || self.when.iter().any(is_of_request)
+    }
+
+    /// Whether version 1 of the rule format can express the rule.
+    fn is_of_first_form(&self) -> bool {
+        let is_first_source = |source: &Source| {
+            source.addresses.is_any() && source.client_addresses.is_any() && source.token_principals.is_any()
+        };
+        let has_template =
+            |paths: &ValueMatch<Pattern>| paths.values().any(|path| matches!(path, Pattern::Template(_)));
+        let is_first_operation = |operation: &Operation| operation.hosts.is_any() && !has_template(&operation.paths);
+        self.when.is_empty() && self.from.iter().all(is_first_source) && self.to.iter().all(is_first_operation)
+    }
+}
+
+impl Source {
+    fn size(&self) -> usize {
+        let Self { principals, namespaces, clusters, addresses, client_addresses, token_principals } = self;
+        let texts = principals.size() + namespaces.size() + clusters.size() + token_principals.size();
+        1 + texts + addresses.size() + client_addresses.size()
+    }
+}
+
+impl Operation {
+    fn size(&self) -> usize {
+        let Self { services, ports, methods, paths, hosts } = self;
+        1 + services.size() + ports.size() + methods.size() + paths.size() + hosts.size()
+    }
+}
+
+impl Condition {
+    fn size(&self) -> usize {
+        match self {
+            Self::Source(source) => source.size(),
+            Self::Operation(operation) => operation.size(),
+            Self::Text(_, values) => 1 + values.size(),
+            Self::Destination(values) => 1 + values.size(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,207 @@
+//! The caller of a request, and the conditions of a source on its identity.
+//!
+//! A gateway calls for clients that nobody vouches for. A value that admits callers therefore applies to it only if the
+//! value names it, and a rule that refuses callers without an identity refuses it too.
+//!
+//! In Istio the ingress is a workload, and policies name it by its service account. Here it is a part of the gateway,
+//! so its requests have all the names that Istio's installers give it.
+
+use std::net::IpAddr;
+
+use super::{Source, ValueMatch};
+use crate::name::spiffe::{SpiffeId, WorkloadName};
+use crate::rules::pattern::Pattern;
+
+/// The namespaces of Istio's ingress: istioctl's, and that of the Helm instructions.
+const NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
+/// Its service accounts, from Istio's `manifests/charts/gateways` and `manifests/charts/gateway`.
+const ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "istio-ingressgateway", "istio-ingress"];
+/// Istio runs a Gateway of the Gateway API with the account `<name>-<class>`.
+const CLASS_SUFFIX: &str = "-istio";
+
+/// A caller as policies see it. [`identify`](crate::decision::caller::identify) makes one of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Caller<'a> {
+    /// Its kind and identity.
+    pub identity: Identity<'a>,
+    /// The region of its cluster.
+    pub region: Option<&'a str>,
+    /// Its address; `None` if it is hidden behind gateways.
+    pub address: Option<IpAddr>,
+    /// The client for which it calls, or else the caller itself.
+    pub client: Client,
+    /// Whether its statements about another client are believed.
+    pub is_believed: bool,
+}
+
+/// The kinds of callers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Identity<'a> {
+    /// A client without a certificate.
+    #[default]
+    Anonymous,
+    /// A workload that calls for itself.
+    Workload(&'a SpiffeId),
+    /// A gateway that calls for a client without a sidecar.
+    Gateway(&'a SpiffeId),
+    /// A gateway that calls for a client of its ingress.
+    Ingress {
+        /// The gateway.
+        gateway: &'a SpiffeId,
+        /// The Gateway objects that accept the request's route, as `namespace/name`, separated by commas.
+        objects: &'a str,
+        /// Whether it is of the own cluster. Istio's names can deny the ingress of another cluster, but not allow it.
+        is_own: bool,
+    },
+}
+
+/// The address of the original client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Client {
+    /// It is known.
+    At(IpAddr),
+    /// The client is a workload in another cluster, so no listed network contains it.
+    #[default]
+    Hidden,
+    /// The caller speaks for another client, and is not believed: any network may contain it.
+    Unverified,
+}
+
+/// Whether a workload has a service account of Istio's ingress, in whichever namespace.
+#[must_use]
+pub fn has_ingress_account(workload: &WorkloadName) -> bool {
+    let account = workload.service_account.as_str();
+    ACCOUNTS.contains(&account) || account.ends_with(CLASS_SUFFIX)
+}
+
+/// A service account that stands for the ingress.
+struct Account<'a> {
+    namespace: &'a str,
+    name: String,
+    principal: String,
+}
+
+impl Account<'_> {
+    /// Whether a pattern of principals spells out this account, or its namespace if that is Istio's. A Gateway's own
+    /// namespace does not count: a policy that admits a team's workloads would admit the internet.
+    fn is_named_by(&self, pattern: &Pattern) -> bool {
+        let path = path_of(pattern);
+        let has_namespace = NAMESPACES.contains(&self.namespace) && path.contains(self.namespace);
+        pattern.matches(&self.principal) && (path.ends_with(&self.name) || has_namespace)
+    }
+}
+
+/// Returns the part of a pattern of principals that follows the trust domain, whose name could be any word.
+fn path_of(pattern: &Pattern) -> &str {
+    let text = pattern.text();
+    let Some(rest) = text.strip_prefix("spiffe://") else { return text };
+    rest.find('/').map_or("", |start| rest[start..].trim_end_matches("{**}"))
+}
+
+/// The names of a caller with a certificate, prepared for comparison with rules.
+pub(super) struct Names<'a> {
+    identity: Identity<'a>,
+    id: &'a SpiffeId,
+    principal: String,
+    accounts: Vec<Account<'a>>,
+}
+
+impl<'a> Names<'a> {
+    /// Returns `None` for an anonymous caller.
+    pub(super) fn of(identity: Identity<'a>) -> Option<Self> {
+        let (id, accounts) = match identity {
+            Identity::Anonymous => return None,
+            Identity::Workload(id) | Identity::Gateway(id) => (id, Vec::new()),
+            Identity::Ingress { gateway, objects, .. } => (gateway, ingress_accounts(gateway, objects)),
+        };
+        Some(Self { identity, id, principal: id.to_string(), accounts })
+    }
+
+    /// Whether the conditions on the caller's identity hold, in a policy that `denies` or allows.
+    pub(super) fn matches(&self, source: &Source, denies: bool) -> bool {
+        let Source { principals, namespaces, clusters, .. } = source;
+        let accounts = match self.identity {
+            Identity::Workload(_) => return self.matches_certificate(source),
+            Identity::Ingress { is_own: true, .. } => self.accounts.as_slice(),
+            _ => &[],
+        };
+        if denies {
+            let is_exempt = self.is_named(accounts, &principals.none_of, &namespaces.none_of);
+            return !is_exempt && self.compare(source, &self.accounts).is_included;
+        }
+        if principals.is_any() && namespaces.is_any() && clusters.is_any() {
+            return true;
+        }
+        // A gateway's client may be in any namespace.
+        self.is_named(accounts, &principals.any_of, &namespaces.any_of)
+            && (namespaces.is_any() || !accounts.is_empty())
+            && self.compare(source, accounts).is_match()
+    }
+
+    /// Whether the conditions hold for the caller's own certificate, whichever client it calls for.
+    pub(super) fn matches_certificate(&self, source: &Source) -> bool {
+        self.compare(source, &[]).is_match()
+    }
+
+    /// Whether the conditions hold for a workload, and one of the principals spells out its account.
+    pub(super) fn is_spelt_out(&self, source: &Source) -> bool {
+        let account = self.principal.find("/ns/").map_or(self.principal.as_str(), |start| &self.principal[start..]);
+        let is_named = |one: &Pattern| one.text().ends_with(account) && one.matches(&self.principal);
+        source.principals.any_of.iter().any(is_named) && self.matches_certificate(source)
+    }
+
+    /// Whether any of the values spells out the gateway, or one of `accounts`.
+    fn is_named(&self, accounts: &[Account<'_>], principals: &[Pattern], namespaces: &[Pattern]) -> bool {
+        let names_gateway = |one: &Pattern| path_of(one).contains("/gateway") && one.matches(&self.principal);
+        let names_account = |one: &Pattern| accounts.iter().any(|account| account.is_named_by(one));
+        principals.iter().any(|one| names_gateway(one) || names_account(one))
+            || (!accounts.is_empty() && namespaces.iter().any(|one| NAMESPACES.contains(&one.text())))
+    }
+
+    /// Compares the lists of a source with the caller's certificate and with `accounts`.
+    fn compare(&self, source: &Source, accounts: &[Account<'_>]) -> Comparison {
+        let own = self.id.as_workload().map(|workload| workload.namespace.as_str());
+        let principals = accounts.iter().map(|account| account.principal.as_str()).chain([self.principal.as_str()]);
+        let namespaces = accounts.iter().map(|account| account.namespace).chain(own);
+        let all = [
+            Comparison::of(&source.principals, principals),
+            Comparison::of(&source.namespaces, namespaces),
+            Comparison::of(&source.clusters, std::iter::once(self.id.trust_domain.cluster.as_str())),
+        ];
+        Comparison {
+            is_included: all.iter().all(|one| one.is_included),
+            is_excluded: all.iter().any(|one| one.is_excluded),
+        }
+    }
+}
+
+fn ingress_accounts<'a>(gateway: &SpiffeId, objects: &'a str) -> Vec<Account<'a>> {
+    let installed = NAMESPACES.into_iter().flat_map(|namespace| ACCOUNTS.map(|name| (namespace, name.to_owned())));
+    let deployed = objects.split(',').filter_map(|object| object.split_once('/'));
+    let deployed = deployed.map(|(namespace, name)| (namespace, format!("{name}{CLASS_SUFFIX}")));
+    let account = |(namespace, name): (&'a str, String)| {
+        let principal = format!("spiffe://{}/ns/{namespace}/sa/{name}", gateway.trust_domain);
+        Account { namespace, name, principal }
+    };
+    installed.chain(deployed).map(account).collect()
+}
+
+/// The result of comparing names with the two lists of a condition.
+struct Comparison {
+    is_included: bool,
+    is_excluded: bool,
+}
+
+impl Comparison {
+    fn of<'a>(wanted: &ValueMatch<Pattern>, names: impl Iterator<Item = &'a str> + Clone) -> Self {
+        let is_among = |patterns: &[Pattern]| patterns.iter().any(|one| names.clone().any(|name| one.matches(name)));
+        Self {
+            is_included: wanted.any_of.is_empty() || is_among(&wanted.any_of),
+            is_excluded: is_among(&wanted.none_of),
+        }
+    }
+
+    fn is_match(&self) -> bool {
+        self.is_included && !self.is_excluded
+    }
+}

@@ -1,0 +1,401 @@
+//! Evaluates authorization policies for a request or connection.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::caller::{Caller, Client, Identity, Names};
+use super::{AccessRules, Action, Condition, Operation, Property, Rule, Source, ValueMatch};
+use crate::name::spiffe::SpiffeId;
+use crate::name::{NamespacedName, ServiceName};
+use crate::rules::authentication::Token;
+use crate::rules::http::authorizer::ExternalAuthorizer;
+use crate::rules::path::{PathError, RequestPath};
+use crate::rules::pattern::Pattern;
+
+/// Claims whose value is a space-separated list (RFC 8693 §4.2, and Keycloak's).
+const LISTS_WITH_SPACES: [&str; 2] = ["scope", "permission"];
+
+/// The attributes of a request or connection to authorize.
+#[derive(Clone, Copy)]
+pub struct AccessRequest<'a> {
+    /// The caller.
+    pub caller: Caller<'a>,
+    /// The destination's address, if the destination is a workload.
+    pub destination: Option<IpAddr>,
+    /// The server name of the TLS handshake.
+    pub server_name: Option<&'a str>,
+    /// The possible target services: exactly one, unless only the port is known.
+    pub services: &'a [ServiceName],
+    /// The port of the application.
+    pub port: u16,
+    /// The HTTP attributes; `None` for a TCP connection.
+    pub http: Option<&'a dyn HttpRequest>,
+}
+
+/// A policy that applies to the destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedPolicy<'a> {
+    /// Its name.
+    pub name: &'a NamespacedName,
+    /// Its action and rules.
+    pub says: &'a AccessRules,
+    /// The waypoint in which Istio would apply it; `None` for a policy of the workload.
+    pub waypoint: Option<SpiffeId>,
+}
+
+/// The attributes of an HTTP request that rules can match.
+pub trait HttpRequest {
+    /// Returns the method.
+    fn method(&self) -> &str;
+    /// Returns the path as it was sent, without the query.
+    fn path(&self) -> &str;
+    /// Returns the lower-case host and the port. `None` if the request has no host, as with HTTP/1.0.
+    fn host(&self) -> Option<(String, u16)>;
+    /// Returns the values of a header, by its lower-case name.
+    fn header(&self, name: &str) -> Vec<Cow<'_, str>>;
+    /// Returns the request's token, if it has a valid one.
+    fn token(&self) -> Option<&Token>;
+}
+
+/// Proof that the policies allow a request or connection. [`evaluate_policies`] returns it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Permitted {
+    path: Option<String>,
+    checks: Vec<Arc<ExternalAuthorizer>>,
+    audited: Option<Audited>,
+    hides_requests: bool,
+}
+
+/// A policy because of which a request is logged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Audited {
+    /// The policy.
+    pub policy: NamespacedName,
+    /// Whether it is a dry run that would deny the request; otherwise it is an `AUDIT` policy that matches.
+    pub would_deny: bool,
+}
+
+impl Permitted {
+    /// Merges two decisions about the same request. Keeps the normalized path if either has one.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        for check in other.checks {
+            if !self.checks.contains(&check) {
+                self.checks.push(check);
+            }
+        }
+        let hides_requests = self.hides_requests || other.hides_requests;
+        Self { path: self.path.or(other.path), audited: self.audited.or(other.audited), hides_requests, ..self }
+    }
+
+    /// Returns the external authorizers that must also allow the request.
+    #[must_use]
+    pub fn checks(&self) -> &[Arc<ExternalAuthorizer>] {
+        &self.checks
+    }
+
+    /// Whether the request is a CONNECT whose tunnel would hide further requests from policies that compare them.
+    #[must_use]
+    pub fn hides_requests(&self) -> bool {
+        self.hides_requests
+    }
+
+    /// Returns the first dry run that would deny the request, or else the first `AUDIT` policy that matched.
+    #[must_use]
+    pub fn audited(&self) -> Option<&Audited> {
+        self.audited.as_ref()
+    }
+
+    /// Returns the path to forward instead of the original, if rules compare paths and it had dot segments: the path
+    /// that was authorized.
+    #[must_use]
+    pub fn into_path(self) -> Option<String> {
+        self.path
+    }
+}
+
+/// The reason for a denial. Callers learn the name of the policy that denies them, but not which other callers are
+/// allowed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Denial {
+    /// This `DENY` policy matched.
+    #[error("{}", denied_by(.0))]
+    Denied(NamespacedName),
+    /// There are `ALLOW` policies, and none matched.
+    #[error("no authorization policy there allows it")]
+    NotAllowed,
+    /// Policies compare paths, and the path is malformed or ambiguous.
+    #[error("authorization policies there are about paths: {0}")]
+    Path(#[from] PathError),
+}
+
+/// The prefix of a PeerAuthentication's name among the policies. No Kubernetes object has a slash in its name.
+pub const MTLS: &str = "mtls/";
+
+fn denied_by(policy: &NamespacedName) -> String {
+    match policy.name.strip_prefix(MTLS) {
+        Some(name) => format!("PeerAuthentication {}/{name} there demands mutual TLS", policy.namespace),
+        None => format!("AuthorizationPolicy {policy} there denies it"),
+    }
+}
+
+/// Evaluates the policies that apply to the destination workload.
+///
+/// # Errors
+/// The [`Denial`].
+pub fn evaluate_policies<'a>(
+    rules: impl IntoIterator<Item = AppliedPolicy<'a>>,
+    access: &AccessRequest<'_>,
+) -> Result<Permitted, Denial> {
+    let rules: Vec<_> = rules.into_iter().collect();
+    if rules.is_empty() {
+        return Ok(Permitted::default());
+    }
+    // External authorizers may compare paths too.
+    let about_paths = rules.iter().any(|AppliedPolicy { says, .. }| match says.action {
+        Action::Allow | Action::Deny => says.is_about_paths(),
+        Action::Custom(_) => true,
+        Action::Audit | Action::DryAllow | Action::DryDeny => false,
+    });
+    let path = access.http.filter(|_| about_paths).map(|http| RequestPath::read(http.path())).transpose()?;
+    // Policies that only log never cause a path to be rejected.
+    let is_audited = |says: &AccessRules| says.action.logs_since().is_some() && says.is_about_paths();
+    let for_audit =
+        access.http.filter(|_| path.is_none() && rules.iter().any(|AppliedPolicy { says, .. }| is_audited(says)));
+    let for_audit = for_audit.and_then(|http| RequestPath::read(http.path()).ok());
+    let compared_path = path.as_ref().or(for_audit.as_ref()).map(RequestPath::with_all_slashes);
+    let names = Names::of(access.caller.identity);
+    let request = Request {
+        names: names.as_ref(),
+        is_about_connection: false,
+        waypoint: None,
+        access,
+        path: compared_path.as_deref().or(access.http.map(HttpRequest::path)),
+    };
+    let mut denies = rules.iter().filter(|AppliedPolicy { says, .. }| says.action == Action::Deny);
+    if let Some(policy) = denies.find(|policy| request.for_policy(policy.name).matches(policy.says)) {
+        return Err(Denial::Denied(policy.name.clone()));
+    }
+    if request.missed_allow(&rules, &Action::Allow).is_some() {
+        return Err(Denial::NotAllowed);
+    }
+    let mut checks: Vec<Arc<ExternalAuthorizer>> = Vec::new();
+    for AppliedPolicy { says, .. } in &rules {
+        if let Action::Custom(authorizer) = &says.action
+            && !checks.contains(authorizer)
+            && request.matches(says)
+        {
+            checks.push(authorizer.clone());
+        }
+    }
+    let audited = request.audit_policy(&rules);
+    let is_connect = access.http.is_some_and(|http| http.method() == "CONNECT");
+    let hides_requests = is_connect && rules.iter().any(|policy| policy.says.is_about_requests());
+    drop(compared_path);
+    Ok(Permitted { path: path.and_then(RequestPath::into_changed), checks, audited, hides_requests })
+}
+
+/// A request, prepared for comparison with rules.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    access: &'a AccessRequest<'a>,
+    /// The caller's names; `None` if it is anonymous.
+    names: Option<&'a Names<'a>>,
+    /// Whether the policy is about the connection, on which a gateway shows its own certificate.
+    is_about_connection: bool,
+    /// The waypoint whose policy has admitted the request. In Istio, that is the caller which the workload sees.
+    waypoint: Option<&'a Names<'a>>,
+    /// The path; in canonical form with repeated slashes kept, if any rule compares paths.
+    path: Option<&'a str>,
+}
+
+impl Request<'_> {
+    fn for_policy(self, policy: &NamespacedName) -> Self {
+        Self { is_about_connection: policy.name.starts_with(MTLS), ..self }
+    }
+
+    /// Returns the policy because of which the request is logged. As in Istio (`authz/builder/builder.go`), dry runs are
+    /// evaluated apart from the policies that are enforced.
+    fn audit_policy(&self, policies: &[AppliedPolicy<'_>]) -> Option<Audited> {
+        let matching =
+            |action| policies.iter().find(|policy| policy.says.action == action && self.matches(policy.says));
+        let dry_run = matching(Action::DryDeny).or_else(|| self.missed_allow(policies, &Action::DryAllow));
+        let policy = dry_run.or_else(|| matching(Action::Audit))?;
+        Some(Audited { policy: policy.name.clone(), would_deny: dry_run.is_some() })
+    }
+
+    /// Returns the first policy of a layer in which no policy with this `action` admits the request.
+    fn missed_allow<'p>(&self, policies: &'p [AppliedPolicy<'p>], action: &Action) -> Option<&'p AppliedPolicy<'p>> {
+        let layer = |of_waypoint: bool| {
+            policies
+                .iter()
+                .filter(move |policy| policy.says.action == *action && policy.waypoint.is_some() == of_waypoint)
+        };
+        let waypoint = layer(true).find(|policy| self.matches(policy.says)).and_then(|policy| policy.waypoint.as_ref());
+        let waypoint = waypoint.and_then(|id| Names::of(Identity::Workload(id)));
+        let passed = Request { waypoint: waypoint.as_ref(), ..*self };
+        let at_waypoint = layer(true).next().filter(|_| waypoint.is_none());
+        at_waypoint.or_else(|| layer(false).next().filter(|_| !layer(false).any(|policy| passed.matches(policy.says))))
+    }
+
+    /// Whether any rule matches. An ambiguous case counts as a match, except in an `ALLOW` policy.
+    fn matches(&self, says: &AccessRules) -> bool {
+        let denies = !says.action.is_allow();
+        says.rules.iter().any(|rule| self.matches_rule(rule, denies))
+    }
+
+    fn matches_rule(&self, Rule { from, to, when }: &Rule, denies: bool) -> bool {
+        (from.is_empty() || from.iter().any(|source| self.is_from(source, denies)))
+            && (to.is_empty() || to.iter().any(|operation| self.is_for(operation, denies)))
+            && when.iter().all(|condition| self.matches_condition(condition, denies))
+    }
+
+    fn is_from(&self, source: &Source, denies: bool) -> bool {
+        let Source { principals, namespaces, clusters, addresses, client_addresses, token_principals } = source;
+        let has_identity = match self.names {
+            Some(names) if self.is_about_connection => names.matches_certificate(source),
+            Some(names) => names.matches(source, denies),
+            None => [principals, namespaces, clusters].into_iter().all(|wanted| matches_unknown(wanted, denies)),
+        };
+        let has_client = match self.access.caller.client {
+            Client::At(address) => is_in(client_addresses, Some(address), denies),
+            Client::Hidden => matches_unknown(client_addresses, denies),
+            Client::Unverified => denies || client_addresses.is_any(),
+        };
+        (has_identity || self.waypoint.is_some_and(|waypoint| waypoint.is_spelt_out(source)))
+            && has_client
+            && is_in(addresses, self.access.caller.address, denies)
+            && self.has_token(token_principals, denies)
+    }
+
+    fn is_from_region(&self, wanted: &ValueMatch<Pattern>, denies: bool) -> bool {
+        let Caller { identity, region, .. } = self.access.caller;
+        let is_there = is_known(wanted, region, denies);
+        match identity {
+            Identity::Workload(_) => is_there,
+            // A gateway's client may be anywhere.
+            _ => matches_unknown(wanted, denies) || (denies && is_there),
+        }
+    }
+
+    fn has_token(&self, wanted: &ValueMatch<Pattern>, denies: bool) -> bool {
+        match self.access.http {
+            Some(http) => has_claim(wanted, http.token().and_then(Token::principal).into_iter()),
+            None => denies || wanted.is_any(),
+        }
+    }
+
+    fn is_for(&self, Operation { services, ports, methods, paths, hosts }: &Operation, denies: bool) -> bool {
+        let access = self.access;
+        let of_http = match access.http {
+            Some(http) => {
+                let path = self.path.unwrap_or_else(|| http.path());
+                is_method(methods, http.method(), denies)
+                    && is_path(paths, path, denies)
+                    && (hosts.is_any() || is_host(hosts, http.host(), denies))
+            }
+            None => denies || (methods.is_any() && paths.is_any() && hosts.is_any()),
+        };
+        of_http && ports.matches(|port| *port == access.port) && is_service(services, access.services, denies)
+    }
+
+    fn matches_condition(&self, condition: &Condition, denies: bool) -> bool {
+        let (property, wanted) = match condition {
+            Condition::Source(source) => return self.is_from(source, denies),
+            Condition::Operation(operation) => return self.is_for(operation, denies),
+            Condition::Destination(wanted) => return is_in(wanted, self.access.destination, denies),
+            Condition::Text(property, wanted) => (property, wanted),
+        };
+        match (property, self.access.http) {
+            (Property::ServerName, _) => is_known(wanted, self.access.server_name, denies),
+            (Property::Region, _) => self.is_from_region(wanted, denies),
+            (Property::Header(_) | Property::Claim(_), None) => denies || wanted.is_any(),
+            (Property::Header(name), Some(http)) => is_header(wanted, &http.header(name), denies),
+            (Property::Claim(claim), Some(http)) => {
+                let texts = http.token().map(|token| token.texts(claim)).unwrap_or_default();
+                match claim.as_slice() {
+                    [name] if LISTS_WITH_SPACES.contains(&name.as_str()) => {
+                        has_claim(wanted, texts.iter().flat_map(|text| text.split(' ')))
+                    }
+                    _ => has_claim(wanted, texts.iter().map(String::as_str)),
+                }
+            }
+        }
+    }
+}
+
+/// Whether the value matches. `None` means that it is unknown: it then has none of the listed values, and an `ALLOW` policy that excludes values
+/// does not match.
+fn is_known(wanted: &ValueMatch<Pattern>, text: Option<&str>, denies: bool) -> bool {
+    match text {
+        Some(text) => wanted.matches(|pattern| pattern.matches(text)),
+        None => matches_unknown(wanted, denies),
+    }
+}
+
+/// Like [`is_known`], for an address.
+fn is_in(wanted: &ValueMatch<IpNet>, address: Option<IpAddr>, denies: bool) -> bool {
+    match address {
+        Some(address) => wanted.matches(|network| network.contains(&address.to_canonical())),
+        None => matches_unknown(wanted, denies),
+    }
+}
+
+/// Whether a claim matches. It can have several values, or none.
+fn has_claim<'a>(wanted: &ValueMatch<Pattern>, texts: impl Iterator<Item = &'a str> + Clone) -> bool {
+    wanted.matches(|pattern| texts.clone().any(|text| pattern.matches(text)))
+}
+
+fn matches_unknown<T>(wanted: &ValueMatch<T>, denies: bool) -> bool {
+    wanted.is_any() || (denies && wanted.any_of.is_empty())
+}
+
+/// Whether a header matches. If it is repeated, applications read the first value, the last, or all joined by commas:
+/// one matching interpretation is enough to deny, and all must match to allow. A missing header matches none of the
+/// values.
+fn is_header(wanted: &ValueMatch<Pattern>, fields: &[Cow<'_, str>], denies: bool) -> bool {
+    let joined = (fields.len() > 1).then(|| fields.join(","));
+    let readings = || fields.iter().map(|field| &**field).chain(joined.as_deref());
+    let is = |pattern: &Pattern, in_one: bool| match in_one {
+        true => readings().any(|reading| pattern.matches(reading)),
+        false => !fields.is_empty() && readings().all(|reading| pattern.matches(reading)),
+    };
+    (wanted.any_of.is_empty() || wanted.any_of.iter().any(|pattern| is(pattern, denies)))
+        && !wanted.none_of.iter().any(|pattern| is(pattern, !denies))
+}
+
+/// Whether the host matches, with or without its port.
+fn is_host(wanted: &ValueMatch<Pattern>, host: Option<(String, u16)>, denies: bool) -> bool {
+    let Some((host, port)) = host else { return matches_unknown(wanted, denies) };
+    let with_port = format!("{host}:{port}");
+    wanted.matches(|pattern| pattern.matches(&host) || pattern.matches(&with_port))
+}
+
+/// Whether the service matches. Of several possible services, one match is enough to deny, and all must match to allow,
+/// as for the interpretations of a path.
+fn is_service(wanted: &ValueMatch<ServiceName>, services: &[ServiceName], denies: bool) -> bool {
+    let mut matching = services.iter().map(|service| wanted.matches(|one| one == service));
+    match services {
+        [] => wanted.is_any() || denies,
+        _ if denies => matching.any(|matching| matching),
+        _ => matching.all(|matching| matching),
+    }
+}
+
+/// Whether the method matches. Some applications treat a lower-case method as the upper-case one.
+fn is_method(wanted: &ValueMatch<Pattern>, method: &str, denies: bool) -> bool {
+    let upper = method.to_ascii_uppercase();
+    let (of, not) = if denies { (upper.as_str(), method) } else { (method, upper.as_str()) };
+    (wanted.any_of.is_empty() || wanted.any_of.iter().any(|pattern| pattern.matches(of)))
+        && !wanted.none_of.iter().any(|pattern| pattern.matches(not))
+}
+
+fn is_path(wanted: &ValueMatch<Pattern>, path: &str, denies: bool) -> bool {
+    let of = wanted.any_of.is_empty() || wanted.any_of.iter().any(|pattern| pattern.matches_path(path, denies));
+    // An exclusion from a `DENY` rule must match in every interpretation; one from an `ALLOW` rule applies if it
+    // matches in any.
+    of && !wanted.none_of.iter().any(|pattern| pattern.matches_path(path, !denies))
+}

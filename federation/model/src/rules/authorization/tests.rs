@@ -1,0 +1,486 @@
+//! Tests of Istio's evaluation order, unknown attributes, and hostile input.
+
+mod properties;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::*;
+use crate::name::NamespacedName;
+use crate::name::spiffe::SpiffeId;
+use crate::rules::authentication::{Claim, Token};
+use crate::rules::http::authorizer::CheckProtocol;
+
+const REVIEWS: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
+const PAGE: &str = "spiffe://us-west.acme.mesh/ns/shop/sa/productpage";
+const GATEWAY: &str = "spiffe://us-east.acme.mesh/gateway/gw-1";
+const PORT: u16 = 8080;
+
+fn principals(texts: &[&str]) -> Vec<Pattern> {
+    texts.iter().map(|text| Pattern::of_principals(text).expect("a principal")).collect()
+}
+
+fn paths(texts: &[&str]) -> Vec<Pattern> {
+    texts.iter().map(|text| Pattern::of_paths(text).expect("a path")).collect()
+}
+
+fn labels(texts: &[&str]) -> Vec<Pattern> {
+    texts.iter().map(|text| Pattern::of_labels(text).expect("a label")).collect()
+}
+
+fn methods(texts: &[&str]) -> Vec<Pattern> {
+    texts.iter().map(|text| Pattern::of_methods(text).expect("a method")).collect()
+}
+
+fn from(source: Source) -> Rule {
+    Rule { from: vec![source], ..Rule::default() }
+}
+
+fn to(operation: Operation) -> Rule {
+    Rule { to: vec![operation], ..Rule::default() }
+}
+
+fn from_principals(texts: &[&str]) -> Rule {
+    from(Source { principals: ValueMatch::any_of(principals(texts)), ..Source::default() })
+}
+
+fn to_paths(texts: &[&str]) -> Rule {
+    to(Operation { paths: ValueMatch::any_of(paths(texts)), ..Operation::default() })
+}
+
+fn allow(rules: Vec<Rule>) -> AccessRules {
+    AccessRules { action: Action::Allow, rules }
+}
+
+fn deny(rules: Vec<Rule>) -> AccessRules {
+    AccessRules { action: Action::Deny, rules }
+}
+
+fn of_workload<'a>(name: &'a NamespacedName, says: &'a AccessRules) -> AppliedPolicy<'a> {
+    AppliedPolicy { name, says, waypoint: None }
+}
+
+/// A caller's identity and, for HTTP, the method and path.
+#[derive(Clone, Copy)]
+struct Ask<'a>(Option<&'a str>, Option<(&'a str, &'a str)>);
+
+/// An HTTP request for tests.
+#[derive(Default)]
+struct Http<'a> {
+    method: &'a str,
+    path: &'a str,
+    host: Option<(&'a str, u16)>,
+    headers: &'a [(&'a str, &'a str)],
+    token: Option<Token>,
+}
+
+impl HttpRequest for Http<'_> {
+    fn method(&self) -> &str {
+        self.method
+    }
+
+    fn path(&self) -> &str {
+        self.path
+    }
+
+    fn host(&self) -> Option<(String, u16)> {
+        self.host.map(|(host, port)| (host.to_owned(), port))
+    }
+
+    fn header(&self, name: &str) -> Vec<Cow<'_, str>> {
+        self.headers.iter().filter(|(known, _)| *known == name).map(|(_, value)| Cow::Borrowed(*value)).collect()
+    }
+
+    fn token(&self) -> Option<&Token> {
+        self.token.as_ref()
+    }
+}
+
+/// Returns a request from a caller with no known attributes.
+fn unknown(services: &[ServiceName]) -> AccessRequest<'_> {
+    AccessRequest { caller: Caller::default(), destination: None, server_name: None, services, port: PORT, http: None }
+}
+
+impl Ask<'_> {
+    fn get(path: &str) -> Ask<'_> {
+        Ask(Some(PAGE), Some(("GET", path)))
+    }
+
+    fn of(self, policies: &[AccessRules]) -> Result<Permitted, Denial> {
+        let name = |number| NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };
+        let names: Vec<NamespacedName> = (0..policies.len()).map(name).collect();
+        let peer = self.0.map(|peer| peer.parse::<SpiffeId>().expect("an identity"));
+        let services = ["shop/reviews".parse().expect("valid")];
+        let http = self.1.map(|(method, path)| Http { method, path, ..Http::default() });
+        let http = http.as_ref().map(|http| http as &dyn HttpRequest);
+        let identity = match &peer {
+            None => Identity::Anonymous,
+            Some(id) if id.is_gateway() => Identity::Gateway(id),
+            Some(id) => Identity::Workload(id),
+        };
+        let asking = AccessRequest { caller: Caller { identity, ..Caller::default() }, http, ..unknown(&services) };
+        evaluate_policies(names.iter().zip(policies).map(|(name, says)| of_workload(name, says)), &asking)
+    }
+
+    fn may(self, policies: &[AccessRules]) -> bool {
+        self.of(policies).is_ok()
+    }
+}
+
+#[test]
+fn a_denial_comes_before_a_permission_and_a_permission_excludes_the_rest() {
+    let page = allow(vec![from_principals(&[PAGE])]);
+    assert!(Ask::get("/").may(&[]), "no policy is about it");
+    assert!(Ask::get("/").may(std::slice::from_ref(&page)));
+    assert_eq!(Ask(Some(REVIEWS), Some(("GET", "/"))).of(std::slice::from_ref(&page)), Err(Denial::NotAllowed));
+    let both = [page.clone(), deny(vec![from_principals(&["spiffe://us-west.acme.mesh/*"])])];
+    assert!(matches!(Ask::get("/").of(&both), Err(Denial::Denied(name)) if name.name == "p1"));
+    assert!(Ask::get("/").may(&[page.clone(), allow(vec![])]), "one that allows it is enough");
+    assert!(!Ask::get("/").may(&[allow(vec![])]), "nothing is allowed");
+    assert!(Ask::get("/").may(&[deny(vec![])]), "nothing is denied");
+    assert!(!Ask::get("/").may(&[deny(vec![Rule::default()])]), "everything is denied");
+    assert!(Ask::get("/").may(&[allow(vec![Rule::default()])]));
+}
+
+#[test]
+fn all_of_a_source_and_of_an_operation_has_to_hold() {
+    let source = Source { namespaces: ValueMatch::any_of(labels(&["sh*"])), ..Source::default() };
+    let west = Source { clusters: ValueMatch::any_of(labels(&["us-west"])), ..source.clone() };
+    let ask = |source: &Source| Ask::get("/").may(&[allow(vec![from(source.clone())])]);
+    assert!(ask(&source) && ask(&west));
+    assert!(!ask(&Source { clusters: ValueMatch::none_of(labels(&["us-west"])), ..source }));
+    let get = Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() };
+    let on = |operation: &Operation| Ask::get("/").may(&[allow(vec![to(operation.clone())])]);
+    assert!(on(&get));
+    assert!(!on(&Operation { ports: ValueMatch::any_of([PORT + 1]), ..get.clone() }));
+    assert!(!on(&Operation { services: ValueMatch::any_of(["shop/ratings".parse().expect("valid")]), ..get.clone() }));
+    assert!(on(&Operation { services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]), ..get.clone() }));
+    assert!(!on(&Operation { methods: ValueMatch::none_of(methods(&["GET"])), ..Operation::default() }));
+    let one_of_two = Rule {
+        from: vec![west, Source { clusters: ValueMatch::any_of(labels(&["x"])), ..Source::default() }],
+        ..Rule::default()
+    };
+    assert!(Ask::get("/").may(&[allow(vec![one_of_two])]));
+}
+
+#[test]
+fn identities_are_compared_byte_for_byte() {
+    let alike = "spiffe://us-east.acmexmesh.mesh/ns/shop/sa/reviews";
+    let of = "spiffe://us-east.acme.mesh.mesh/ns/shop/sa/reviews";
+    let rule = [allow(vec![from_principals(&[of])])];
+    assert!(Ask(Some(of), None).may(&rule) && !Ask(Some(alike), None).may(&rule));
+    let end = [allow(vec![from_principals(&["*.acme.mesh/ns/shop/sa/reviews"])])];
+    assert!(Ask(Some(REVIEWS), None).may(&end));
+    for other in [
+        PAGE,
+        GATEWAY,
+        "spiffe://us-east.xacme.mesh/ns/shop/sa/reviews",
+        "spiffe://us-east.acme.mesh/ns/shop/sa/reviews2",
+    ] {
+        assert!(!Ask(Some(other), None).may(&end), "{other}");
+    }
+    let deny_start = [deny(vec![from_principals(&["spiffe://us-east.acme.mesh/ns/shop/sa/rev*"])])];
+    assert!(!Ask(Some(REVIEWS), None).may(&deny_start) && Ask(Some(PAGE), None).may(&deny_start));
+}
+
+#[test]
+fn a_caller_without_an_identity_matches_no_principal() {
+    let stranger = Ask(None, Some(("GET", "/")));
+    let not = |texts| from(Source { principals: ValueMatch::none_of(principals(texts)), ..Source::default() });
+    assert!(!stranger.may(&[allow(vec![from_principals(&["*"])])]));
+    assert!(!stranger.may(&[allow(vec![not(&[PAGE])])]), "nobody knows that it is not");
+    assert!(stranger.may(&[deny(vec![from_principals(&[PAGE])])]), "it is not known to be that one");
+    assert!(!stranger.may(&[deny(vec![not(&["*"])])]), "only who shows an identity");
+    assert!(stranger.may(&[allow(vec![to(Operation { ports: ValueMatch::any_of([PORT]), ..Operation::default() })])]));
+    // A gateway has no namespace.
+    let shop = from(Source { namespaces: ValueMatch::any_of(labels(&["*"])), ..Source::default() });
+    assert!(!Ask(Some(GATEWAY), None).may(&[allow(vec![shop.clone()])]));
+    assert!(Ask(Some(GATEWAY), None).may(&[deny(vec![shop])]));
+}
+
+#[test]
+fn a_gateways_identity_counts_only_if_a_rule_names_it() {
+    let may = |caller, rules: AccessRules| Ask(Some(caller), None).may(&[rules]);
+    let not = |texts: &[&str]| from(Source { principals: ValueMatch::none_of(principals(texts)), ..Source::default() });
+    for (texts, of_workload, of_gateway) in [
+        (&["*"][..], true, false),
+        (&["spiffe://us-east.acme.mesh/*", PAGE], true, false),
+        (&["spiffe://us-east.acme.mesh/gateway/*"], false, true),
+        (&["*/gateway/gw-1"], false, true),
+        (&["*", GATEWAY], true, true),
+        (&["*", "*/gateway/gw-2"], true, false),
+    ] {
+        let rules = allow(vec![from_principals(texts)]);
+        assert_eq!((may(PAGE, rules.clone()), may(GATEWAY, rules)), (of_workload, of_gateway), "{texts:?}");
+    }
+    assert!(!may(GATEWAY, allow(vec![not(&[PAGE])])), "anybody may be behind it");
+    let of_cluster = from(Source { clusters: ValueMatch::any_of(labels(&["us-east"])), ..Source::default() });
+    assert!(may(REVIEWS, allow(vec![of_cluster.clone()])) && !may(GATEWAY, allow(vec![of_cluster])));
+    assert!(!may(GATEWAY, deny(vec![from_principals(&["*"])])), "a denial is for its identity too");
+    assert!(!may(GATEWAY, deny(vec![not(&["*"])])), "and for those without one");
+    assert!(may(GATEWAY, deny(vec![not(&[GATEWAY])])), "unless it is excepted by name");
+    let in_named_cluster = "spiffe://gateways.acme.mesh/gateway/gw-1";
+    assert!(!may(in_named_cluster, allow(vec![from_principals(&["spiffe://gateways.acme.mesh/*"])])));
+}
+
+#[test]
+fn http_conditions_match_tcp_in_deny_but_not_in_allow() {
+    let bytes = Ask(Some(PAGE), None);
+    let get = to(Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() });
+    for rule in [get, to_paths(&["/admin"])] {
+        assert!(!bytes.may(&[allow(vec![rule.clone()])]));
+        assert!(!bytes.may(&[deny(vec![rule.clone()])]));
+        let from_reviews = Rule { from: from_principals(&[REVIEWS]).from, ..rule };
+        assert!(bytes.may(&[deny(vec![from_reviews])]), "the rest does not match");
+    }
+    let either = [allow(vec![to_paths(&["/a"]), from_principals(&[PAGE])])];
+    assert_eq!(bytes.of(&either).map(Permitted::into_path), Ok(None));
+}
+
+#[test]
+fn a_service_that_is_not_known_may_be_any() {
+    let operation =
+        Operation { services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]), ..Operation::default() };
+    let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "p".to_owned() };
+    let may = |says: &Arc<AccessRules>, services: &[&str]| {
+        let services: Vec<ServiceName> = services.iter().map(|name| name.parse().expect("valid")).collect();
+        evaluate_policies([of_workload(&name, says)], &unknown(&services)).is_ok()
+    };
+    let (allow, deny) = (Arc::new(allow(vec![to(operation.clone())])), Arc::new(deny(vec![to(operation)])));
+    for (services, allowed, denied) in [
+        (&["shop/reviews"][..], true, true),
+        (&["shop/ratings"], false, false),
+        (&["shop/ratings", "shop/reviews"], false, true),
+        (&[], false, true),
+    ] {
+        assert_eq!((may(&allow, services), !may(&deny, services)), (allowed, denied), "{services:?}");
+    }
+}
+
+#[test]
+fn a_denied_path_is_denied_however_it_is_written() {
+    let rules = [deny(vec![to_paths(&["/admin", "/admin/*"])])];
+    for path in [
+        "/admin",
+        "//admin",
+        "/./admin",
+        "/public/../admin",
+        "/%61dmin",
+        "/public/%2e%2e/admin",
+        "/admin/x",
+        "/admin%2fx",
+        "/admin%5Cx",
+        "/admin\\x",
+        "/admin;x",
+        "/admin;x=1/y",
+        "/admin%3bx",
+        "/;x/admin",
+        "/%2Fadmin",
+        "/public/..%2fadmin",
+        "/public/..;/admin",
+        "/admin%00",
+        "*",
+        "",
+        "admin",
+    ] {
+        assert!(!Ask::get(path).may(&rules), "{path}");
+    }
+    assert_eq!(Ask::get("/public/..;/admin").of(&rules), Err(Denial::Path(crate::rules::path::PathError::Ambiguous)));
+    assert!(Ask::get("/Admin").may(&rules) && Ask::get("/administrator").may(&rules));
+}
+
+#[test]
+fn an_allowed_path_matches_in_every_normalization_and_is_forwarded_as_evaluated() {
+    let rules = [allow(vec![to_paths(&["/public/*", "/a%40b", "/v;1/*"])])];
+    let passed_on = Ask::get("/x/..//public/%61;v=1").of(&rules).map(Permitted::into_path);
+    assert_eq!(passed_on, Ok(Some("/public/a;v=1".to_owned())));
+    assert!(Ask::get("/a%40b").may(&rules) && Ask::get("/v;1/x").may(&rules), "a pattern means what it says");
+    for path in ["/public", "/publicity", "/public%2Fx", "/public;/x", "/public\\x", "/a@b", "/v/x"] {
+        assert!(!Ask::get(path).may(&rules), "{path}");
+    }
+    // If no rule compares paths, the path is neither checked nor changed.
+    let rules = [allow(vec![from_principals(&[PAGE])])];
+    assert_eq!(Ask::get("/a/..;/b").of(&rules).map(Permitted::into_path), Ok(None));
+}
+
+#[test]
+fn a_denial_matches_every_spelling() {
+    let denied = |pattern, path| !Ask::get(path).may(&[deny(vec![to_paths(&[pattern])])]);
+    for (pattern, path) in [
+        ("/users/root%40corp", "/users/root@corp"),
+        ("/pkg/@scope%2Fname", "/pkg/@scope/name"),
+        ("/%C3%A4/*", "/\u{e4}/x"),
+        ("/admin;v=1", "/admin"),
+    ] {
+        assert!(denied(pattern, path), "{path} by {pattern}");
+        assert!(!denied(pattern, "/other"), "{pattern}");
+    }
+    assert!(denied("/admin;v=1*", "/admin") && denied("/admin;v=1*", "/admin/x") && denied("*;v=1", "/a;v=1"));
+    assert!(!denied("/admin;v=1*", "/administrator") && !denied("*;v=1", "/other") && !denied("/;x*", "/other"));
+    let no_post =
+        [deny(vec![to(Operation { methods: ValueMatch::any_of(methods(&["POST"])), ..Operation::default() })])];
+    for method in ["POST", "post", "Post"] {
+        assert!(!Ask(Some(PAGE), Some((method, "/"))).may(&no_post), "{method}");
+    }
+    let only_get =
+        [allow(vec![to(Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() })])];
+    assert!(!Ask(Some(PAGE), Some(("get", "/"))).may(&only_get));
+}
+
+#[test]
+fn an_exclusion_is_read_against_the_caller_too() {
+    let not = |texts| to(Operation { paths: ValueMatch::none_of(paths(texts)), ..Operation::default() });
+    let only_public = [deny(vec![not(&["/public/*"])])];
+    assert!(Ask::get("/public/a").may(&only_public) && !Ask::get("/admin").may(&only_public));
+    assert!(!Ask::get("/public%2Fa").may(&only_public), "for some readers it is not below");
+    let all_but_admin = [allow(vec![not(&["/admin"])])];
+    assert!(Ask::get("/public").may(&all_but_admin));
+    assert!(!Ask::get("/admin;x").may(&all_but_admin), "for some readers it is");
+}
+
+#[test]
+fn a_policy_has_a_size() {
+    let rule = Rule {
+        from: vec![Source::default()],
+        to: vec![Operation { ports: ValueMatch::any_of([1, 2]), ..Operation::default() }],
+        when: Vec::new(),
+    };
+    assert_eq!(allow(vec![rule.clone(); SIZE_MAX / 5]).check_size(), Ok(()));
+    assert_eq!(allow(vec![rule; SIZE_MAX / 5 + 1]).check_size(), Err(TooLarge(4_100)));
+}
+
+/// Returns whether the caller is admitted with the condition in an `ALLOW` policy, and in a `DENY` policy.
+fn outcomes(condition: &Condition, asking: &AccessRequest<'_>) -> (bool, bool) {
+    let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "p".to_owned() };
+    let may = |action| {
+        let rules = vec![Rule { when: vec![condition.clone()], ..Rule::default() }];
+        evaluate_policies([of_workload(&name, &AccessRules { action, rules })], asking).is_ok()
+    };
+    (may(Action::Allow), may(Action::Deny))
+}
+
+fn texts(any_of: &[&str], none_of: &[&str]) -> ValueMatch<Pattern> {
+    let read = |texts: &[&str]| texts.iter().map(|text| Pattern::of_texts(text).expect("valid")).collect();
+    ValueMatch { any_of: read(any_of), none_of: read(none_of) }
+}
+
+#[test]
+fn a_header_that_is_there_twice_admits_only_if_each_reading_does() {
+    let check = |headers: &[(&str, &str)], wanted: ValueMatch<Pattern>| {
+        let http = Http { method: "GET", path: "/", headers, ..Http::default() };
+        outcomes(
+            &Condition::Text(Property::Header("x-role".to_owned()), wanted),
+            &AccessRequest { http: Some(&http), ..unknown(&[]) },
+        )
+    };
+    let (admin, user) = (("x-role", "admin"), ("x-role", "user"));
+    for (headers, expected) in [
+        (&[admin][..], (true, false)),
+        (&[user], (false, true)),
+        (&[], (false, true)),
+        (&[admin, user], (false, false)),
+        (&[("x-other", "admin")], (false, true)),
+    ] {
+        assert_eq!(check(headers, texts(&["admin"], &[])), expected, "{headers:?}");
+    }
+    // Istio's example: GET is denied unless the header has this value.
+    for (headers, expected) in [
+        (&[admin][..], (false, true)),
+        (&[user], (true, false)),
+        (&[], (true, false)),
+        (&[admin, user], (false, false)),
+    ] {
+        assert_eq!(check(headers, texts(&[], &["admin"])), expected, "{headers:?}");
+    }
+    let condition = Condition::Text(Property::Header("x-role".to_owned()), texts(&["admin"], &[]));
+    assert_eq!(outcomes(&condition, &unknown(&[])), (false, false), "bytes have no headers");
+}
+
+#[test]
+fn hosts_are_compared_with_and_without_their_port() {
+    let check = |pattern: &str, host: Option<(&str, u16)>| {
+        let hosts = ValueMatch::any_of([Pattern::of_hosts(pattern).expect("valid")]);
+        let http = Http { method: "GET", path: "/", host, ..Http::default() };
+        let condition = Condition::Operation(Operation { hosts, ..Operation::default() });
+        outcomes(&condition, &AccessRequest { http: Some(&http), ..unknown(&[]) }).0
+    };
+    let host = Some(("a.example", 8080));
+    for pattern in ["a.example", "A.Example", "a.example:*", "a.example:8080", "*.example"] {
+        assert!(check(pattern, host), "{pattern}");
+    }
+    assert!(!check("a.example:80", host) && !check("example", host) && !check("*", None));
+}
+
+#[test]
+fn an_unknown_address_matches_no_listed_network() {
+    let network: IpNet = "10.0.0.0/8".parse().expect("valid");
+    let check = |addresses: ValueMatch<IpNet>, address: Option<&str>| {
+        let address = address.map(|address| address.parse().expect("an address"));
+        let condition = Condition::Source(Source { addresses, ..Source::default() });
+        outcomes(&condition, &AccessRequest { caller: Caller { address, ..Caller::default() }, ..unknown(&[]) })
+    };
+    for (address, of, not) in [
+        (Some("10.1.2.3"), (true, false), (false, true)),
+        (Some("::ffff:10.1.2.3"), (true, false), (false, true)),
+        (Some("192.0.2.1"), (false, true), (true, false)),
+        (None, (false, true), (false, false)),
+    ] {
+        assert_eq!(check(ValueMatch::any_of([network]), address), of, "{address:?}");
+        assert_eq!(check(ValueMatch::none_of([network]), address), not, "{address:?}");
+    }
+}
+
+#[test]
+fn claims_are_compared_text_by_text() {
+    let claims =
+        r#"{"iss": "idp", "sub": "ann", "groups": ["dev", "ops"], "scope": "read write", "org": {"name": "shop"}}"#;
+    let token = Token::from(serde_json::from_str::<Claim>(claims).expect("claims"));
+    let check = |token: Option<&Token>, claim: &[&str], wanted| {
+        let http = Http { method: "GET", path: "/", token: token.cloned(), ..Http::default() };
+        let claim = claim.iter().map(|name| (*name).to_owned()).collect();
+        outcomes(&Condition::Text(Property::Claim(claim), wanted), &AccessRequest { http: Some(&http), ..unknown(&[]) })
+    };
+    for (claim, value) in
+        [(&["groups"][..], "ops"), (&["scope"], "write"), (&["org", "name"], "sh*"), (&["iss"], "idp")]
+    {
+        assert_eq!(check(Some(&token), claim, texts(&[value], &[])), (true, false), "{claim:?}");
+        assert_eq!(check(Some(&token), claim, texts(&[], &[value])), (false, true), "{claim:?}");
+        assert_eq!(check(Some(&token), claim, texts(&["x"], &[])), (false, true), "{claim:?}");
+        assert_eq!(check(None, claim, texts(&[value], &[])), (false, true), "{claim:?} without a token");
+        assert_eq!(check(None, claim, texts(&[], &[value])), (true, false), "{claim:?} without a token");
+    }
+    let principal = |token: Option<&Token>, wanted| {
+        let http = Http { method: "GET", path: "/", token: token.cloned(), ..Http::default() };
+        let condition = Condition::Source(Source { token_principals: wanted, ..Source::default() });
+        outcomes(&condition, &AccessRequest { http: Some(&http), ..unknown(&[]) })
+    };
+    assert_eq!(principal(Some(&token), texts(&["idp/ann"], &[])), (true, false));
+    assert_eq!(principal(None, texts(&["*"], &[])), (false, true));
+    assert_eq!(principal(None, texts(&[], &["*"])), (true, false), "no token meets an exclusion");
+}
+
+#[test]
+fn a_service_is_asked_once_unless_another_policy_denies() {
+    let authorizer = Arc::new(ExternalAuthorizer {
+        service: "auth/checker".parse().expect("valid"),
+        port: 9000,
+        protocol: CheckProtocol::Grpc,
+        timeout: Duration::from_secs(1),
+        fail_open: false,
+        status_on_error: 403,
+        body: None,
+    });
+    let custom = |rules| AccessRules { action: Action::Custom(authorizer.clone()), rules };
+    let admin = || vec![to_paths(&["/admin*"])];
+    let both = [custom(admin()), custom(vec![from_principals(&[PAGE])])];
+    let checks = |path, policies: &[AccessRules]| Ask::get(path).of(policies).map(|permitted| permitted.checks().len());
+    assert_eq!((checks("/admin", &both), checks("/", &both[..1])), (Ok(1), Ok(0)));
+    let denied = [both[0].clone(), deny(admin())];
+    assert!(checks("/admin", &denied).is_err());
+    assert_eq!(
+        Ask(Some(PAGE), None).of(&both[..1]).map(|permitted| permitted.checks().len()),
+        Ok(1),
+        "bytes may be anything"
+    );
+    assert_eq!((both[0].form(), deny(admin()).form()), (3, 1));
+}

@@ -1,0 +1,233 @@
+//! Isolation between namespaces: which namespaces' objects may affect others, and fair shares of common limits.
+//!
+//! Teams share a cluster, and each team writes the objects of its own namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+
+use serde::Serialize;
+
+use crate::name::{ClusterName, Label};
+
+/// Namespaces of the cluster's operators.
+pub const ROOT_NAMESPACES: [&str; 2] = ["isthmus-system", "istio-system"];
+/// The key for the rules of all namespaces that have no own, where these differ from the rules of gateways.
+pub const OTHER_CLIENTS: &str = "isthmus-other-clients";
+
+/// Whether a namespace is a root namespace, whose policies apply to the workloads of all namespaces.
+#[must_use]
+pub fn is_root(namespace: &Label) -> bool {
+    ROOT_NAMESPACES.contains(&namespace.as_str())
+}
+
+/// Returns the namespaces whose VirtualServices and DestinationRules a client follows for a host of the namespace `home`,
+/// in order of precedence: its own, the host's, and the root namespaces (Istio's `model/push_context.go`). Istio follows
+/// VirtualServices of any namespace, with which one team could redirect another's calls. A gateway is no `client`.
+pub fn rule_namespaces<'a>(client: Option<&'a Label>, home: &'a Label) -> impl Iterator<Item = &'a str> {
+    let client = client.filter(|client| *client != home).map(Label::as_str);
+    let roots = ROOT_NAMESPACES.into_iter().filter(move |root| *root != home.as_str() && Some(*root) != client);
+    client.into_iter().chain([home.as_str()]).chain(roots)
+}
+
+/// Whether an object whose `exportTo` names `clients` is visible to `client`. `None` exports it to all.
+#[must_use]
+pub fn is_exported(clients: Option<&[Label]>, client: Option<&Label>) -> bool {
+    clients.is_none_or(|clients| client.is_some_and(|client| clients.contains(client)))
+}
+
+/// The most entries in a list of [`Trusted`] names.
+pub const TRUSTED_MAX: usize = 256;
+
+/// The namespaces or clusters that an operator trusts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "Vec<String>", bound = "T: Clone + ToString")]
+pub enum Trusted<T> {
+    /// All of them.
+    All,
+    /// The listed ones.
+    Listed(BTreeSet<T>),
+}
+
+/// Namespaces whose objects may affect the clients of others: all ingress requests, and calls to external hosts. Root
+/// namespaces are always trusted.
+pub type TrustedNamespaces = Trusted<Label>;
+
+/// The callers, beside the own cluster's gateways, whose statements about another client are believed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrustedForwarders {
+    /// The namespaces in which Istio's ingress is believed.
+    pub namespaces: TrustedNamespaces,
+    /// The clusters whose gateways are believed.
+    pub clusters: Trusted<ClusterName>,
+}
+
+/// The list entry that means all.
+const ALL: &str = "*";
+
+impl<T: FromStr> Trusted<T> {
+    /// Reads an entry of a list; `None` stands for all.
+    ///
+    /// # Errors
+    /// If it is neither `*` nor a name.
+    pub fn read_entry(text: &str) -> Result<Option<T>, T::Err> {
+        (text != ALL).then(|| text.parse()).transpose()
+    }
+}
+
+impl TrustedNamespaces {
+    /// Whether the objects of a namespace may affect the clients of others.
+    #[must_use]
+    pub fn contains(&self, namespace: &Label) -> bool {
+        match self {
+            Self::All => true,
+            Self::Listed(listed) => is_root(namespace) || listed.contains(namespace),
+        }
+    }
+}
+
+impl Trusted<ClusterName> {
+    /// Whether a cluster is trusted.
+    #[must_use]
+    pub fn contains(&self, cluster: &ClusterName) -> bool {
+        match self {
+            Self::All => true,
+            Self::Listed(listed) => listed.contains(cluster),
+        }
+    }
+}
+
+impl<T> Default for Trusted<T> {
+    fn default() -> Self {
+        Self::Listed(BTreeSet::new())
+    }
+}
+
+impl<T: Ord> FromIterator<Option<T>> for Trusted<T> {
+    fn from_iter<I: IntoIterator<Item = Option<T>>>(entries: I) -> Self {
+        entries.into_iter().collect::<Option<_>>().map_or(Self::All, Self::Listed)
+    }
+}
+
+impl<T: ToString> From<Trusted<T>> for Vec<String> {
+    fn from(trusted: Trusted<T>) -> Self {
+        match trusted {
+            Trusted::All => vec![ALL.to_owned()],
+            Trusted::Listed(listed) => listed.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+/// A limit for all namespaces together, with a fair share for each. Below the limit, every namespace gets its full
+/// demand. Above it, the largest consumers are cut back, so that no namespace can crowd out the others.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedLimit {
+    /// The total available.
+    pub limit: usize,
+    /// The things that are counted, in the plural: "ServiceEntries".
+    pub unit: &'static str,
+}
+
+impl SharedLimit {
+    /// Returns the admitted items. `wanted` yields each item with its namespace and its size. An item that several
+    /// namespaces request counts once. On a tie, the item that sorts first wins.
+    pub fn admit<'a, T: Ord + Clone>(&self, wanted: impl IntoIterator<Item = (&'a Label, T, usize)>) -> BTreeSet<T> {
+        let mut waiting: BTreeMap<&Label, BTreeMap<T, usize>> = BTreeMap::new();
+        for (namespace, item, size) in wanted {
+            waiting.entry(namespace).or_default().insert(item, size);
+        }
+        let namespaces: Vec<&Label> = waiting.keys().copied().collect();
+        let mut next = |namespace: &'a Label, got: usize| {
+            let (item, size) = waiting.get_mut(namespace)?.pop_first()?;
+            Some((got, item, size, namespace))
+        };
+        // The namespace that has been granted the least goes next.
+        let mut turns = BTreeSet::new();
+        turns.extend(namespaces.into_iter().filter_map(|namespace| next(namespace, 0)));
+        let (mut admitted, mut left) = (BTreeSet::new(), self.limit);
+        while let Some((got, item, size, namespace)) = turns.pop_first() {
+            let taken = if size <= left && admitted.insert(item) { size } else { 0 };
+            left -= taken;
+            turns.extend(next(namespace, got + taken));
+        }
+        admitted
+    }
+
+    /// Returns the reason to report for an item of `namespace` that was not admitted.
+    #[must_use]
+    pub fn left_out(&self, namespace: &Label) -> String {
+        let Self { limit, unit } = self;
+        format!("it is left out: all namespaces together can have {limit} {unit}, and {namespace} has used its share")
+    }
+}
+
+/// A limit for things that cannot be taken back, such as connections. One user may have `each`, and all of them `all`.
+///
+/// The fuller it is, the less a user may have, so some room always remains for those that have little: the dynamic
+/// threshold of Choudhury and Hahne (1998). Below `each` in total, nobody is refused.
+#[derive(Clone, Copy, Debug)]
+pub struct ElasticLimit {
+    /// The most for one user.
+    pub each: usize,
+    /// The most for all users together.
+    pub all: usize,
+}
+
+impl ElasticLimit {
+    /// Whether a user that has `own` of the `total` may have one more.
+    #[must_use]
+    pub fn has_room(&self, own: usize, total: usize) -> bool {
+        let [own, total, each, all] = [own, total, self.each, self.all].map(|count| count as u64);
+        own * (all - each) < each * all.saturating_sub(total)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn label(text: &str) -> Label {
+        text.parse().expect("valid")
+    }
+
+    #[test]
+    fn only_operators_speak_for_others_unless_they_list_more() {
+        let listed = TrustedNamespaces::Listed([label("platform")].into());
+        for (trusted, namespace, expected) in [
+            (&TrustedNamespaces::default(), "isthmus-system", true),
+            (&TrustedNamespaces::default(), "shop", false),
+            (&listed, "platform", true),
+            (&listed, "istio-system", true),
+            (&listed, "shop", false),
+            (&TrustedNamespaces::All, "shop", true),
+        ] {
+            assert_eq!(trusted.contains(&label(namespace)), expected, "{trusted:?} {namespace}");
+        }
+    }
+
+    #[test]
+    fn a_namespace_cannot_take_the_places_of_others() {
+        let (shop, other) = (label("shop"), label("other"));
+        let flood = || (0..100).map(|number| (&other, number, 1));
+        let few = || (200..203).map(|number| (&shop, number, 1));
+        let of = |limit| SharedLimit { limit, unit: "places" };
+        assert_eq!(of(200).admit(flood().chain(few())).len(), 103, "there is room for all");
+        assert_eq!(of(100).admit(flood()).len(), 100, "one namespace may use all that nobody else wants");
+        let admitted = of(10).admit(flood().chain(few()));
+        assert_eq!((admitted.len(), admitted.range(200..).count()), (10, 3));
+        assert_eq!(of(1).admit([(&shop, 1, 1), (&other, 1, 1)]), [1].into(), "both want the same one");
+        assert_eq!(of(1).admit([(&shop, 1, 1), (&other, 2, 1)]), [1].into(), "the least of equals");
+        let by_size = of(10).admit([(&other, 1, 8), (&other, 2, 8), (&shop, 3, 2), (&shop, 4, 9)]);
+        assert_eq!(by_size, [1, 3].into());
+    }
+
+    #[test]
+    fn each_flood_leaves_room_for_the_next_user() {
+        let (limit, mut total) = (ElasticLimit { each: 1_000, all: 1_250 }, 0);
+        let floods = [(); 4].map(|()| {
+            let taken = (0..).take_while(|own| limit.has_room(*own, total + own)).count();
+            total += taken;
+            taken
+        });
+        assert_eq!(floods, [1_000, 200, 40, 8]);
+    }
+}

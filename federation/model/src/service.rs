@@ -1,0 +1,287 @@
+//! A service as its cluster has it and exports it: ports, endpoints and settings.
+
+pub mod headless;
+pub mod selection;
+mod settings;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::Label;
+use crate::name::spiffe::WorkloadName;
+
+use headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
+use selection::Labels;
+pub use settings::{
+    EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Place, Preference, ServiceSettings, Transport,
+};
+
+/// The default opaque ports, on which protocol detection is skipped. On most of them the server speaks first, so a
+/// client would wait; the others belong to stores and caches that carry much traffic and never HTTP. The list includes
+/// all of Linkerd's. Of Istio's, DNS (53) and MongoDB (27017) are not needed: their clients speak first, with zeros
+/// among their first bytes. A forward proxy (3128) does receive HTTP, but for other hosts, so that it says little about
+/// the service.
+pub const OPAQUE_PORTS: [u16; 14] = [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 9300, 11211];
+
+/// Ports per service. Kubernetes itself has no limit; nobody is known to use more than a few dozen.
+pub const PORTS_PER_SERVICE_MAX: usize = 64;
+/// Distinct workload identities behind one exported service.
+pub const IDENTITIES_PER_EXPORT_MAX: usize = 64;
+/// Endpoints of one service in one cluster (ten full EndpointSlices).
+pub const ENDPOINTS_PER_SERVICE_MAX: usize = 10_000;
+
+/// The application protocol of a port (`appProtocol`, KEP-3726, or the port name's prefix).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AppProtocol {
+    /// HTTP/1.1 to the application.
+    Http,
+    /// HTTP/2 with prior knowledge (`kubernetes.io/h2c`, `grpc`).
+    Http2,
+    /// Opaque bytes.
+    #[default]
+    Tcp,
+    /// Undeclared: detected from each connection's first bytes.
+    Detect,
+}
+
+impl AppProtocol {
+    /// Whether the port carries only HTTP requests, which are routed individually.
+    #[must_use]
+    pub fn is_http(self) -> bool {
+        matches!(self, Self::Http | Self::Http2)
+    }
+}
+
+/// A port that a service offers to its callers.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ServicePort {
+    /// The port's name; SRV records need it.
+    pub name: Option<Label>,
+    /// The number that callers use.
+    pub port: u16,
+    /// Its application protocol.
+    pub protocol: AppProtocol,
+}
+
+/// One instance of a service in its own cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The address of the workload.
+    pub address: IpAddr,
+    /// Service port → port on `address`.
+    pub ports: BTreeMap<u16, u16>,
+    /// The port of the sidecar's inbound listener on `address`; `None` when the workload has none.
+    pub sidecar_port: Option<u16>,
+    /// The service ports on which a sidecar of Istio expects mutual TLS. Empty if the workload has none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub istio_ports: BTreeSet<u16>,
+    /// The identity that the workload runs as.
+    pub workload: WorkloadName,
+    /// `conditions.ready`: whether it accepts new traffic.
+    pub ready: bool,
+    /// Service ports that fail the gateway's probes. Only a hint: they are still used if there is no other endpoint.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<u16>,
+    /// Whether this is an additional address of a dual-stack pod, which receives its traffic at another one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secondary: bool,
+    /// Whether only an EndpointSlice of an untrusted namespace claims the address for that namespace. It may be another
+    /// team's pod, or an external database. Set only on gateways.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
+    /// Its zone or node, depending on its service's [`Preference`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<Box<str>>,
+    /// The labels by which other clusters select it; `None` if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Arc<Labels>>,
+}
+
+impl Endpoint {
+    /// Whether the endpoint is ready and not a secondary address.
+    #[must_use]
+    pub fn accepts_traffic(&self) -> bool {
+        self.ready && !self.secondary
+    }
+
+    /// Whether it expects mutual TLS: it has a sidecar, ours or Istio's.
+    #[must_use]
+    pub fn is_in_mesh(&self) -> bool {
+        self.sidecar_port.is_some() || !self.istio_ports.is_empty()
+    }
+
+    /// Whether the endpoint accepts new traffic on `port` and has not failed its probes there.
+    #[must_use]
+    pub fn answers(&self, port: u16) -> bool {
+        self.accepts_traffic() && self.ports.contains_key(&port) && !self.silent.contains(&port)
+    }
+
+    /// Whether the endpoint accepts new traffic on any of `ports`, according to probes. Only HTTP ports are probed, so
+    /// other ports do not count if all probed ones fail.
+    #[must_use]
+    pub fn answers_any(&self, ports: &[ServicePort]) -> bool {
+        let is_probed = |port: &&ServicePort| port.protocol.is_http() && self.ports.contains_key(&port.port);
+        let mut probed = ports.iter().filter(is_probed).peekable();
+        match probed.peek() {
+            Some(_) => probed.any(|port| self.answers(port.port)),
+            None => self.accepts_traffic() && !self.is_silent(),
+        }
+    }
+
+    /// Whether all of its ports fail their probes.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        !self.ports.is_empty() && self.ports.keys().all(|port| self.silent.contains(port))
+    }
+}
+
+/// A service as its own cluster knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalService {
+    /// Its ports, sorted by number.
+    pub ports: Vec<ServicePort>,
+    /// Its instances, sorted by address.
+    pub endpoints: Arc<[Endpoint]>,
+    /// Whether a `ServiceExport` of the same name exists.
+    pub exported: bool,
+    /// The additional addresses of dual-stack pods, each mapped to the pod's first one. Such a pod is one instance.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub dual_stack: BTreeMap<IpAddr, IpAddr>,
+    /// Its ClusterIPs, if the source is a Kubernetes API.
+    #[serde(default, skip_serializing_if = "<[IpAddr]>::is_empty")]
+    pub cluster_ips: Arc<[IpAddr]>,
+    /// Its other settings; `None` for the defaults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Arc<ServiceSettings>>,
+    /// Host names of instances, where they have one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hostnames: BTreeMap<IpAddr, Label>,
+    /// Whether calls to its ClusterIPs go to other clusters while none of its instances is ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_over: bool,
+    /// The health check of its instances, in addition to connecting to their ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<Arc<HealthCheck>>,
+    /// The unread bytes that its instances take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnels: Option<Arc<TunnelRules>>,
+}
+
+/// A Service's statements about bytes that would pass unread on its ports for HTTP. Only its own cluster knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelRules {
+    /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but this field is a promise to the
+    /// application that every request was seen.
+    pub http_only: BTreeSet<u16>,
+    /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
+    pub is_forward_proxy: bool,
+}
+
+/// The active health check that a gateway runs against a service's instances.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthCheck {
+    /// The path of the GET request. `None`: a TCP connection is enough.
+    pub path: Option<String>,
+    /// The port of the service to check. `None`: its first port, or with a path, its first port that is not plain TCP.
+    pub port: Option<u16>,
+    /// The interval between two checks.
+    pub every: Duration,
+    /// The number of consecutive successes after which a failed instance gets requests again.
+    pub healthy: u32,
+    /// The number of consecutive failures after which an instance is unhealthy.
+    pub unhealthy: u32,
+}
+
+impl LocalService {
+    /// The ready endpoints.
+    pub fn ready(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.iter().filter(|endpoint| endpoint.ready)
+    }
+
+    /// The export that describes this service to the federation.
+    #[must_use]
+    pub fn export(&self) -> Export {
+        let identities = self.endpoints.iter().filter(|e| e.sidecar_port.is_some()).map(|e| e.workload.clone());
+        Export {
+            ports: self.ports.clone(),
+            identities: identities.take(IDENTITIES_PER_EXPORT_MAX).collect(),
+            terminated: self.endpoints.iter().any(|e| e.sidecar_port.is_none()),
+            settings: self.settings.clone(),
+        }
+    }
+
+    /// Whether the service is headless: its name resolves to its instances.
+    #[must_use]
+    pub fn is_headless(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.headless)
+    }
+
+    /// The named instances of those `endpoints` that are ready and do not fail all probes.
+    #[must_use]
+    pub fn instances(&self, endpoints: &[Endpoint]) -> Instances {
+        let mut instances: Vec<NamedInstance> = Vec::new();
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.is_silent()) {
+            let (address, ports) = (endpoint.address, &endpoint.ports);
+            // Endpoints are sorted by address. Several processes at one address are one instance.
+            if let Some(last) = instances.last_mut().filter(|last| last.address == address) {
+                last.ports.extend(ports);
+                continue;
+            }
+            let dashed = || address.to_string().replace(['.', ':'], "-").parse().ok();
+            let Some(hostname) = self.hostnames.get(&address).cloned().or_else(dashed) else { continue };
+            instances.push(NamedInstance { hostname, address, ports: ports.clone(), addressable: false });
+            if instances.len() == INSTANCES_PER_SERVICE_MAX {
+                break;
+            }
+        }
+        instances.into()
+    }
+}
+
+/// The number of ready and total instances that a cluster has for a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// Ready instances.
+    pub ready: u32,
+    /// All instances.
+    pub total: u32,
+}
+
+/// A cluster's export of a service. Endpoints are not included: callers connect to the cluster's gateway, which knows
+/// them. Health does not go through the registry either.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Export {
+    /// The exported ports.
+    pub ports: Vec<ServicePort>,
+    /// The workloads that may answer for the service (secure naming).
+    pub identities: BTreeSet<WorkloadName>,
+    /// Whether the cluster's gateway may itself answer, for instances without a sidecar.
+    pub terminated: bool,
+    /// The service's other settings; `None` for the defaults. Since protocol 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Arc<ServiceSettings>>,
+}
+
+impl Export {
+    /// The approximate size of the export in the registry's file, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let port = |port: &ServicePort| 60 + port.name.as_ref().map_or(0, |name| name.as_str().len());
+        let identity =
+            |workload: &WorkloadName| 4 + workload.namespace.as_str().len() + workload.service_account.as_str().len();
+        let ports: usize = self.ports.iter().map(port).sum();
+        let identities: usize = self.identities.iter().map(identity).sum();
+        120 + ports + identities + self.settings.as_ref().map_or(0, |settings| settings.size())
+    }
+
+    /// Whether the service is headless: its name resolves to its instances.
+    #[must_use]
+    pub fn is_headless(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.headless)
+    }
+}

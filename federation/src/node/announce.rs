@@ -1,0 +1,69 @@
+//! A gateway's announcements outside the registry: that it has a new address, and that it stops.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use isthmus_model::registry::trust::Custody;
+use tokio::time::{sleep, timeout};
+
+use super::context::Context;
+use crate::raft::resignations::Resignation;
+use crate::raft::status::{RegistryStatus, Role};
+
+/// The pause between two announcements.
+const REPEAT_EVERY: Duration = Duration::from_secs(1);
+/// The heartbeats in which the leader changes the voters, if it is going to.
+const BEGINS_WITHIN: u32 = 3;
+/// The time for the rest of a handover: an election, and a keeper's standby before it seals the key.
+const ENDS_WITHIN: Duration = Duration::from_secs(6);
+
+/// Repeats the announcements for as long as they hold.
+pub(super) async fn repeat(context: Arc<Context>) {
+    loop {
+        announce(&context).await;
+        sleep(REPEAT_EVERY).await;
+    }
+}
+
+async fn announce(context: &Context) {
+    let is_stopping = context.is_stopping.load(Ordering::Relaxed);
+    if is_stopping {
+        context.resignations.record(Resignation::Stopping, context.node);
+    }
+    if context.moved_to().is_some() {
+        context.greet(|_, _| true).await;
+    } else if is_stopping {
+        // Any of these may lead next.
+        let voters = context.status.borrow().voters.clone();
+        context.greet(|id, node| voters.contains(&id) || node.cluster == context.name.cluster).await;
+    }
+}
+
+/// Asks the leader to give this gateway's vote to another, and returns whether it has. A gateway cannot know whether it
+/// will be back: its volume may be bound to a node that is being drained.
+pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
+    context.is_stopping.store(true, Ordering::Relaxed);
+    let (own, mut status, announcer) = (context.node, context.status.subscribe(), context.clone());
+    let before = status.borrow().clone();
+    tokio::spawn(async move { announce(&announcer).await });
+    let registry = context.committed();
+    let has_siblings = registry.clusters().len() < registry.members().count();
+    if !has_siblings || !before.voters.contains(&own) || before.stale_since.is_some() {
+        return false;
+    }
+    let has_begun = status.wait_for(|status| status.voters != before.voters);
+    if timeout(context.options.timing.heartbeat * BEGINS_WITHIN, has_begun).await.is_err() {
+        return false;
+    }
+    // Without roles, the key follows the vote.
+    let is_key_elsewhere = || {
+        context.committed().trust().is_none_or(|trust| match &trust.issuer().custody {
+            Custody::Sealed { envelopes } => envelopes.0.keys().any(|keeper| *keeper != own),
+            Custody::Offline => true,
+        })
+    };
+    let is_done =
+        |status: &RegistryStatus| !status.voters.contains(&own) && status.role != Role::Leader && is_key_elsewhere();
+    timeout(ENDS_WITHIN, status.wait_for(is_done)).await.is_ok()
+}

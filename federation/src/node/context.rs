@@ -1,0 +1,102 @@
+//! The state that a gateway's replica keeps when Raft is stopped and started again within the process.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::StreamExt;
+use isthmus_identity::{LiveIdentity, OpeningKey};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_wire::peer::{Choice, Greeting};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::member::data_dir::DataDir;
+use crate::member::{GatewayName, Member};
+use crate::raft::config::Options;
+use crate::raft::resignations::Resignations;
+use crate::raft::status::RegistryStatus;
+use crate::rpc::dial::Dialer;
+use crate::rpc::greet::{Answer, greet};
+use crate::rpc::peer::PeerAddress;
+
+/// Concurrent greetings: one round reaches the 200 gateways that are planned for.
+const GREETINGS_AT_ONCE: usize = 256;
+
+pub(super) struct Context {
+    pub(super) node: NodeId,
+    pub(super) name: GatewayName,
+    pub(super) data: DataDir,
+    pub(super) opening_key: OpeningKey,
+    pub(super) identity: LiveIdentity,
+    pub(super) options: Options,
+    pub(super) dialer: Dialer,
+    pub(super) registry: watch::Sender<Arc<Registry>>,
+    pub(super) status: watch::Sender<RegistryStatus>,
+    pub(super) resignations: Resignations,
+    pub(super) is_stopping: AtomicBool,
+    /// The registry that an operator last chose at this gateway.
+    pub(super) choice: watch::Sender<Option<Choice>>,
+    pub(super) shutdown: CancellationToken,
+}
+
+/// A member, with its answer to a greeting.
+pub(super) struct Greeted {
+    pub(super) node: NodeId,
+    pub(super) peer: PeerAddress,
+    pub(super) answer: Answer,
+}
+
+impl Context {
+    pub(super) fn new(member: &Member, identity: LiveIdentity, options: Options, shutdown: CancellationToken) -> Self {
+        let dialer = Dialer::new(member.name.federation.clone(), identity.clone(), options.connect.clone());
+        Self {
+            node: member.node,
+            name: member.name.clone(),
+            data: member.data.clone(),
+            opening_key: member.opening_key.clone(),
+            dialer: dialer.with_siblings(member.name.cluster.clone(), options.siblings.clone()),
+            identity,
+            options,
+            registry: watch::Sender::default(),
+            status: watch::Sender::default(),
+            resignations: Resignations::default(),
+            is_stopping: AtomicBool::default(),
+            choice: watch::Sender::default(),
+            shutdown,
+        }
+    }
+
+    pub(super) fn committed(&self) -> Arc<Registry> {
+        self.registry.borrow().clone()
+    }
+
+    /// `cluster/gateway`.
+    pub(super) fn own_name(&self) -> String {
+        format!("{}/{}", self.name.cluster, self.name.gateway)
+    }
+
+    /// This gateway's address, if the registry has another.
+    pub(super) fn moved_to(&self) -> Option<SocketAddr> {
+        let recorded = self.committed().nodes().get(&self.node)?.east_west;
+        let present = self.options.outside.as_ref().map_or(Some(self.name.east_west), |outside| *outside.borrow());
+        present.filter(|present| *present != recorded)
+    }
+
+    /// Greets the other members that pass `is_meant`.
+    pub(super) async fn greet(&self, is_meant: impl Fn(NodeId, &Node) -> bool) -> Vec<Greeted> {
+        let moved_to = self.moved_to().map(|address| address.to_string()).unwrap_or_default();
+        let greeting = &Greeting { moved_to, stopping: self.is_stopping.load(Ordering::Relaxed) };
+        let registry = self.committed();
+        let others: Vec<(NodeId, PeerAddress)> = registry
+            .members()
+            .filter(|(id, node)| **id != self.node && is_meant(**id, node))
+            .map(|(id, node)| (*id, node.into()))
+            .collect();
+        let greetings = others.into_iter().map(|(node, peer)| async move {
+            Greeted { node, answer: greet(&self.dialer, &peer, greeting.clone()).await, peer }
+        });
+        futures_util::stream::iter(greetings).buffered(GREETINGS_AT_ONCE).collect().await
+    }
+}

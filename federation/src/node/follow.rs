@@ -1,0 +1,199 @@
+//! Gives up this gateway's registry for one that was taken over. `peering` is the other side.
+//!
+//! The new leader's Raft messages show that there is such a registry. The gateway asks the members for the signed
+//! takeovers, and then deals only with the cluster that took over: any member could repeat the signatures.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_identity::takeover;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::merge::Consent;
+use isthmus_model::registry::takeover::{FORKS_MAX, Takeover};
+use isthmus_wire::peer::peering_client::PeeringClient;
+use isthmus_wire::peer::{Choice, RejoinRequest, ReplicaState};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::context::{Context, Greeted};
+use super::file::{self, StartError};
+use super::supervisor::Supervisor;
+use crate::raft::lineage::{TAKEN_OVER, has_replaced, lineage_mark};
+use crate::raft::snapshot::SNAPSHOT_LEN_MAX;
+use crate::raft::store;
+use crate::raft::types::Encoded;
+use crate::rpc::greet::Answer;
+use crate::rpc::peer::PeerAddress;
+
+/// How often a gateway checks whether it has heard from another registry.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after it has not followed one. A conflict can end, as when a keeper has returned meanwhile.
+const RETRY_PAUSE: Duration = Duration::from_secs(3);
+/// The time for the other side's writes, and then for each piece of its snapshot.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+
+/// The reason why a gateway keeps its registry.
+#[derive(Debug, thiserror::Error)]
+pub enum FollowError {
+    /// There is nothing to follow.
+    #[error("no gateway of cluster {0} answers with another registry that has a quorum: see `isthmus cluster list`")]
+    NoSource(ClusterName),
+    /// The other registry was not taken over, or this gateway has left it.
+    #[error("this gateway can only follow a new takeover: run `isthmus registry takeover` in cluster {0} first")]
+    NoTakeover(ClusterName),
+    /// An operator has to decide.
+    #[error("{0}")]
+    Conflict(String),
+    /// The exchange failed, and can be repeated.
+    #[error("the other registry was not received: {0}")]
+    Transfer(String),
+    /// The registry's file could not be replaced.
+    #[error(transparent)]
+    Store(#[from] StartError),
+}
+
+impl From<Status> for FollowError {
+    fn from(status: Status) -> Self {
+        let message = status.message().to_owned();
+        if status.code() == Code::FailedPrecondition { Self::Conflict(message) } else { Self::Transfer(message) }
+    }
+}
+
+fn failed(error: impl ToString) -> FollowError {
+    FollowError::Transfer(error.to_string())
+}
+
+/// The takeovers that led to a gateway's registry. Empty unless each is signed by the root that it names.
+pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
+    let verify = |json: &Vec<u8>| takeover::verify(&serde_json::from_slice(json).ok()?).cloned();
+    let all: Option<Vec<Takeover>> = state.takeovers.iter().take(FORKS_MAX).map(verify).collect();
+    all.filter(|all| all.last().is_some_and(|last| state.lineage.split_last() == Some((&TAKEN_OVER, &last.lineage.0))))
+        .unwrap_or_default()
+}
+
+/// Follows takeovers where that needs no operator, and reports the others.
+pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
+    loop {
+        sleep(LOOK_INTERVAL).await;
+        if supervisor.running().is_some_and(|instance| instance.lineage().has_rival()) {
+            examine_rivals(&supervisor).await;
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// The gateways of the clusters that pass `is_meant`, if they have another registry.
+async fn rivals(context: &Context, is_meant: impl Fn(&ClusterName) -> bool) -> Vec<(PeerAddress, ReplicaState)> {
+    let greeted = context.greet(|_, node| is_meant(&node.cluster)).await;
+    let own = lineage_mark(&context.committed());
+    let rival = |Greeted { peer, answer, .. }| match answer {
+        Answer::State(state) if state.lineage != own.0 && state.has_quorum => Some((peer, state)),
+        _ => None,
+    };
+    greeted.into_iter().filter_map(rival).collect()
+}
+
+async fn examine_rivals(supervisor: &Supervisor) {
+    let (context, mut conflict) = (&supervisor.context, None);
+    let own = &context.name.cluster;
+    for (peer, state) in rivals(context, |_| true).await {
+        let (registry, takeovers) = (context.committed(), verified_takeovers(&state));
+        let choice =
+            state.choice.as_ref().filter(|choice| peer.cluster == *own && choice.lineage == lineage_mark(&registry).0);
+        let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
+        // Any member can sign with a key of its own making.
+        let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root));
+        let followed = match (choice.and_then(|choice| choice.cluster.parse().ok()), registry.yields_to(&takeovers)) {
+            (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
+            (None, Ok(taker)) if *taker == peer.cluster => {
+                follow(supervisor, &registry, &peer, &state, Consent::Automatic).await
+            }
+            (None, Ok(taker)) => {
+                conflict.get_or_insert((taker.clone(), "none of its gateways answers".to_owned()));
+                continue;
+            }
+            (None, Err(objection)) if is_genuine => Err(FollowError::Conflict(objection.to_string())),
+            (None, Err(_)) => continue,
+        };
+        match followed {
+            Ok(()) => return,
+            Err(FollowError::Conflict(why)) => conflict = Some((last.cluster.clone(), why)),
+            Err(error) => return tracing::warn!(%error, "this gateway has not followed the takeover yet"),
+        }
+    }
+    if let (Some((taker, why)), Some(instance)) = (conflict, supervisor.running()) {
+        instance.lineage().record_conflict(format!(
+            "{} does not follow the takeover by {taker}: {why}. Choose one registry: `isthmus registry follow {taker}` in \
+             {own} gives up the one there (docs/lost-cluster.md)",
+            context.own_name()
+        ));
+    }
+}
+
+/// Follows the registry that an operator chose.
+pub(super) async fn follow_chosen(supervisor: &Supervisor, cluster: &ClusterName) -> Result<(), FollowError> {
+    let (context, registry) = (&supervisor.context, supervisor.context.committed());
+    let source = rivals(context, |known| known == cluster).await.into_iter().next();
+    let (peer, state) = source.ok_or_else(|| FollowError::NoSource(cluster.clone()))?;
+    follow(supervisor, &registry, &peer, &state, Consent::Operator).await?;
+    context.choice.send_replace(Some(Choice { lineage: lineage_mark(&registry).0, cluster: cluster.to_string() }));
+    Ok(())
+}
+
+/// Gives up `own` for the registry of `peer`. The replica stops first, so that its report has all that it acknowledged.
+async fn follow(
+    supervisor: &Supervisor,
+    own: &Registry,
+    peer: &PeerAddress,
+    state: &ReplicaState,
+    consent: Consent,
+) -> Result<(), FollowError> {
+    let context = &supervisor.context;
+    let has_left = has_replaced(own, &state.lineage)
+        || supervisor.running().is_some_and(|instance| instance.lineage().has_discarded(&state.lineage));
+    if has_left || verified_takeovers(state).is_empty() {
+        return Err(FollowError::NoTakeover(peer.cluster.clone()));
+    }
+    let request = |registry: &Registry, dry_run| {
+        let report = serde_json::to_vec(&registry.report(context.committed().revision())).map_err(failed)?;
+        Ok::<_, FollowError>(RejoinRequest {
+            node: context.node,
+            report,
+            chosen: consent == Consent::Operator,
+            dry_run,
+        })
+    };
+    // A conflict must not stop a registry that works.
+    rejoin(context, peer, request(own, true)?).await?;
+    let replace = async {
+        let whole = file::survey(context).await?.registry;
+        if whole.lineage() != own.lineage() {
+            return Err(failed("this gateway has changed its registry meanwhile"));
+        }
+        let bytes = rejoin(context, peer, request(&whole, false)?).await?;
+        let image = context.options.disk.run(|| Encoded::new(bytes).read()).await.map_err(failed)?.map_err(failed)?;
+        let mark = lineage_mark(&image.registry);
+        if mark.0 != state.lineage || image.registry.epoch() <= whole.epoch() {
+            return Err(failed("it is not the announced one, or not later than this one; check the clocks"));
+        }
+        file::replace(context, mark, move |path, id| store::seed_image(path, id, &image)).await?;
+        tracing::warn!(cluster = %peer.cluster, "this gateway has given up its registry for one that was taken over");
+        Ok(())
+    };
+    supervisor.restart(replace).await
+}
+
+/// Sends the report, and returns the other side's snapshot.
+async fn rejoin(context: &Context, peer: &PeerAddress, request: RejoinRequest) -> Result<Vec<u8>, FollowError> {
+    let mut client = PeeringClient::new(context.dialer.channel(peer));
+    let mut pieces = timeout(ANSWER_WITHIN, client.rejoin(request)).await.map_err(failed)??.into_inner();
+    let mut bytes = Vec::new();
+    while let Some(piece) = timeout(ANSWER_WITHIN, pieces.message()).await.map_err(failed)?? {
+        bytes.extend(piece.data);
+        if bytes.len() as u64 > SNAPSHOT_LEN_MAX {
+            return Err(failed(format_args!("it has more than {SNAPSHOT_LEN_MAX} bytes")));
+        }
+    }
+    Ok(bytes)
+}

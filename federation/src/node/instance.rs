@@ -1,0 +1,217 @@
+//! One run of Raft on the registry's file, with its tasks and gRPC services.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use isthmus_identity::INTERMEDIATE_LIFETIME;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_wire::peer::election_server::ElectionServer;
+use isthmus_wire::peer::join_server::JoinServer;
+use isthmus_wire::peer::raft_server::RaftServer;
+use isthmus_wire::peer::registry_server::RegistryServer;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+
+use super::context::Context;
+use super::file::{self, StartError, start_error};
+use super::records;
+use crate::member::data_dir::DataDirError;
+use crate::member::{JoinService, Keeper};
+use crate::raft::config::{Options, raft_config};
+use crate::raft::election::{Election, ElectionService};
+use crate::raft::leadership::Leadership;
+use crate::raft::lineage::{LineageCheck, RolledBack};
+use crate::raft::network::{MESSAGE_LEN_MAX, Network};
+use crate::raft::peer_state::PeerStates;
+use crate::raft::problems::ReplicationProblems;
+use crate::raft::propose::{Local, Proposer, RegistryService};
+use crate::raft::protocol::Protocols;
+use crate::raft::quota::Quotas;
+use crate::raft::replicas::{Growth, Replicating};
+use crate::raft::service::RaftService;
+use crate::raft::signature::Signer;
+use crate::raft::snapshot::{self, Agreement, Receiver, Sending};
+use crate::raft::status::{self, QuorumAck};
+use crate::raft::store::LogStore;
+use crate::raft::types::{Image, Raft};
+use crate::raft::writer::{Suspension, Writer};
+use crate::raft::{clocks, membership};
+use crate::rpc::peer::{Peer, PeerAddress};
+
+/// The size of a JSON command for the largest export (64 ports and 64 identities), with headroom.
+pub(super) const COMMAND_LEN_MAX: usize = 64 << 10;
+
+/// A running replica.
+pub(super) struct Instance {
+    pub(super) proposer: Proposer,
+    pub(super) election: Election,
+    pub(super) replicating: Replicating,
+    /// The state of the latest snapshot.
+    pub(super) snapshot: watch::Receiver<Image>,
+    pub(super) services: Routes,
+    /// Cancelled when it stops.
+    pub(super) stop: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Instance {
+    /// Opens the file and starts Raft. With `founding`, an empty replica becomes the only voter.
+    pub(super) async fn start(context: &Arc<Context>, founding: Option<Command>) -> Result<Self, StartError> {
+        let Options { timing, voting, clocks, disk, entries_per_snapshot, .. } = context.options.clone();
+        let (log, machine) = file::open(context).await?;
+        let (registry, due, digests) = (machine.watch(), machine.due(), machine.digests());
+        let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
+        let network = network(context, registry.clone(), log.clone(), rolled_back.clone())?;
+        let Network { dialer, quorum, lineage, protocols, problems, .. } = network.clone();
+        let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
+        let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
+        if founding.is_some() {
+            initialize(&raft, context).await?;
+        }
+        let (writer, writing) = Writer::new(raft.clone(), stop.clone());
+        let election = Election::new(raft.clone(), writer.clone(), network, timing);
+        let agreement = Agreement::new(dialer.clone(), lineage.clone(), registry.clone(), voting.voters_max);
+        let service = RaftService {
+            raft: raft.clone(),
+            quorum: quorum.clone(),
+            lineage: lineage.clone(),
+            clocks: clocks.clone(),
+            protocols: protocols.clone(),
+            election: election.clone(),
+            leadership: Leadership::new(dialer.clone(), lineage.clone(), registry.clone()),
+            receiver: Receiver::new(raft.clone(), disk, digests, agreement),
+            problems,
+            log,
+        };
+        let (file, lately) = (context.data.registry_path(), timing.election_max);
+        let replicating =
+            Replicating { raft: raft.clone(), clocks: clocks.clone(), growth: Growth::default(), file, lately };
+        let (quotas, resignations) = (Quotas::new(registry.clone()), context.resignations.clone());
+        let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations };
+        let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
+        let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
+        let services = services(service, &proposer, registry);
+        let instance =
+            Self { proposer, election, replicating, snapshot: due, services, stop, tasks: TaskTracker::new() };
+        instance.spawn(writing);
+        instance.start_raft_tasks(context, quorum);
+        instance.start_member_tasks(context, rolled_back, founding);
+        Ok(instance)
+    }
+
+    pub(super) fn raft(&self) -> &Raft {
+        &self.proposer.local.raft
+    }
+
+    pub(super) fn lineage(&self) -> &LineageCheck {
+        &self.proposer.local.lineage
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    fn start_raft_tasks(&self, context: &Context, quorum: QuorumAck) {
+        let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
+        let Replicating { raft, clocks, growth, lately, .. } = self.replicating.clone();
+        self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
+        self.spawn(snapshot::build(raft.clone(), self.snapshot.clone(), stop()));
+        let sources =
+            status::StatusSources { raft, quorum, growth, clocks, lineage: local.lineage.clone(), patience: lately };
+        self.spawn(status::publish_status(sources, context.status.clone(), stop()));
+        self.spawn(membership::reconcile_membership(
+            local,
+            context.options.voting,
+            lately,
+            context.registry.subscribe(),
+            stop(),
+        ));
+        // It ends the heartbeats when it is stopped.
+        self.tasks.spawn(self.election.clone().run(stop()));
+    }
+
+    fn start_member_tasks(&self, context: &Arc<Context>, rolled_back: RolledBack, founding: Option<Command>) {
+        let keeper = Keeper {
+            node: context.node,
+            federation: context.name.federation.clone(),
+            opening_key: context.opening_key.clone(),
+            lifetime: INTERMEDIATE_LIFETIME,
+            proposer: self.proposer.clone(),
+        };
+        let metrics = self.raft().metrics();
+        let leadership = move || {
+            let metrics = metrics.borrow().clone();
+            (metrics.state.is_leader(), metrics.membership_config.membership().voter_ids().collect())
+        };
+        self.spawn(keeper.run(leadership, context.registry.subscribe(), self.stop.clone()));
+        if let Some(founding) = founding {
+            self.spawn(records::propose_founding(context.clone(), self.proposer.clone(), founding));
+        }
+        self.spawn(records::keep_lineage(context.data.clone(), context.registry.subscribe()));
+        self.spawn(records::record_rollback(context.data.clone(), self.lineage().clone(), rolled_back));
+        self.spawn(records::propose_addresses(context.clone(), self.proposer.clone()));
+    }
+
+    /// Stops Raft. The file is closed when the last reference to this instance is dropped.
+    pub(super) async fn shut_down(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+        if let Err(error) = self.raft().shutdown().await {
+            tracing::warn!(%error, "the registry's replica did not stop cleanly");
+        }
+    }
+}
+
+/// The way to the other replicas, with what the data directory records of this one.
+fn network(
+    context: &Context,
+    registry: watch::Receiver<Arc<Registry>>,
+    log: LogStore,
+    rolled_back: RolledBack,
+) -> Result<Network, DataDirError> {
+    let (file, problems) = (context.data.read_node()?, ReplicationProblems::default());
+    if file.as_ref().is_some_and(|file| file.rolled_back) {
+        rolled_back.cancel();
+    }
+    let discarded = file.map(|file| file.discarded).unwrap_or_default();
+    Ok(Network {
+        dialer: context.dialer.clone(),
+        quorum: QuorumAck::default(),
+        lineage: LineageCheck::new(context.own_name(), registry.clone(), discarded, rolled_back, problems.clone()),
+        clocks: context.options.clocks.clone(),
+        protocols: Protocols::new(registry),
+        sending: Sending::new(context.options.snapshot_rate),
+        rest: Suspension::default(),
+        problems,
+        peer_states: PeerStates::default(),
+        log,
+    })
+}
+
+/// Initializes Raft with this replica as the only voter, unless it is already initialized.
+async fn initialize(raft: &Raft, Context { node, name, .. }: &Context) -> Result<(), StartError> {
+    if raft.is_initialized().await.map_err(start_error)? {
+        return Ok(());
+    }
+    let address =
+        PeerAddress { cluster: name.cluster.clone(), gateway: name.gateway.clone(), east_west: name.east_west };
+    raft.initialize(BTreeMap::from([(*node, Peer(Some(address)))])).await.map_err(start_error)
+}
+
+fn services(raft: RaftService, proposer: &Proposer, registry: watch::Receiver<Arc<Registry>>) -> Routes {
+    let elections = ElectionService::new(raft.election.clone(), raft.leadership.clone());
+    let joins = JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry);
+    let raft =
+        RaftServer::new(raft).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
+    Routes::new(raft)
+        .add_service(
+            RegistryServer::new(RegistryService(proposer.local.clone())).max_decoding_message_size(COMMAND_LEN_MAX),
+        )
+        .add_service(ElectionServer::new(elections).max_decoding_message_size(COMMAND_LEN_MAX))
+        .add_service(JoinServer::new(joins).max_decoding_message_size(COMMAND_LEN_MAX))
+        .prepare()
+}

@@ -1,0 +1,160 @@
+//! Answers greetings, and takes gateways of a replaced registry into this one.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_model::name::ClusterName;
+use isthmus_model::name::spiffe::Principal;
+use isthmus_model::registry::command::{Carried, Command};
+use isthmus_model::registry::merge::Consent;
+use isthmus_model::rules::external::is_metadata_service;
+use isthmus_wire::peer::{Greeting, RejoinPiece, RejoinRequest, ReplicaState, peering_server};
+use tokio::sync::{Mutex, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::instance::COMMAND_LEN_MAX;
+use super::supervisor::Supervisor;
+use crate::raft::codec;
+use crate::raft::lineage::lineage_mark;
+use crate::raft::propose::ProposeError;
+use crate::raft::resignations::Resignation;
+use crate::raft::status::Role;
+use crate::raft::types::{Encoded, Image};
+use crate::rpc::caller::{self, GatewayCaller};
+use crate::rpc::peer::PeerAddress;
+
+/// The clusters that return at the same time, beside keepers. Each has a snapshot in memory; further ones try again.
+const RETURNS_AT_ONCE: usize = 4;
+/// How long a returning gateway may take to read a piece of the snapshot.
+const PIECE_WITHIN: Duration = Duration::from_secs(15);
+/// The bytes of a snapshot in one message, which take 2 s on a link of 1 Mbit/s.
+const PIECE_LEN: usize = 256 << 10;
+
+type Piece = Result<RejoinPiece, Status>;
+
+pub(super) struct PeeringService {
+    supervisor: Arc<Supervisor>,
+    /// The stream of each cluster of which a gateway is returning.
+    returns: Mutex<BTreeMap<ClusterName, mpsc::WeakSender<Piece>>>,
+    /// Held from a plan to its last write, so that the next plan sees these changes.
+    merging: Mutex<()>,
+}
+
+impl PeeringService {
+    pub(super) fn new(supervisor: Arc<Supervisor>) -> Self {
+        Self { supervisor, returns: Mutex::default(), merging: Mutex::default() }
+    }
+
+    /// Notes what a member says about itself.
+    fn hear(&self, caller: &GatewayCaller, greeting: &Greeting) {
+        let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed());
+        let Principal::Gateway(name) = &caller.id().principal else { return };
+        let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
+        if greeting.stopping {
+            context.resignations.record(Resignation::Stopping, id);
+        }
+        // Only an address that the registry would accept.
+        let is_valid =
+            |address: &SocketAddr| registry.check_address(address).is_ok() && !is_metadata_service(address.ip());
+        if let Some(east_west) = greeting.moved_to.parse().ok().filter(is_valid) {
+            context.dialer.record_move(PeerAddress { east_west, ..node.into() });
+        }
+    }
+
+    /// Opens the stream for a return, which counts until its sender is dropped. No cluster can keep a keeper out.
+    async fn admit(&self, cluster: &ClusterName) -> Result<(mpsc::Sender<Piece>, ReceiverStream<Piece>), Status> {
+        let is_keeper = self.supervisor.context.committed().keeper_clusters().contains(cluster);
+        let mut returns = self.returns.lock().await;
+        returns.retain(|_, sender| sender.strong_count() > 0);
+        if returns.contains_key(cluster) || (returns.len() >= RETURNS_AT_ONCE && !is_keeper) {
+            return Err(Status::resource_exhausted("other gateways are returning: try again"));
+        }
+        let (sender, receiver) = mpsc::channel(1);
+        returns.insert(cluster.clone(), sender.downgrade());
+        Ok((sender, receiver.into()))
+    }
+
+    /// Commits what the caller's registry has to add, and returns the snapshot after that; none for a dry run.
+    async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<Image>, Status> {
+        let (context, _turn) = (&self.supervisor.context, self.merging.lock().await);
+        let conflict = |why: &dyn ToString| Status::failed_precondition(why.to_string());
+        let report = codec::read(&request.report).map_err(|error| conflict(&error))?;
+        let consent = if request.chosen { Consent::Operator } else { Consent::Automatic };
+        let planned =
+            context.committed().plan_return(&context.name.cluster, (caller.cluster(), request.node), &report, consent);
+        let changes = planned.map_err(|error| conflict(&error))?;
+        if request.dry_run {
+            return Ok(None);
+        }
+        let mut before = 0;
+        for changes in in_batches(changes) {
+            before = context.committed().revision();
+            self.supervisor.propose(Command::Merge { changes }).await.map_err(|error| match error {
+                ProposeError::Refused(refusal) => conflict(&refusal),
+                error @ ProposeError::NoQuorum { .. } => Status::unavailable(error.to_string()),
+            })?;
+        }
+        let image = self.supervisor.running().map(|instance| instance.snapshot.borrow().clone());
+        let image = image.filter(|image| image.registry.revision() > before);
+        image.map(Some).ok_or_else(|| Status::unavailable("this gateway has not applied the return yet"))
+    }
+}
+
+/// Divides changes into commands that can be forwarded to the leader.
+fn in_batches(changes: Vec<Carried>) -> Vec<Vec<Carried>> {
+    let (mut batches, mut room) = (Vec::<Vec<Carried>>::new(), 0);
+    for change in changes {
+        let len = serde_json::to_vec(&change).map_or(0, |json| json.len());
+        match batches.last_mut().filter(|_| len <= room) {
+            Some(batch) => batch.push(change),
+            None => {
+                batches.push(vec![change]);
+                room = COMMAND_LEN_MAX / 2;
+            }
+        }
+        room = room.saturating_sub(len);
+    }
+    batches
+}
+
+#[tonic::async_trait]
+impl peering_server::Peering for PeeringService {
+    type RejoinStream = ReceiverStream<Piece>;
+
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<ReplicaState>, Status> {
+        self.hear(&caller::calling_gateway(&request)?, request.get_ref());
+        let context = &self.supervisor.context;
+        let (registry, status) = (context.committed(), context.status.borrow().clone());
+        let takes_part = status.role != Role::Stopped
+            && self.supervisor.running().is_some_and(|instance| instance.lineage().may_participate());
+        Ok(Response::new(ReplicaState {
+            lineage: lineage_mark(&registry).0,
+            revision: registry.revision(),
+            takes_part,
+            has_quorum: takes_part && status.leader.is_some(),
+            takeovers: registry.forks().iter().filter_map(|fork| serde_json::to_vec(&fork.signed).ok()).collect(),
+            choice: context.choice.borrow().clone(),
+        }))
+    }
+
+    async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<Self::RejoinStream>, Status> {
+        let caller = caller::calling_gateway(&request)?;
+        let (sender, pieces) = self.admit(caller.cluster()).await?;
+        let Some(image) = self.merge(&caller, request.into_inner()).await? else {
+            return Ok(Response::new(pieces));
+        };
+        let encoded = self.supervisor.context.options.disk.run(move || Encoded::from_image(&image).ok()).await;
+        let bytes = encoded.ok().flatten().ok_or_else(|| Status::internal("the snapshot cannot be encoded"))?.bytes;
+        tokio::spawn(async move {
+            for data in bytes.chunks(PIECE_LEN) {
+                if sender.send_timeout(Ok(RejoinPiece { data: data.to_vec() }), PIECE_WITHIN).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(Response::new(pieces))
+    }
+}

@@ -1,0 +1,79 @@
+//! The tasks that keep a gateway's records current, in its data directory and in the registry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::context::Context;
+use crate::member::data_dir::{DataDir, NodeFile};
+use crate::raft::lineage::{self, LineageCheck, RolledBack};
+use crate::raft::propose::{ProposeError, Proposer};
+
+/// How often the gateway's address is compared with its record, while the registry does not change.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after the registry has refused an address. Each attempt is an entry of the log.
+const REFUSED_PAUSE: Duration = Duration::from_secs(30);
+
+/// Records in the data directory that it was rolled back, so that the gateway knows after a restart.
+pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled_back: RolledBack) {
+    rolled_back.cancelled().await;
+    tracing::error!("{}", lineage.rollback_message());
+    if let Err(error) = data.update_node(NodeFile::with_rollback) {
+        tracing::error!(%error, "cannot record that the data directory was rolled back");
+    }
+}
+
+/// Records the registry's lineage in the data directory whenever it changes.
+pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>) {
+    loop {
+        let noted = registry.borrow_and_update().clone();
+        if let Err(error) = data.update_node(|file| file.with_lineage(lineage::lineage_mark(&noted))) {
+            tracing::error!(%error, "the lineage of the registry could not be written down");
+        }
+        if registry.wait_for(|registry| registry.lineage() != noted.lineage()).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Proposes the founding until it is committed. After a restart, replaying the log usually suffices; repeating the
+/// founding changes nothing.
+pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, founding: Command) {
+    while context.committed().federation().is_none() {
+        match proposer.propose(founding.clone()).await {
+            Ok(_) => tracing::info!(cluster = %proposer.cluster, "founded the federation"),
+            Err(error) => tracing::warn!(%error, "the federation is not on record yet"),
+        }
+    }
+    // With the founding committed, this gateway is an ordinary member.
+    if let Err(error) = context.data.forget_founding() {
+        tracing::warn!(%error, "a file that is not needed any more stays");
+    }
+}
+
+/// Proposes this gateway's addresses and locality for as long as they differ from the recorded ones.
+pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer) {
+    let (node, control, locality) = (context.node, context.name.control, &context.name.locality);
+    let mut registry = context.registry.subscribe();
+    loop {
+        let (agreed, moved_to) = (context.committed(), context.moved_to());
+        if let Some(known) = agreed.nodes().get(&node)
+            && (moved_to.is_some() || known.control != control || known.locality != *locality)
+        {
+            let east_west = moved_to.unwrap_or(known.east_west);
+            match proposer.propose(Command::UpdateNode { node, east_west, control, locality: locality.clone() }).await {
+                Ok(_) => tracing::info!(%east_west, "told the federation this gateway's address"),
+                Err(ProposeError::Refused(refusal)) => {
+                    tracing::error!(%refusal, "the registry refuses this gateway's address");
+                    sleep(REFUSED_PAUSE).await;
+                }
+                Err(error) => tracing::warn!(%error, "this gateway's address is not agreed yet"),
+            }
+        }
+        let _ = timeout(LOOK_INTERVAL, registry.changed()).await;
+    }
+}

@@ -1,0 +1,139 @@
+//! Stops and starts Raft while the gateway goes on serving: after its disk was full, and to change its registry.
+
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::outcome::Outcome;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, http};
+use tonic::server::NamedService;
+use tower::{Service, ServiceExt};
+
+use super::context::Context;
+use super::file::StartError;
+use super::instance::Instance;
+use crate::raft::propose::{PROPOSE_TIMEOUT, ProposeError};
+use crate::raft::replicas::{DISK_FREE_MIN, disk_usage};
+use crate::raft::status::Role;
+
+/// How often a stopped replica is tried again.
+const RESUME_EVERY: Duration = Duration::from_secs(2);
+const STOPPED: &str = "this gateway's replica of the registry is stopped";
+
+pub(super) struct Supervisor {
+    pub(super) context: Arc<Context>,
+    /// The founding, for a replica that stops before it is committed.
+    founding: Option<Command>,
+    running: watch::Sender<Option<Arc<Instance>>>,
+    /// Held from a stop to the next start.
+    restarting: Mutex<()>,
+}
+
+impl Supervisor {
+    pub(super) async fn start(context: Context, founding: Option<Command>) -> Result<Self, StartError> {
+        let context = Arc::new(context);
+        let running = watch::Sender::new(Some(Arc::new(Instance::start(&context, founding.clone()).await?)));
+        // Wait for the first real status, so that no caller sees the default one.
+        let _ = context.status.subscribe().wait_for(|status| status.node == context.node).await;
+        Ok(Self { context, founding, running, restarting: Mutex::default() })
+    }
+
+    /// The running replica. It keeps the file open, so it must not be held for long.
+    pub(super) fn running(&self) -> Option<Arc<Instance>> {
+        self.running.borrow().clone()
+    }
+
+    /// Proposes a command. One that is under way when the replica stops is not repeated in another registry.
+    pub(super) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let stopped = || ProposeError::NoQuorum { last: STOPPED.to_owned() };
+        if !self.context.shutdown.is_cancelled() {
+            let _ = timeout(PROPOSE_TIMEOUT, self.running.subscribe().wait_for(Option::is_some)).await;
+        }
+        let instance = self.running().ok_or_else(stopped)?;
+        instance.stop.run_until_cancelled(instance.proposer.propose(command)).await.ok_or_else(stopped)?
+    }
+
+    /// Stops the replica, awaits `meanwhile`, and starts it with the file that is there then.
+    pub(super) async fn restart<E: From<StartError>>(
+        &self,
+        meanwhile: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        let _turn = self.restarting.lock().await;
+        self.stop_instance().await;
+        let result = meanwhile.await;
+        if self.context.shutdown.is_cancelled() {
+            return result;
+        }
+        let started = Instance::start(&self.context, self.founding.clone()).await.inspect_err(|_| {
+            self.context.status.send_modify(|status| {
+                (status.role, status.leader) = (Role::Stopped, None);
+                status.stale_since.get_or_insert(self.context.options.clocks.local_time());
+            });
+        });
+        self.running.send_replace(Some(Arc::new(started?)));
+        result
+    }
+
+    async fn stop_instance(&self) {
+        if let Some(instance) = self.running.send_replace(None) {
+            instance.shut_down().await;
+        }
+    }
+
+    pub(super) async fn stop(&self) {
+        let _turn = self.restarting.lock().await;
+        self.stop_instance().await;
+    }
+
+    /// Starts a replica again that an error of its disk has stopped. Both Raft and redb refuse all work after one.
+    pub(super) async fn resume_after_errors(self: Arc<Self>) {
+        loop {
+            sleep(RESUME_EVERY).await;
+            let is_stopped = self.context.status.borrow().role == Role::Stopped;
+            if is_stopped && disk_usage(&self.context.data.registry_path()).1 >= DISK_FREE_MIN {
+                match self.restart::<StartError>(async { Ok(()) }).await {
+                    Ok(()) => tracing::info!("the registry's replica runs again"),
+                    Err(error) => tracing::warn!(%error, "the registry's replica cannot resume yet"),
+                }
+            }
+        }
+    }
+
+    /// The gRPC service `S` of whichever replica runs. Connections outlive a replica.
+    pub(super) fn service<S>(&self) -> Current<S> {
+        Current(self.running.subscribe(), PhantomData)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Current<S>(watch::Receiver<Option<Arc<Instance>>>, PhantomData<fn() -> S>);
+
+impl<S: NamedService> NamedService for Current<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<http::Request<Body>> for Current<S> {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let instance = self.0.borrow().clone();
+        let stopped = || Ok(Status::unavailable(STOPPED).into_http());
+        Box::pin(async move {
+            let Some(instance) = instance else { return stopped() };
+            instance.stop.run_until_cancelled(instance.services.clone().oneshot(request)).await.unwrap_or_else(stopped)
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Takes the registry over on a running gateway.
+
+use std::collections::BTreeSet;
+
+use isthmus_identity::{IdentityError, RootAuthority, random_digest, takeover};
+use isthmus_model::decision::voters::is_majority;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
+use isthmus_model::registry::trust::Custody;
+
+use super::context::{Context, Greeted};
+use super::file::{self, StartError};
+use super::follow::verified_takeovers;
+use super::supervisor::Supervisor;
+use crate::raft::lineage::lineage_mark;
+use crate::raft::store;
+use crate::rpc::greet::Answer;
+use crate::rpc::peer::Peer;
+
+/// The preview of a takeover.
+#[derive(Clone, Debug)]
+pub struct TakeoverPlan {
+    /// The statement for the root to sign.
+    pub takeover: Takeover,
+    /// The gateways that do not answer.
+    pub silent: Vec<NodeId>,
+    /// The gateways that answer, and have changes that this one lacks.
+    pub ahead: Vec<NodeId>,
+}
+
+/// The reason why a gateway does not take over.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    /// The registry needs no takeover.
+    #[error("a majority of the voters answers, so the registry needs no takeover: see `isthmus registry show`")]
+    MajorityAnswers,
+    /// The registry works, but nobody can administer it.
+    #[error(
+        "a majority of the voters answers, so the registry needs no takeover. If all administrators are lost for good, add --despite-quorum to become one"
+    )]
+    OnlyAdministratorsLost,
+    /// Another gateway was first.
+    #[error("cluster {0} has taken over already, and this gateway is about to follow: see `isthmus problem list`")]
+    TakenOver(ClusterName),
+    /// A gateway could not read the new registry.
+    #[error("a gateway of cluster {0} has a version that cannot follow a takeover: upgrade it, or stop it")]
+    Outdated(ClusterName),
+    /// This gateway has no right to.
+    #[error("{0}: take over in a cluster that `isthmus cluster list` shows as a keeper, or restore a backup")]
+    Refused(#[from] Refusal),
+    /// The root is offline.
+    #[error("the root's key is offline, so its operator has to sign: see `isthmus registry takeover --help`")]
+    Unsigned,
+    /// The signature is not for this gateway's registry as it is.
+    #[error("the takeover was not signed by the root for this gateway and its present registry: begin again")]
+    WrongSignature,
+    /// The root's key cannot be used here.
+    #[error("this gateway cannot sign with the root's key ({0}): ask one that `isthmus ca show` lists as a keeper")]
+    Key(#[from] IdentityError),
+    /// The registry's file could not be replaced.
+    #[error(transparent)]
+    Store(#[from] StartError),
+}
+
+/// Asks all members, and refuses if the registry can go on without a takeover.
+pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Result<TakeoverPlan, TakeoverError> {
+    let context = &supervisor.context;
+    let greeted = context.greet(|_, _| true).await;
+    let (registry, status) = (context.committed(), context.status.borrow().clone());
+    let lineage = supervisor.running().map(|instance| instance.lineage().clone());
+    // With a conflict, a takeover is how an operator chooses this side.
+    let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict().is_some());
+    let takes_part = lineage.is_some_and(|lineage| lineage.may_participate());
+    let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
+    let (mut answering, mut silent, mut ahead) =
+        (Vec::from_iter(takes_part.then_some(context.node)), Vec::new(), Vec::new());
+    let mut has_quorum = takes_part && status.stale_since.is_none();
+    for Greeted { node, peer, answer } in greeted {
+        match answer {
+            Answer::Silence => silent.push(node),
+            // A registry with roles has no such member, and a guest must not be able to block a takeover.
+            Answer::Outdated if registry.roles().is_some() => silent.push(node),
+            Answer::Outdated => return Err(TakeoverError::Outdated(peer.cluster)),
+            Answer::State(state) if state.lineage == lineage_mark(&registry).0 => {
+                answering.extend(state.takes_part.then_some(node));
+                ahead.extend((state.revision > registry.revision()).then_some(node));
+                // One voter's word, which an operator can overrule.
+                has_quorum |= state.has_quorum && voters.contains(&node) && !despite_quorum;
+            }
+            Answer::State(state) => {
+                if !has_conflict && registry.yields_to(&verified_takeovers(&state)) == Ok(&peer.cluster) {
+                    return Err(TakeoverError::TakenOver(peer.cluster));
+                }
+            }
+        }
+    }
+    if !has_conflict && (has_quorum || is_majority(&voters, |voter| answering.contains(voter))) {
+        if registry.members().any(|(id, node)| registry.is_administrator(&node.cluster) && !silent.contains(id)) {
+            return Err(TakeoverError::MajorityAnswers);
+        }
+        if !despite_quorum {
+            return Err(TakeoverError::OnlyAdministratorsLost);
+        }
+    }
+    Ok(TakeoverPlan { takeover: registry.takeover_by(context.node, random_digest()?)?, silent, ahead })
+}
+
+/// Makes this gateway the only voter of a new registry. Without `signed`, it signs with the key that it keeps.
+pub(super) async fn take_over(
+    supervisor: &Supervisor,
+    signed: Option<SignedTakeover>,
+    despite_quorum: bool,
+) -> Result<(), TakeoverError> {
+    let (context, planned) = (&supervisor.context, plan(supervisor, despite_quorum).await?.takeover);
+    let signed = signed.map_or_else(|| sign(context, planned), Ok)?;
+    check_signature(context, &signed)?;
+    let replace = async {
+        // Again, now that the registry cannot change.
+        check_signature(context, &signed)?;
+        let (whole, now) = (file::survey(context).await?.registry, context.options.clocks.local_time());
+        let (registry, node) = (whole.into_taken_over(signed.clone(), now)?, context.node);
+        let peer = registry.nodes().get(&node).map(Peer::from).unwrap_or_default();
+        file::replace(context, lineage_mark(&registry), move |path, id| store::seed(path, id, node, peer, &registry))
+            .await?;
+        tracing::warn!(revision = signed.takeover.revision, "this gateway has taken the registry over");
+        Ok(())
+    };
+    supervisor.restart(replace).await
+}
+
+fn sign(context: &Context, takeover: Takeover) -> Result<SignedTakeover, TakeoverError> {
+    let registry = context.committed();
+    let root = registry.trust().ok_or(Refusal::NotFounded)?.issuer();
+    if root.custody == Custody::Offline {
+        return Err(TakeoverError::Unsigned);
+    }
+    Ok(RootAuthority::unseal(&context.name.federation, root, context.node, &context.opening_key)?
+        .sign_takeover(takeover)?)
+}
+
+fn check_signature(context: &Context, signed: &SignedTakeover) -> Result<(), TakeoverError> {
+    let expected = context.committed().takeover_by(context.node, signed.takeover.lineage)?;
+    if takeover::verify(signed) == Some(&expected) { Ok(()) } else { Err(TakeoverError::WrongSignature) }
+}

@@ -1,0 +1,33 @@
+//! Asks a gateway for the state of its replica, which needs no quorum.
+
+use std::time::Duration;
+
+use isthmus_wire::peer::peering_client::PeeringClient;
+use isthmus_wire::peer::{Greeting, ReplicaState};
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::dial::Dialer;
+use super::peer::PeerAddress;
+
+/// The time for a new connection and an answer, on the slowest WAN.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The largest answer: a kilobyte for each takeover on record, with room.
+const ANSWER_LEN_MAX: usize = 32 << 10;
+
+/// The result of a greeting.
+pub(crate) enum Answer {
+    State(ReplicaState),
+    /// The gateway runs, with a protocol before 5.
+    Outdated,
+    Silence,
+}
+
+pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> Answer {
+    let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(ANSWER_LEN_MAX);
+    match timeout(ANSWER_WITHIN, client.greet(greeting)).await {
+        Ok(Ok(state)) => Answer::State(state.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Answer::Outdated,
+        Ok(Err(_)) | Err(_) => Answer::Silence,
+    }
+}

@@ -1,0 +1,169 @@
+//! Opens a health stream, and counts the entries of each message before it is decoded.
+//!
+//! An empty entry takes two bytes on the wire and fifty or more in memory, so a message within the limit of bytes could
+//! decode to a gigabyte.
+
+use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
+use isthmus_model::service::PORTS_PER_SERVICE_MAX;
+use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
+use isthmus_model::service::selection::{LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, VARIANTS_PER_CLUSTER_MAX};
+use prost::Message;
+use prost::bytes::Buf;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tonic::client::Grpc;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstEncoder;
+
+use super::HEALTH_UPDATE_BYTES_MAX;
+use crate::error::WireError;
+use crate::field;
+use crate::peer::{HealthRequest, HealthUpdate};
+use crate::quota::LIMITS_PER_GATEWAY_MAX;
+
+/// A repeated field: its name, its path of field numbers in `peer.proto`, and its most entries in one message.
+struct Repeated(&'static str, &'static [u32], usize);
+
+/// A message can withdraw all entries of some services, and name as many others.
+const REPEATED: [Repeated; 12] = [
+    Repeated("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
+    Repeated("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
+    Repeated("health.instances.service", &[4], 2 * INSTANCES_PER_CLUSTER_MAX),
+    Repeated("health.instances", &[4, 2], INSTANCES_PER_CLUSTER_MAX),
+    Repeated("health.instances.ports", &[4, 2, 3], INSTANCES_PER_CLUSTER_MAX * PORTS_PER_SERVICE_MAX),
+    Repeated("health.variants.service", &[6], 2 * VARIANTS_PER_CLUSTER_MAX),
+    Repeated("health.variants", &[6, 2], VARIANTS_PER_CLUSTER_MAX),
+    Repeated("health.variants.labels", &[6, 2, 1], VARIANTS_PER_CLUSTER_MAX * LABELS_MAX),
+    Repeated("health.limits", &[8], LIMITS_PER_GATEWAY_MAX),
+    Repeated("health.sidecars.service", &[10], 2 * SIDECARS_PER_CLUSTER_MAX),
+    Repeated("health.sidecars.groups", &[10, 2], SIDECARS_PER_CLUSTER_MAX),
+    // Its numbers take as much memory as on the wire.
+    Repeated("health.sidecars", &[10, 2, 2], SIDECARS_PER_CLUSTER_MAX),
+];
+
+/// The messages of a health stream, or the reason why one is refused.
+pub type Updates = Streaming<Result<HealthUpdate, WireError>>;
+
+/// Opens the health stream of the gateway behind `channel`.
+///
+/// # Errors
+/// If the gateway cannot be reached, or refuses.
+pub async fn watch(channel: Channel) -> Result<Updates, Status> {
+    let mut client = Grpc::new(channel).max_decoding_message_size(HEALTH_UPDATE_BYTES_MAX);
+    client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let path = PathAndQuery::from_static("/isthmus.peer.v1.Health/Watch");
+    Ok(client.server_streaming(Request::new(HealthRequest {}), path, Counting).await?.into_inner())
+}
+
+struct Counting;
+
+impl Codec for Counting {
+    type Encode = HealthRequest;
+    type Decode = Result<HealthUpdate, WireError>;
+    type Encoder = ProstEncoder<HealthRequest>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(BufferSettings::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Decoder for Counting {
+    type Item = Result<HealthUpdate, WireError>;
+    type Error = Status;
+
+    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
+        Ok(Some(decode(&source.copy_to_bytes(source.remaining()))))
+    }
+}
+
+fn decode(message: &[u8]) -> Result<HealthUpdate, WireError> {
+    count(message, &[], &mut [0; REPEATED.len()])?;
+    HealthUpdate::decode(message).map_err(|_| MALFORMED)
+}
+
+const MALFORMED: WireError = WireError::Malformed { field: "health" };
+
+/// Adds the entries of the repeated fields of the message at `path` to `counts`.
+fn count(mut message: &[u8], path: &[u32], counts: &mut [usize; REPEATED.len()]) -> Result<(), WireError> {
+    while !message.is_empty() {
+        let (number, kind) = decode_key(&mut message).map_err(|_| MALFORMED)?;
+        let found = REPEATED.iter().position(|Repeated(_, own, _)| own.split_last() == Some((&number, path)));
+        let Some(index) = found.filter(|_| kind == WireType::LengthDelimited) else {
+            skip_field(kind, number, &mut message, DecodeContext::default()).map_err(|_| MALFORMED)?;
+            continue;
+        };
+        let Repeated(name, own, limit) = REPEATED[index];
+        counts[index] += 1;
+        field::count(name, counts[index], limit)?;
+        let length = decode_varint(&mut message).ok().and_then(|length| usize::try_from(length).ok());
+        let entry = length.and_then(|length| message.split_off(..length)).ok_or(MALFORMED)?;
+        if REPEATED.iter().any(|Repeated(_, inner, _)| inner.len() > own.len() && inner.starts_with(own)) {
+            count(entry, own, counts)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::encoding::{encode_key, encode_varint};
+
+    use super::*;
+    use crate::health::{Offered, apply};
+    use crate::peer::{Instance, ServiceInstances, ServiceSidecars, SidecarGroup};
+
+    fn entry(number: u32, content: &[u8]) -> Vec<u8> {
+        let mut entry = Vec::new();
+        encode_key(number, WireType::LengthDelimited, &mut entry);
+        encode_varint(content.len() as u64, &mut entry);
+        [&entry, content].concat()
+    }
+
+    #[test]
+    fn each_repeated_field_is_counted_before_it_is_decoded() {
+        for Repeated(field, path, limit) in REPEATED {
+            let (last, outer) = path.split_last().expect("a path");
+            let with = |count| {
+                outer.iter().rev().fold(entry(*last, &[]).repeat(count), |inner, number| entry(*number, &inner))
+            };
+            assert_eq!(count(&with(limit), &[], &mut [0; REPEATED.len()]), Ok(()), "{field}");
+            assert_eq!(decode(&with(10 * limit)), Err(WireError::TooMany { field, count: limit + 1, limit }));
+        }
+        assert_eq!(decode(&[0x0a, 0x05, 0]), Err(MALFORMED));
+    }
+
+    #[test]
+    fn the_paths_are_those_of_the_message() {
+        let instance = Instance { ports: [(80, 8080), (81, 8081)].into(), ..Instance::default() };
+        let update = HealthUpdate {
+            instances: vec![ServiceInstances { service: "a/b".to_owned(), instances: vec![instance; 3] }],
+            sidecars: vec![ServiceSidecars {
+                service: "a/b".to_owned(),
+                groups: vec![SidecarGroup { variant: None, ids: vec![1] }],
+            }],
+            clock: 7,
+            ..HealthUpdate::default()
+        };
+        let mut counts = [0; REPEATED.len()];
+        count(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
+        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1]);
+        assert_eq!(decode(&update.encode_to_vec()), Ok(update));
+    }
+
+    #[test]
+    fn groups_without_sidecars_take_no_memory() {
+        let service =
+            |number| ServiceSidecars { service: format!("a/b{number}"), groups: vec![SidecarGroup::default(); 3] };
+        let mut offered = Offered::default();
+        apply(&mut offered, &HealthUpdate { sidecars: (0..100).map(service).collect(), ..HealthUpdate::default() })
+            .expect("valid");
+        assert_eq!(offered, Offered::default());
+    }
+}

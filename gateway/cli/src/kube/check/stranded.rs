@@ -1,0 +1,43 @@
+//! Gateways that wait for a node which may not come back.
+
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+use super::{Finding, broken};
+
+/// Returns the command that replaces each such gateway. A sibling invites the new one, which keeps the name.
+pub(super) async fn gateways(client: &Client, context: &str) -> Vec<Finding> {
+    let pods =
+        Api::<Pod>::namespaced(client.clone(), NAMESPACE).list(&ListParams::default().labels(GATEWAY_PODS)).await;
+    let mut findings = Vec::new();
+    for pod in pods.map(|pods| pods.items).unwrap_or_default() {
+        let Some(why) = obstacle(client, &pod).await else { continue };
+        let (name, kubectl) = (pod.name_any(), format!("kubectl --context {context} -n {NAMESPACE}"));
+        findings.push(broken(
+            format!("gateway {name} {why}. If that node is gone for good, and another gateway here has a quorum, replace it:"),
+            format!("{kubectl} delete pvc/data-{name} pod/{name} --force --wait=false"),
+        ));
+    }
+    findings
+}
+
+async fn obstacle(client: &Client, pod: &Pod) -> Option<String> {
+    let conditions = pod.status.as_ref()?.conditions.as_deref()?;
+    let has_reason =
+        |reason| conditions.iter().any(|one| one.status == "False" && one.reason.as_deref() == Some(reason));
+    let Some(node) = &pod.spec.as_ref()?.node_name else {
+        let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), NAMESPACE);
+        let volume = claims.get(&format!("data-{}", pod.name_any())).await.ok()?.spec?.volume_name?;
+        return has_reason("Unschedulable").then(|| format!("is Pending, and needs the node of its volume {volume}"));
+    };
+    let is_down = |node: Node| {
+        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        conditions.iter().any(|one| one.type_ == "Ready" && one.status != "True")
+    };
+    // A sibling notices long before Kubernetes does.
+    let is_lost =
+        has_reason("Unreachable") || Api::<Node>::all(client.clone()).get_opt(node).await.ok()?.is_none_or(is_down);
+    is_lost.then(|| format!("is on node {node}, which does not answer"))
+}

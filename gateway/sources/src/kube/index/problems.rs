@@ -1,0 +1,81 @@
+//! The problems of the objects in the index.
+
+use std::collections::BTreeMap;
+
+use isthmus_model::name::ServiceName;
+use isthmus_model::rules::tenancy::SharedLimit;
+
+use super::{Index, IndexedObject};
+use crate::catalog::service_of;
+use crate::kube::attachment::is_foreign;
+use crate::object::{Kind, Object, ObjectKey};
+use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
+
+impl Index {
+    /// Returns the current problems. Problems of Services and their slices are included only for exported services,
+    /// because a cluster has many others.
+    pub(in crate::kube) fn problems(&self) -> Problems {
+        self.problems_up_to(PROBLEMS_MAX)
+    }
+
+    /// As [`problems`](Self::problems), with another limit, which must not be lower.
+    pub(in crate::kube) fn problems_up_to(&self, limit: usize) -> Problems {
+        let mut problems = Problems::default();
+        let mut failures: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for (watched, reason) in &self.failures {
+            failures.entry(reason).or_default().push(watched.to_string());
+        }
+        for (reason, watched) in failures {
+            let watched = watched.join(", ");
+            let reason = format!("the Kubernetes API does not list {watched}: {reason}; the last known state stays");
+            problems.push(limit, Problem::of_source(&reason));
+        }
+        self.overflow.reasons().for_each(|reason| problems.push(limit, Problem::of_source(&reason)));
+        let about = |key: &ObjectKey, severity, reason: &str, cause| Problem {
+            cause,
+            object: Some(key.clone()),
+            severity,
+            ..Problem::of_source(&printable(reason))
+        };
+        let mut of_objects = Vec::new();
+        for (key, known) in self.objects.iter().filter(|(_, known)| !known.remarks.is_empty()) {
+            let is_of_service = matches!(key.kind, Kind::Service | Kind::EndpointSlice);
+            let route = match known.object.as_deref() {
+                Some(Object::HttpRoute(route)) => Some(route),
+                _ => None,
+            };
+            if is_of_service && !self.is_exported(key, known)
+                || is_foreign(&known.parents, route, |gateway| self.catalog.gateways.contains_key(gateway))
+            {
+                continue;
+            }
+            of_objects
+                .extend(known.remarks.iter().map(|(severity, error)| (key, *severity, &error.reason, error.cause)));
+        }
+        let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
+        let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
+        of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason, error.cause)));
+        // Object status is derived from these problems, so one namespace must not crowd out those of another.
+        let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
+        let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
+        problems.suppressed += of_objects.len() - shown.len();
+        let shown = shown.into_iter().map(|number: usize| of_objects[number]);
+        problems.list.extend(shown.map(|(key, severity, reason, cause)| about(key, severity, reason, cause)));
+        problems.list.sort();
+        problems
+    }
+
+    /// Whether an object belongs to an exported service.
+    fn is_exported(&self, key: &ObjectKey, known: &IndexedObject) -> bool {
+        let service = known.object.as_ref().and_then(|object| service_of(key, object));
+        // For an object that was never valid, use its name: a Service has the name of its export.
+        let service =
+            service.or_else(|| Some(ServiceName { namespace: key.namespace.clone(), name: key.name.parse().ok()? }));
+        service.is_some_and(|service| self.has_export(&service))
+    }
+
+    fn has_export(&self, ServiceName { namespace, name }: &ServiceName) -> bool {
+        let (kind, namespace, name) = (Kind::ServiceExport, namespace.clone(), name.to_string());
+        self.objects.contains_key(&ObjectKey { kind, namespace, name })
+    }
+}

@@ -1,0 +1,89 @@
+//! One namespace's objects take no more than its share, however they multiply.
+
+use isthmus_model::rules::external::ENTRIES_MAX;
+
+use super::*;
+use crate::shares::{OBJECTS, POLICIES_ASSURED};
+
+fn object(kind: &str, namespace: &str, name: &str, spec: Value) -> Change {
+    let version = CATALOG_KINDS.iter().find(|(_, known, ..)| *known == kind).expect("a known kind").3;
+    let object = json!({ "apiVersion": version, "kind": kind, "metadata": { "name": name }, "spec": spec });
+    created(&object, namespace, 1, &ReadOptions::default())
+}
+
+fn entry(namespace: &str, name: &str, host: &str) -> Change {
+    object("ServiceEntry", namespace, name, json!({ "hosts": [host], "ports": [{ "number": 80, "protocol": "HTTP" }] }))
+}
+
+#[test]
+fn wildcards_times_rules_are_counted_before_they_are_made() {
+    let entries = (0..200).map(|number| entry("other", &format!("e{number}"), "*.example.com"));
+    let rules = (0..75).map(|number| {
+        let hosts: Vec<_> = (0..32).map(|host| format!("h{number}-{host}.example.com")).collect();
+        let spec = json!({ "hosts": hosts, "http": [{ "directResponse": { "status": 418 } }] });
+        object("VirtualService", "other", &format!("v{number}"), spec)
+    });
+    let mut index = index(entries.chain(rules).chain([entry("shop", "api", "api.example.com")]));
+    let catalog = index.catalog();
+    assert_eq!(catalog.outside.len(), 1 + (1 + 75 * 32), "shop's, and one entry of the other with all its rules");
+    assert_eq!(index.rule_errors.len(), 199);
+    assert!(index.rule_errors.iter().all(|error| error.reason.contains(&format!("{ENTRIES_MAX} ServiceEntries"))));
+}
+
+#[test]
+fn the_copies_of_delegates_have_shares() {
+    let rules = vec![json!({ "directResponse": { "status": 418 } }); 250];
+    let of = |namespace: &'static str, roots| {
+        let root = json!({ "hosts": ["a"], "http": [{ "delegate": { "name": "part" } }] });
+        let roots =
+            (0..roots).map(move |number| object("VirtualService", namespace, &format!("v{number}"), root.clone()));
+        roots.chain([object("VirtualService", namespace, "part", json!({ "http": rules }))])
+    };
+    let catalog = index(of("other", 200).chain(of("shop", 1))).catalog();
+    let with_rules = |namespace: &str| {
+        let own = catalog.routes.iter().filter(|(name, _)| name.name.namespace.as_str() == namespace);
+        own.filter(|(_, route)| !route.parents.is_empty() && route.rules.len() == 250).count()
+    };
+    assert_eq!(["other", "shop"].map(with_rules), [79, 1]);
+}
+
+#[test]
+fn the_copies_of_wildcard_rules_have_shares() {
+    let subsets: Vec<_> = (0..64).map(|number| json!({ "name": format!("s{number}") })).collect();
+    let of = |namespace: &'static str, count| {
+        let service =
+            move |number| object("Service", namespace, &format!("s{number}"), json!({ "ports": [{ "port": 80 }] }));
+        let rule = json!({ "host": "*.svc.cluster.local", "subsets": subsets });
+        (0..count).flat_map(move |number| {
+            [service(number), object("DestinationRule", namespace, &format!("r{number}"), rule.clone())]
+        })
+    };
+    let mut index = index(of("other", 40).chain(of("shop", 1)));
+    assert_eq!(index.catalog().subsets.len(), 41);
+    assert_eq!(index.rule_errors.iter().filter(|error| error.reason.contains("other has used its share")).count(), 16);
+}
+
+#[test]
+fn a_full_index_keeps_the_policies_of_others_and_closes_a_namespace_that_lacks_some() {
+    let mut index = Index::default();
+    for number in 0..40 {
+        let namespace = format!("flood-{number}").parse().expect("valid");
+        let taken =
+            std::iter::repeat_with(|| index.shares.try_add(&namespace, false)).take_while(|had_room| *had_room).count();
+        assert!(number > 1 || taken == OBJECTS.each >> number);
+    }
+    let policy = |number: usize| object("AuthorizationPolicy", "shop", &format!("p{number}"), json!({}));
+    (0..POLICIES_ASSURED).for_each(|number| index.apply(policy(number)));
+    assert_eq!((index.catalog().authorizations.len(), index.problems().list.len()), (POLICIES_ASSURED, 0));
+
+    index.apply(policy(POLICIES_ASSURED));
+    let is_closed =
+        |index: &mut Index| index.catalog().authorizations.keys().any(|name| name.name.contains("too-many"));
+    assert!(is_closed(&mut index) && index.problems().list[0].reason.contains("200000 objects"));
+    // A list that lacks nothing opens it again, at its end.
+    let policies = Watched::Objects(Kind::AuthorizationPolicy);
+    [Change::ListBegins(policies), policy(0)].into_iter().for_each(|change| index.apply(change));
+    assert!(is_closed(&mut index));
+    index.apply(Change::ListEnds(policies));
+    assert!(!is_closed(&mut index) && index.problems().list.is_empty());
+}

@@ -1,0 +1,60 @@
+//! The namespaces' shares of the limit of objects.
+
+use std::collections::BTreeMap;
+
+use isthmus_model::name::Label;
+use isthmus_model::rules::tenancy::ElasticLimit;
+
+/// A cluster can export 65,534 services, each of which has at least three objects; a cluster that large exports few of
+/// its services.
+pub(crate) const OBJECTS: ElasticLimit = ElasticLimit { each: 200_000, all: 400_000 };
+/// The policies that a namespace can have however many objects the others have: four times as many as can apply to one
+/// workload.
+pub(crate) const POLICIES_ASSURED: usize = 4_096;
+
+/// The number of objects that are held, by namespace.
+#[derive(Debug, Default)]
+pub(crate) struct Shares {
+    total: usize,
+    by_namespace: BTreeMap<Label, Share>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Share {
+    objects: usize,
+    policies: usize,
+}
+
+impl Shares {
+    /// Counts one more object, if its namespace has room for it.
+    pub(crate) fn try_add(&mut self, namespace: &Label, is_policy: bool) -> bool {
+        let Share { objects, policies } = self.by_namespace.get(namespace).copied().unwrap_or_default();
+        let has_room = OBJECTS.has_room(objects, self.total) || (is_policy && policies < POLICIES_ASSURED);
+        if has_room {
+            self.add(namespace, is_policy);
+        }
+        has_room
+    }
+
+    /// Counts one more object, whatever the limit.
+    pub(crate) fn add(&mut self, namespace: &Label, is_policy: bool) {
+        let share = self.by_namespace.entry(namespace.clone()).or_default();
+        *share = Share { objects: share.objects + 1, policies: share.policies + usize::from(is_policy) };
+        self.total += 1;
+    }
+
+    pub(crate) fn remove(&mut self, namespace: &Label, is_policy: bool) {
+        let Some(share) = self.by_namespace.get_mut(namespace) else { return };
+        *share = Share { objects: share.objects - 1, policies: share.policies - usize::from(is_policy) };
+        self.total -= 1;
+        if share.objects == 0 {
+            self.by_namespace.remove(namespace);
+        }
+    }
+}
+
+/// Returns the reason to report for objects of a namespace that found no room.
+pub(crate) fn left_out(namespace: &Label) -> String {
+    let ElasticLimit { each, all } = OBJECTS;
+    format!("{namespace} has used its share of the limit of {each} objects for one namespace, and {all} for all")
+}

@@ -1,0 +1,72 @@
+//! Takes the registry over, or gives it up for another.
+
+use std::time::SystemTime;
+
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::routing::post;
+use axum::{Json, Router};
+use bytes::Bytes;
+use http::StatusCode;
+use isthmus_api as api;
+use isthmus_federation::Handle;
+use isthmus_federation::node::TakeoverPlan;
+use isthmus_model::registry::node::NodeId;
+
+use super::failure::{Failure, read_json};
+use crate::state::{AdminState, is_offline};
+
+pub(super) fn routes() -> Router<AdminState> {
+    Router::new()
+        .route("/v1/registry/takeover", post(take_over))
+        .route("/v1/registry/takeover/plan", post(plan))
+        .route("/v1/registry/follow", post(follow))
+}
+
+fn replica(state: &AdminState) -> Result<&Handle, Failure> {
+    state.replica.as_ref().ok_or_else(|| refused("this gateway has no replica of the registry"))
+}
+
+fn refused(why: impl ToString) -> Failure {
+    Failure::new(StatusCode::CONFLICT, why.to_string())
+}
+
+async fn plan(
+    State(state): State<AdminState>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<api::TakeoverPlan>, Failure> {
+    let api::TakeoverRequest { despite_quorum, .. } = read_json("takeover", body)?;
+    let TakeoverPlan { takeover, silent, ahead } =
+        replica(&state)?.plan_takeover(despite_quorum).await.map_err(refused)?;
+    let now = state.read(SystemTime::now().into());
+    let names = |nodes: Vec<NodeId>| {
+        let nodes = nodes.iter().filter_map(|id| now.registry.nodes().get(id));
+        nodes.map(|node| format!("{}/{}", node.cluster, node.gateway)).collect()
+    };
+    Ok(Json(api::TakeoverPlan {
+        takeover,
+        gateway: now.config.gateway.clone(),
+        offline: now.registry.trust().is_some_and(is_offline),
+        stale_since: now.status.stale_since,
+        silent: names(silent),
+        ahead: names(ahead),
+    }))
+}
+
+async fn take_over(
+    State(state): State<AdminState>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<api::RegistryChoice>, Failure> {
+    let api::TakeoverRequest { signed, despite_quorum } = read_json("takeover", body)?;
+    replica(&state)?.take_over(signed, despite_quorum).await.map_err(refused)?;
+    Ok(Json(api::RegistryChoice { cluster: state.config.cluster.clone() }))
+}
+
+async fn follow(
+    State(state): State<AdminState>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<api::RegistryChoice>, Failure> {
+    let choice: api::RegistryChoice = read_json("choice", body)?;
+    replica(&state)?.follow(choice.cluster.clone()).await.map_err(refused)?;
+    Ok(Json(choice))
+}

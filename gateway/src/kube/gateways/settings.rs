@@ -1,0 +1,193 @@
+//! The settings of a Gateway's Service: those of its class, and those that its team may add.
+//!
+//! The Service lies in the operator's namespace, and its annotations order load balancers, addresses and DNS records. A
+//! field that is not permitted is refused and never left out: without it, an internal Gateway could become public.
+
+use std::collections::BTreeMap;
+
+use ipnet::IpNet;
+use isthmus_model::rules::ingress::Infrastructure;
+use isthmus_model::rules::pattern::Pattern;
+use k8s_openapi::api::core::v1::ServiceSpec;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// The fields of a Service's `spec` that parameters may set. Others could take the traffic of the whole cluster
+/// (`externalIPs`), or open other ports of the gateways.
+const SPEC_FIELDS: [&str; 6] = [
+    "allocateLoadBalancerNodePorts",
+    "externalTrafficPolicy",
+    "loadBalancerClass",
+    "loadBalancerIP",
+    "loadBalancerSourceRanges",
+    "type",
+];
+/// The two fields that restrict a load balancer's clients. The first has precedence.
+const RANGES: [&str; 2] =
+    ["spec/loadBalancerSourceRanges", "annotations/service.beta.kubernetes.io/load-balancer-source-ranges"];
+
+/// The reason why settings cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SettingError {
+    #[error("service.spec.{0} cannot be set so; these can: {fields}", fields = SPEC_FIELDS.join(", "))]
+    Unsupported(String),
+    #[error("{0} has a value of the wrong type: write labels and annotations in quotes")]
+    WrongType(String),
+    #[error("{0} is not among the fields that teams may set: ask the operator to list it in `ingress_team_fields`")]
+    NotListed(String),
+    #[error("{0} is set by the GatewayClass, and a team can only narrow it: remove it, or use another class")]
+    SetByClass(String),
+}
+
+/// Fields of a Service, by names such as `spec/type` and `annotations/NAME`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Settings(BTreeMap<String, Value>);
+
+impl Settings {
+    /// Reads the entry `service` of a ConfigMap, which has Istio's form.
+    pub(super) fn read(service: &Value) -> Result<Self, SettingError> {
+        let mut settings = Self::default();
+        for (field, value) in service["spec"].as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+            if !SPEC_FIELDS.contains(&field.as_str()) || *value == "ExternalName" {
+                return Err(SettingError::Unsupported(field.clone()));
+            }
+            let name = format!("spec/{field}");
+            ServiceSpec::deserialize(json!({ field: value })).map_err(|_| SettingError::WrongType(name.clone()))?;
+            settings.0.insert(name, value.clone());
+        }
+        for part in ["labels", "annotations"] {
+            for (key, value) in service["metadata"][part].as_object().into_iter().flatten() {
+                let text = value.as_str().ok_or_else(|| SettingError::WrongType(format!("{part}/{key}")))?;
+                settings.add_text(part, key, text);
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Adds the settings that a Gateway has in its own fields.
+    pub(super) fn with_infrastructure(
+        mut self,
+        Infrastructure { addresses, labels, annotations, .. }: &Infrastructure,
+    ) -> Self {
+        for (part, texts) in [("labels", labels), ("annotations", annotations)] {
+            texts.iter().for_each(|(key, text)| self.add_text(part, key, text));
+        }
+        self.0.extend(addresses.first().map(|address| ("spec/loadBalancerIP".to_owned(), json!(address))));
+        self
+    }
+
+    fn add_text(&mut self, part: &str, key: &str, text: &str) {
+        // The gateways find their own objects by such names.
+        if !key.contains("isthmus.dev") && text != "isthmus.dev" {
+            self.0.insert(format!("{part}/{key}"), text.into());
+        }
+    }
+
+    /// Checks a team's settings against those of the `class`, and against the fields that the operator has `listed`.
+    pub(super) fn check_team(&self, class: &Self, listed: &[Pattern]) -> Result<(), SettingError> {
+        let of_class = |name: &str| match RANGES.contains(&name) {
+            true => RANGES.iter().find_map(|name| class.0.get(*name)),
+            false => class.0.get(name),
+        };
+        for (name, value) in self.0.iter().filter(|(name, value)| !narrows(name, value, of_class(name))) {
+            match of_class(name) {
+                Some(set) if set == value => {}
+                Some(_) => return Err(SettingError::SetByClass(name.clone())),
+                None if listed.iter().any(|pattern| pattern.matches(name)) => {}
+                None => return Err(SettingError::NotListed(name.clone())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the settings into the manifest of a Service.
+    pub(super) fn write_to(&self, service: &mut Value) {
+        for ((part, key), value) in self.0.iter().filter_map(|(name, value)| Some((name.split_once('/')?, value))) {
+            let part = if part == "spec" { &mut service["spec"] } else { &mut service["metadata"][part] };
+            part[key] = value.clone();
+        }
+    }
+}
+
+/// Whether a value lets fewer clients reach the Service than the class's does.
+fn narrows(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
+    if !RANGES.contains(&name) {
+        return name == "spec/type" && *value == "ClusterIP";
+    }
+    let (own, wider) = (networks(value), of_class.map(networks));
+    let is_within = |own: &IpNet| wider.as_ref().is_none_or(|all| all.iter().flatten().any(|one| one.contains(own)));
+    // An empty list admits all clients.
+    own.is_some_and(|own| !own.is_empty() && own.iter().all(is_within))
+}
+
+/// Reads networks from a list, or from a text with commas.
+fn networks(value: &Value) -> Option<Vec<IpNet>> {
+    let texts = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    texts
+        .iter()
+        .filter_map(Value::as_str)
+        .flat_map(|text| text.split(','))
+        .map(|text| text.trim().parse().ok())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(class: &Value, team: &Value, listed: &[&str]) -> Result<(), SettingError> {
+        let listed: Vec<_> = listed.iter().map(|text| Pattern::of_texts(text).expect("valid")).collect();
+        Settings::read(team)?.check_team(&Settings::read(class)?, &listed)
+    }
+
+    fn annotated(name: &str, value: impl Into<Value>) -> Value {
+        json!({ "metadata": { "annotations": { name: value.into() } } })
+    }
+
+    #[test]
+    fn a_team_sets_only_listed_fields() {
+        let (none, team) = (Value::Null, annotated("lb.example.com/scheme", "public"));
+        let name = "annotations/lb.example.com/scheme".to_owned();
+        assert_eq!(check(&none, &team, &["labels/*", "spec/*"]), Err(SettingError::NotListed(name.clone())));
+        assert_eq!(check(&none, &team, &["annotations/lb.example.com/*"]), Ok(()));
+        assert_eq!(check(&team, &team, &[]), Ok(()));
+        assert_eq!(
+            check(&annotated("lb.example.com/scheme", "internal"), &team, &["*"]),
+            Err(SettingError::SetByClass(name))
+        );
+        let addressed = Infrastructure { addresses: vec![[192, 0, 2, 1].into()], ..Infrastructure::default() };
+        let refused = Settings::default().with_infrastructure(&addressed).check_team(&Settings::default(), &[]);
+        assert_eq!(refused, Err(SettingError::NotListed("spec/loadBalancerIP".to_owned())));
+    }
+
+    #[test]
+    fn a_team_narrows_its_class_and_never_widens_it() {
+        let ranges = |all: &[&str]| json!({ "spec": { "loadBalancerSourceRanges": all } });
+        let of_type = |name: &str| json!({ "spec": { "type": name } });
+        for class in
+            [ranges(&["10.0.0.0/8"]), annotated(&RANGES[1]["annotations/".len()..], "10.0.0.0/8, 192.0.2.0/24")]
+        {
+            assert_eq!(check(&class, &ranges(&["10.1.0.0/16"]), &[]), Ok(()));
+            for wider in [&["10.1.0.0/16", "0.0.0.0/0"][..], &[], &["all"]] {
+                assert!(check(&class, &ranges(wider), &["*"]).is_err(), "{wider:?}");
+            }
+        }
+        assert_eq!(check(&of_type("LoadBalancer"), &of_type("ClusterIP"), &[]), Ok(()));
+        assert!(check(&of_type("ClusterIP"), &of_type("LoadBalancer"), &["*"]).is_err());
+    }
+
+    #[test]
+    fn nobody_sets_what_would_harm_others_or_fail_at_the_api_server() {
+        for spec in [json!({ "externalIPs": ["10.0.0.10"] }), json!({ "type": "ExternalName" })] {
+            assert!(matches!(Settings::read(&json!({ "spec": spec })), Err(SettingError::Unsupported(_))));
+        }
+        for service in [annotated("a", true), json!({ "spec": { "allocateLoadBalancerNodePorts": "no" } })] {
+            assert!(matches!(Settings::read(&service), Err(SettingError::WrongType(_))), "{service}");
+        }
+        let labels =
+            json!({ "isthmus.dev/import-name": "a", "app.kubernetes.io/managed-by": "isthmus.dev", "team": "a" });
+        let mut service = Value::Null;
+        Settings::read(&json!({ "metadata": { "labels": labels } })).expect("valid").write_to(&mut service);
+        assert_eq!(service, json!({ "metadata": { "labels": { "team": "a" } } }));
+    }
+}

@@ -1,0 +1,115 @@
+//! Takes a gateway whose node has lost its power out of the cluster's Services, a minute before Kubernetes would.
+//!
+//! The holder of the Lease marks the pod as not ready, as the node controller does later. That reaches every Service that
+//! selects gateways, including the webhook and those of Gateways, and a kubelet that is alive undoes it. Slices of our own
+//! would need Services without selectors, which have no endpoints while an earlier version is upgraded or restored.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::Registry;
+use isthmus_proxy::net::socket::connect;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, Error, ResourceExt};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::InPod;
+use super::siblings::{is_ready, publish};
+
+/// The pause between two looks at the siblings' health.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of a probe, in which Linux repeats a lost SYN once.
+const PROBE_WITHIN: Duration = Duration::from_millis(1_200);
+/// The pause between two probes of a sibling that stays down.
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The siblings whose nodes do not answer.
+pub(super) type Unreachable = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
+
+impl InPod {
+    /// Probes the siblings whose health stream has ended, for as long as the result is watched. A gateway that is only
+    /// busy or restarting passes, because its kernel accepts or refuses the connection.
+    pub(super) fn find_unreachable(
+        &self,
+        cluster: ClusterName,
+        registry: watch::Receiver<Arc<Registry>>,
+        peers: watch::Receiver<Arc<PeerTable>>,
+    ) -> Unreachable {
+        let (siblings, (sender, unreachable)) = (self.siblings.clone(), watch::channel(Arc::default()));
+        tokio::spawn(async move {
+            while !sender.is_closed() {
+                let (siblings, registry, peers) =
+                    (siblings.borrow().clone(), registry.borrow().clone(), peers.borrow().clone());
+                let mut down = BTreeMap::clone(&siblings);
+                down.retain(|name, _| {
+                    registry
+                        .member(&cluster, name)
+                        .and_then(|(id, _)| peers.get(&id))
+                        .is_some_and(|peer| peer.reach == Reach::Down)
+                });
+                let pause = if down.is_empty() { LOOK_INTERVAL } else { PROBE_PAUSE };
+                let mut silent: BTreeMap<_, _> =
+                    join_all(down.into_iter().map(if_silent)).await.into_iter().flatten().collect();
+                // A gateway is more likely cut off itself if it misses most of its cluster, or every other gateway of several.
+                let is_alone = peers.len() > 1 && peers.values().all(|peer| peer.reach == Reach::Down);
+                if is_alone || 2 * silent.len() > siblings.len() + 1 {
+                    silent.clear();
+                }
+                publish(&sender, silent);
+                sleep(pause).await;
+            }
+        });
+        unreachable
+    }
+
+    /// The pods of `unreachable` that still count as ready. None if this gateway's own is not: one has to stay.
+    pub(super) async fn pods_to_remove(&self, unreachable: &BTreeMap<Label, SocketAddr>) -> Result<Vec<Pod>, Error> {
+        if unreachable.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut pods = self.pods().list(&ListParams::default().labels(GATEWAY_PODS)).await?.items;
+        pods.retain(is_ready);
+        let is_own_ready = pods.iter().any(|pod| pod.name_any() == self.pod.name.as_str());
+        let ip = |pod: &Pod| pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok();
+        pods.retain(|pod| is_own_ready && unreachable.values().any(|address| Some(address.ip()) == ip(pod)));
+        Ok(pods)
+    }
+
+    /// Marks a pod as not ready, unless it has changed since it was read.
+    pub(super) async fn mark_unready(&self, pod: &Pod) {
+        let condition = json!({
+            "type": "Ready", "status": "False", "reason": "Unreachable", "lastTransitionTime": Time(Timestamp::now()),
+            "message": format!("its node does not answer gateway {}", self.pod.name),
+        });
+        let patch = json!({ "metadata": { "resourceVersion": pod.resource_version() }, "status": { "conditions": [condition] } });
+        let pod = pod.name_any();
+        match self.pods().patch_status(&pod, &PatchParams::default(), &Patch::Strategic(patch)).await {
+            Ok(_) => tracing::warn!(pod, "took a gateway out of the cluster's Services: its node does not answer"),
+            Err(error) => {
+                tracing::warn!(pod, %error, "cannot take an unreachable gateway out of the cluster's Services")
+            }
+        }
+    }
+
+    fn pods(&self) -> Api<Pod> {
+        Api::namespaced(self.client.clone(), NAMESPACE)
+    }
+}
+
+async fn if_silent(sibling: (Label, SocketAddr)) -> Option<(Label, SocketAddr)> {
+    let error = connect(sibling.1, PROBE_WITHIN).await.err()?;
+    matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
+        .then_some(sibling)
+}

@@ -1,0 +1,279 @@
+//! The admin API's responses, computed from a snapshot of the watched state. Pure: the snapshot includes the time.
+
+mod availability;
+mod clusters;
+mod exports;
+mod issuance;
+mod replicas;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+pub(crate) use clusters::reach;
+pub(crate) use issuance::is_offline;
+use isthmus_api as api;
+use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
+use isthmus_config::{CatalogSource, GatewayConfig};
+use isthmus_federation::RegistryStatus;
+use isthmus_federation::status::Role;
+use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::time::UnixMillis;
+use isthmus_model::view::View;
+use isthmus_proxy::istiod::Istiod;
+use isthmus_proxy::plugins::PluginState;
+use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
+
+use super::{AdminState, ReplicasReader};
+use crate::fetch::problems::Problem;
+use crate::vips::BoundListeners;
+
+/// The problem text for a service that was called and has no instance.
+const WITHOUT_INSTANCES: &str =
+    "it was called and has no instance: add an EndpointSlice for it, or a ServiceExport in the cluster where it runs";
+
+/// The watched state at one moment.
+pub(crate) struct GatewaySnapshot {
+    pub(crate) config: Arc<GatewayConfig>,
+    pub(crate) snapshot: Arc<View>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) status: RegistryStatus,
+    pub(crate) source: Arc<SourceState>,
+    pub(crate) peers: Arc<PeerTable>,
+    pub(crate) vips: Arc<BoundListeners>,
+    pub(crate) now: UnixMillis,
+    /// Why sidecars were refused, by workload address.
+    refused: BTreeMap<IpAddr, String>,
+    /// Services that were called and have no instance.
+    empty_services: Vec<ServiceName>,
+    /// Clusters that answer this gateway but cannot connect to it.
+    unreaching: BTreeSet<ClusterName>,
+    /// Why the last request to istiod failed.
+    istiod: Option<String>,
+    plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
+    /// Objects that refer to something which cannot be fetched.
+    unfetched: BTreeMap<ObjectKey, Problem>,
+    /// The plug-ins of this gateway.
+    plugins: BTreeMap<NamespacedName, PluginState>,
+    /// The number of attached sidecars that run plug-ins without Landlock.
+    sidecars_without_landlock: usize,
+    replicas: ReplicasReader,
+}
+
+impl AdminState {
+    /// Takes a snapshot of the watched state.
+    pub(crate) fn read(&self, now: UnixMillis) -> GatewaySnapshot {
+        let snapshot = self.snapshots.borrow().clone();
+        GatewaySnapshot {
+            config: self.config.clone(),
+            empty_services: self.empty_services.still_empty(&snapshot),
+            snapshot,
+            registry: self.registry.borrow().clone(),
+            status: self.status.borrow().clone(),
+            source: self.source.borrow().clone(),
+            peers: self.peers.borrow().clone(),
+            vips: self.vips.borrow().clone(),
+            now,
+            refused: self.refused.reasons(),
+            unreaching: self.unreaching.borrow().clone(),
+            istiod: self.istiod.as_ref().and_then(Istiod::failure),
+            plaintext: self.plaintext.recent_clients(),
+            unfetched: self.fetched.problems.all(),
+            plugins: self.plugins.borrow().clone(),
+            sidecars_without_landlock: self.attached.without_landlock(),
+            replicas: self.replicas.clone(),
+        }
+    }
+
+    /// Returns the current problems, with the time at which each was first seen.
+    pub(crate) fn problems(&self) -> api::Problems {
+        let now = self.read(SystemTime::now().into());
+        let mut page = now.problems();
+        self.live.problems.date(now.now, &mut page.problems);
+        page
+    }
+}
+
+impl GatewaySnapshot {
+    pub(crate) fn status(&self) -> api::Status {
+        let mut clusters = api::ClusterCounts::default();
+        for cluster in self.clusters().clusters {
+            match cluster.reach {
+                Reach::Up => clusters.up += 1,
+                Reach::Down => clusters.down += 1,
+                Reach::Unknown => clusters.unknown += 1,
+            }
+        }
+        let api::Problems { problems, suppressed } = self.problems();
+        api::Status {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            federation: self.config.federation.clone(),
+            cluster: self.config.cluster.clone(),
+            gateway: self.config.gateway.clone(),
+            locality: self.config.locality.clone(),
+            registry: self.registry_state(),
+            clusters,
+            exports: self.exports_of(&self.config.cluster),
+            services: self.registry.exports().len(),
+            problems: problems.iter().filter(|problem| problem.severity != "notice").count() + suppressed,
+            survives: self.survival().describe(),
+            services_stale_for_ms: self.ago(self.source.stale_since.map(Into::into)),
+            vips: self.vips(),
+            issuance: self.issuance(),
+            without_landlock: api::WithoutLandlock {
+                gateway: self.plugins.values().any(|plugin| plugin.lacks_landlock),
+                sidecars: self.sidecars_without_landlock,
+            },
+        }
+    }
+
+    fn vips(&self) -> api::Vips {
+        let BoundListeners { bound, unbound } = &*self.vips;
+        let first = unbound.first_key_value();
+        api::Vips {
+            bound: *bound,
+            unbound: unbound.len(),
+            first_unbound: first.map(|(address, reason)| api::UnboundVip { address: *address, reason: reason.clone() }),
+        }
+    }
+
+    fn registry_state(&self) -> api::RegistryState {
+        let status = &self.status;
+        let members = |nodes: &[NodeId]| nodes.iter().map(|node| self.member(*node)).collect();
+        api::RegistryState {
+            node: status.node,
+            role: role(status.role),
+            term: status.term,
+            leader: status.leader.map(|node| self.member(node)),
+            voters: members(&status.voters),
+            learners: members(&status.learners),
+            last_log: status.last_log,
+            applied: status.applied,
+            revision: self.registry.revision(),
+            signed: self.registry.requires_signatures(),
+            stale_since: status.stale_since,
+            stale_for_ms: self.ago(status.stale_since),
+            problems: status.problems.clone(),
+        }
+    }
+
+    pub(crate) fn member(&self, node: NodeId) -> api::Member {
+        let known = self.registry.nodes().get(&node);
+        api::Member {
+            node,
+            cluster: known.map(|known| known.cluster.clone()),
+            gateway: known.map(|known| known.gateway.clone()),
+        }
+    }
+
+    pub(crate) fn snapshot_age(&self) -> api::SnapshotAge {
+        let agreement = &self.snapshot.agreement;
+        api::SnapshotAge {
+            generation: self.snapshot.generation,
+            services: self.snapshot.services.len(),
+            clusters: self.snapshot.clusters.len(),
+            leader: agreement.leader.clone(),
+            stale_since: agreement.stale_since,
+            stale_for_ms: self.ago(agreement.stale_since),
+        }
+    }
+
+    pub(crate) fn problems(&self) -> api::Problems {
+        let problem = api::Problem::about;
+        let registry = self.status.problems.iter().map(|reason| problem("registry".to_owned(), "error", reason));
+        let refused = self.refused.iter();
+        let refused = refused.map(|(workload, why)| problem(format!("sidecar of {workload}"), "error", why));
+        let empty = self.empty_services.iter();
+        let empty = empty.map(|name| problem(format!("service {name}"), "warning", WITHOUT_INSTANCES));
+        let own = self.registry.nodes().get(&self.status.node).map(|node| node.east_west.to_string());
+        let own = own.unwrap_or_else(|| "its address".to_owned());
+        let why = format!(
+            "its gateways answer this one, and cannot connect to it at {own}: check the load balancer, firewalls and `advertise`"
+        );
+        let unreaching = self.unreaching.iter().map(|name| problem(format!("cluster {name}"), "error", &why));
+        let clocks = self.clocks_apart().into_iter().map(|(name, ahead)| {
+            let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
+            problem(format!("cluster {name}"), "warning", &why)
+        });
+        let others = registry
+            .chain(self.outages())
+            .chain(unreaching)
+            .chain(clocks)
+            .chain(refused)
+            .chain(empty)
+            .chain(self.of_objects());
+        let istiod = self.istiod.iter().map(|why| {
+            let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");
+            problem("istiod".to_owned(), "error", &why)
+        });
+        let others = others.chain(self.forbidden_exports()).chain(istiod);
+        let is_api = matches!(self.config.source, CatalogSource::Api(_));
+        let manifests = self.source.problems.iter().map(|problem| api::Problem {
+            about: is_api.then(|| "kubernetes".to_owned()),
+            file: problem.file.clone(),
+            line: problem.line,
+            object: problem.object.as_ref().map(ToString::to_string),
+            severity: match problem.severity {
+                Severity::Error => "error".to_owned(),
+                Severity::Warning => "warning".to_owned(),
+            },
+            reason: problem.reason.clone(),
+            since: None,
+        });
+        let problems = others.chain(manifests).chain(self.missing_keepers()).chain(self.shared_exports()).collect();
+        api::Problems { problems, suppressed: self.source.problems_suppressed }
+    }
+
+    /// Returns the problems of objects whose resources are missing, and of fetched plug-ins that this gateway cannot
+    /// run.
+    fn of_objects(&self) -> impl Iterator<Item = api::Problem> {
+        let failed = self.plugins.iter().filter_map(|(NamespacedName { namespace, name }, plugin)| {
+            let object = ObjectKey { kind: Kind::WasmPlugin, namespace: namespace.clone(), name: name.clone() };
+            Some((object, plugin.problem.clone()?)).filter(|(object, _)| !self.unfetched.contains_key(object))
+        });
+        let unfetched = self.unfetched.iter().map(|(object, problem)| (object.clone(), problem.whole()));
+        unfetched.chain(failed).map(|(object, why)| api::Problem::about(object.to_string(), "error", &why))
+    }
+
+    /// Returns the clusters whose gateway's clock is skewed, with the milliseconds that it is ahead.
+    pub(crate) fn clocks_apart(&self) -> BTreeMap<&ClusterName, i64> {
+        let apart = self.peers.iter().filter_map(|(id, peer)| {
+            let ahead =
+                peer.clock_ahead.filter(|ahead| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis())?;
+            Some((&self.registry.nodes().get(id)?.cluster, ahead))
+        });
+        apart.collect()
+    }
+
+    pub(crate) fn plaintext(&self) -> api::PlaintextCalls {
+        let called = self.plaintext.iter();
+        let called = called
+            .map(|(workload, clients)| api::PlaintextCall { workload: workload.to_string(), clients: clients.clone() });
+        api::PlaintextCalls { workloads: called.collect() }
+    }
+
+    /// Why the gateway refused the sidecar of the workload at this address, if it did.
+    pub(crate) fn refusal(&self, workload: IpAddr) -> Option<&str> {
+        self.refused.get(&workload).map(String::as_str)
+    }
+
+    fn ago(&self, moment: Option<UnixMillis>) -> Option<u64> {
+        moment.map(|moment| self.now.0.saturating_sub(moment.0))
+    }
+}
+
+fn role(role: Role) -> api::Role {
+    match role {
+        Role::Leader => api::Role::Leader,
+        Role::Follower => api::Role::Follower,
+        Role::Candidate => api::Role::Candidate,
+        Role::Learner => api::Role::Learner,
+        Role::Stopped => api::Role::Stopped,
+    }
+}

@@ -1,0 +1,86 @@
+//! Outages of the registry and of clusters, and the lack of a second keeper.
+
+use isthmus_api::Problem;
+use isthmus_federation::replicas::DISK_FREE_MIN;
+use isthmus_federation::status::Role;
+use isthmus_model::decision::survival::Survival;
+use isthmus_model::health::Reach;
+use isthmus_model::registry::token::ClusterRole;
+
+use super::GatewaySnapshot;
+
+impl GatewaySnapshot {
+    pub(super) fn survival(&self) -> Survival<'_> {
+        let up = self.registry.members().map(|(id, _)| *id).filter(|id| self.reach_of(*id) != Reach::Down);
+        Survival { registry: &self.registry, voters: self.status.voters.iter().copied().collect(), up: up.collect() }
+    }
+
+    /// The failures of this gateway's disk, of the quorum, and of other gateways. The texts contain no ages, because a
+    /// problem is dated by its text.
+    pub(super) fn outages(&self) -> Vec<Problem> {
+        let registry = self.disk_failure().or_else(|| self.lost_quorum());
+        let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
+        for cluster in self.clusters().clusters {
+            let name = &cluster.name;
+            if cluster.reach == Reach::Down {
+                let why = format!(
+                    "none of its gateways answers: check them, the network to them, and whether that cluster has fenced \
+                     this one. If it is gone for good: isthmus cluster leave {name} --now"
+                );
+                // A shop or a laptop may be switched off.
+                let severity = if cluster.role == Some(ClusterRole::Guest) { "warning" } else { "error" };
+                problems.push(Problem::about(format!("cluster {name}"), severity, &why));
+                continue;
+            }
+            let why = "it does not answer: start it, or let a new gateway join under its name";
+            let down = cluster.gateways.iter().filter(|gateway| gateway.reach == Reach::Down);
+            problems.extend(down.map(|gateway| {
+                let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
+                Problem::about(format!("gateway {name}/{}", gateway.name), severity, why)
+            }));
+        }
+        problems
+    }
+
+    fn disk_failure(&self) -> Option<String> {
+        let (disk, directory) = ((self.replicas)(), self.config.data_dir.display());
+        if disk.file_bytes > 0 && disk.disk_free_bytes < DISK_FREE_MIN {
+            return Some(format!(
+                "the disk under {directory} is full: free space or enlarge it, and the registry goes on by itself"
+            ));
+        }
+        (self.status.role == Role::Stopped)
+            .then(|| format!("this gateway's replica has stopped: see its log, and check the disk under {directory}"))
+    }
+
+    fn lost_quorum(&self) -> Option<String> {
+        self.status.stale_since?;
+        let survival = self.survival();
+        let remedy = match survival.takers().min_by_key(|taker| **taker != self.config.cluster) {
+            Some(taker) => format!("run in {taker}: isthmus registry takeover"),
+            None => "restore a backup (docs/backup.md)".to_owned(),
+        };
+        Some(format!(
+            "there is no quorum, so changes wait while traffic goes on. Start the voters that `isthmus registry show` \
+             lists. If most are lost for good, {remedy}"
+        ))
+    }
+
+    /// Warns if only one cluster could go on alone, and names the command that an upgraded federation waits for.
+    pub(super) fn missing_keepers(&self) -> Option<Problem> {
+        let (registry, keepers) = (&self.registry, self.registry.keeper_clusters());
+        let first = keepers.first()?;
+        let second = registry.clusters().into_iter().find(|cluster| registry.role_of(cluster) == ClusterRole::Voter);
+        let (severity, why, cluster) = match second.filter(|_| keepers.len() == 1) {
+            Some(second) => {
+                ("warning", format!("only {first} is a keeper, so no other cluster could take over"), second)
+            }
+            None if registry.roles().is_some() => return None,
+            None => {
+                ("notice", "since the upgrade, no further cluster gets the root's key or a vote".to_owned(), *first)
+            }
+        };
+        let why = format!("{why}. An administrator changes that with: isthmus cluster set-role {cluster} keeper");
+        Some(Problem::about("federation".to_owned(), severity, &why))
+    }
+}

@@ -1,0 +1,69 @@
+//! The export rules, and the problems with this cluster's exports.
+
+use std::collections::BTreeSet;
+
+use isthmus_api::{self as api, ExportRule, ExportRules};
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::registry::command::ExportScope;
+use isthmus_model::registry::token::ClusterRole;
+
+use super::GatewaySnapshot;
+
+/// The most services that one notice names.
+const NAMED_MAX: usize = 5;
+
+impl GatewaySnapshot {
+    pub(crate) fn export_rules(&self) -> ExportRules {
+        let rule = |(scope, clusters): (&ExportScope, &BTreeSet<ClusterName>)| ExportRule {
+            scope: scope.clone(),
+            clusters: clusters.clone(),
+        };
+        ExportRules { rules: self.registry.export_rules().iter().map(rule).collect() }
+    }
+
+    /// Returns a problem for each service that this cluster tries to export against an export rule.
+    pub(crate) fn forbidden_exports(&self) -> Vec<api::Problem> {
+        let own = &self.config.cluster;
+        let exported = self.source.catalog.services.iter().filter(|(_, service)| service.exported);
+        if self.registry.role_of(own) == ClusterRole::Witness {
+            let why = format!(
+                "a witness exports nothing. An administrator changes that with: isthmus cluster set-role {own} voter"
+            );
+            return exported.map(|(name, _)| api::Problem::about(format!("service {name}"), "error", &why)).collect();
+        }
+        let forbidden = exported.filter_map(|(name, _)| Some((name, self.registry.exporters_of(name)?)));
+        let forbidden = forbidden.filter(|(_, exporters)| !exporters.contains(own));
+        let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {
+            let exporters: Vec<String> = exporters.iter().map(ToString::to_string).collect();
+            let reason = format!(
+                "it is not exported, because {} may: an administrator can change that with `isthmus export-rule create`",
+                if exporters.is_empty() { "no cluster".to_owned() } else { format!("only {}", exporters.join(", ")) }
+            );
+            api::Problem::about(format!("service {name}"), "error", &reason)
+        };
+        forbidden.map(problem).collect()
+    }
+
+    /// Returns a notice about services that this cluster exported first and others export too, without an export rule.
+    pub(crate) fn shared_exports(&self) -> Option<api::Problem> {
+        let own = &self.config.cluster;
+        let offered = self.registry.exports_of(own);
+        let mut shared = offered.keys().filter_map(|name| {
+            let offers = self.registry.exports().get(name)?.oldest_first();
+            let is_first = offers.first().is_some_and(|(first, _)| *first == own);
+            let (second, _) = offers.get(1).filter(|_| is_first && self.registry.exporters_of(name).is_none())?;
+            Some(format!("{name} ({second})"))
+        });
+        let named: Vec<String> = shared.by_ref().take(NAMED_MAX).collect();
+        let more = match shared.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let reason = format!(
+            "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
+             If they may not: isthmus export-rule create SERVICE {own}",
+            named.join(", ")
+        );
+        (!named.is_empty()).then(|| api::Problem::about("exports".to_owned(), "notice", &reason))
+    }
+}

@@ -1,0 +1,83 @@
+//! Selects the JWT rules for the requests on the landing side.
+
+use std::sync::Arc;
+
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::authentication::JwtRule;
+use isthmus_model::view::{PolicyTarget, View};
+
+use super::{LandingSite, application_port_in};
+use crate::http::head::HTTP_PORT;
+use crate::pipeline::authenticate::authenticate;
+use crate::pipeline::read::Exchange;
+use crate::pipeline::respond::Error;
+use crate::pipeline::{Connection, Scope};
+
+/// Validates the JWTs of an inbound request, before access policies evaluate their claims.
+pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> Result<(), Error> {
+    if exchange.is_connect {
+        return Ok(());
+    }
+    let called = exchange.request.uri().port_u16().unwrap_or(HTTP_PORT);
+    let port = |view: &View| application_port_in(view, connection, called);
+    let token = with_token_rules(connection, port, |rules| authenticate(rules, &mut exchange.request));
+    exchange.token = token.transpose()?.flatten().map(Box::new);
+    Ok(())
+}
+
+/// Whether JWT rules apply to a connection's requests for the application's `port`.
+pub(in crate::pipeline) fn checks_tokens(connection: &Connection, port: u16) -> bool {
+    with_token_rules(connection, |_| port, |_| ()).is_some()
+}
+
+/// Calls `apply` with the JWT rules for a connection's requests, if there are any. `port` finds the application's
+/// port in a view.
+fn with_token_rules<T>(
+    connection: &Connection,
+    port: impl Fn(&View) -> u16,
+    apply: impl FnOnce(&[&JwtRule]) -> T,
+) -> Option<T> {
+    let view = connection.plane.view();
+    // The rules of a service that the workload has just left still apply for a moment.
+    let last = match &connection.scope {
+        Scope::Session(session, LandingSite::Workload(_)) => connection.listener.drain.last_view(&session.service),
+        _ => None,
+    };
+    let has_none = |view: &Arc<View>| view.authentications.is_empty();
+    if has_none(&view) && last.as_ref().is_none_or(has_none) {
+        return None;
+    }
+    let own = connection.plane.identity().id();
+    let own = own.as_ref().and_then(SpiffeId::as_workload);
+    let forwarding: Vec<JwtRule>;
+    let mut rules: Vec<&JwtRule> = Vec::new();
+    let port = port(last.as_ref().unwrap_or(&view));
+    match &connection.scope {
+        Scope::Session(_, LandingSite::Workload(workload)) => {
+            let target = PolicyTarget::Workload(own, workload.address);
+            rules.extend([&view].into_iter().chain(&last).flat_map(|view| view.jwt_rules_for(target, port)));
+        }
+        Scope::Session(session, LandingSite::Gateway) => {
+            // Any of the instances may get the request.
+            let service = view.services.get(&session.service);
+            for endpoint in service.iter().flat_map(|service| service.endpoints.iter()) {
+                let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
+                for rule in endpoint.ports.values().flat_map(|port| view.jwt_rules_for(target, *port)) {
+                    if !rules.contains(&rule) {
+                        rules.push(rule);
+                    }
+                }
+            }
+            // A sidecar of Istio checks the tokens again, and removes them itself.
+            if service.is_some_and(|service| service.endpoints.iter().any(|one| !one.istio_ports.is_empty())) {
+                forwarding = rules.iter().map(|rule| JwtRule { forwards: true, ..JwtRule::clone(rule) }).collect();
+                rules = forwarding.iter().collect();
+            }
+        }
+        Scope::Application(target) => {
+            rules.extend(view.jwt_rules_for(PolicyTarget::Workload(own, target.address), port))
+        }
+        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {}
+    }
+    (!rules.is_empty()).then(|| apply(&rules))
+}

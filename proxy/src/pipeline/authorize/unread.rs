@@ -1,0 +1,139 @@
+//! Decides whether bytes may pass unread to a port for HTTP: a client's own TLS, or the tunnel of a CONNECT that the
+//! application answers. Requests within them would avoid every rule, and could forge the headers that name the caller.
+//!
+//! Some servers, such as Netty with a handler for all requests, answer a CONNECT with 200 and go on reading requests.
+//! Their answer looks like a forward proxy's, so a Service has to say that it is one.
+
+use std::net::SocketAddr;
+
+use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::AppProtocol;
+use isthmus_model::view::View;
+
+use super::{LandingSite, LocalEndpoints};
+use crate::http::for_others::{Inspected, is_tunnel};
+use crate::metrics::{Reason, ReasonLabels};
+use crate::pipeline::read::Exchange;
+use crate::pipeline::resolve::ServiceDestination;
+use crate::pipeline::respond::Error;
+use crate::pipeline::{Connection, Scope};
+
+impl Connection {
+    /// Whether an `appProtocol` promises the `application` on the landing side that it gets only requests.
+    pub(in crate::pipeline) fn is_http_only(&self, application: SocketAddr) -> bool {
+        let (view, own) = (self.plane.view(), self.plane.identity().id());
+        let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
+        let promises = |view: &View, address, namespace| {
+            view.promised_http(SocketAddr::new(address, application.port()), namespace).is_some()
+        };
+        match &self.scope {
+            Scope::Session(session, LandingSite::Workload(workload)) => {
+                let last = self.listener.drain.last_view(&session.service);
+                [&view].into_iter().chain(&last).any(|view| promises(view, workload.address, own))
+            }
+            Scope::Session(session, LandingSite::Gateway) => {
+                promises(&view, application.ip(), Some(&session.service.namespace))
+            }
+            Scope::Application(target) => promises(&view, target.address, own),
+            Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => false,
+        }
+    }
+
+    /// Refuses a client's own TLS to a `port` that declares HTTP, if rules for its requests could not be applied.
+    pub(in crate::pipeline) fn may_pass_tls(&self, port: u16) -> Result<(), Error> {
+        if !self.inspects_requests(port) {
+            return Ok(());
+        }
+        Err(self.refuse_unread(format!(
+            "the client speaks TLS, and routes, token rules or plug-ins apply to the requests of port {port}"
+        )))
+    }
+
+    /// Refuses opaque bytes for an `application` that gets only requests.
+    pub(in crate::pipeline) fn may_pass_bytes(&self, application: SocketAddr) -> Result<(), Error> {
+        if self.is_http_only(application) { Err(self.refuse_unread(only_http(application.port()))) } else { Ok(()) }
+    }
+
+    fn refuse_unread(&self, reason: String) -> Error {
+        self.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+        Error::denied(reason)
+    }
+}
+
+/// Returns the reason for refusing opaque bytes at a port.
+pub(in crate::pipeline) fn only_http(port: u16) -> String {
+    format!("port {port} takes only requests, because its appProtocol is HTTP: for TLS, declare it as https")
+}
+
+/// Checks a data plane's tunnel for opaque bytes to the `endpoints` of a service's `port`.
+pub(super) fn check_bytes(
+    connection: &Connection,
+    (service, port): (&ServiceName, u16),
+    endpoints: &LocalEndpoints,
+    is_tls: bool,
+) -> Result<(), Error> {
+    let mut addresses = endpoints.addresses.iter();
+    match endpoints.protocol {
+        // The caller opens it in case the server speaks first, and may still send requests instead.
+        AppProtocol::Detect => Ok(()),
+        AppProtocol::Tcp => addresses.try_for_each(|address| connection.may_pass_bytes(*address)),
+        AppProtocol::Http | AppProtocol::Http2 if is_tls && endpoints.tls.is_none() => {
+            addresses.try_for_each(|address| {
+                connection.may_pass_bytes(*address).and_then(|()| connection.may_pass_tls(address.port()))
+            })
+        }
+        AppProtocol::Http | AppProtocol::Http2 => {
+            Err(Error::denied(format!("port {port} of {service} speaks HTTP: it takes requests, and no CONNECT")))
+        }
+    }
+}
+
+/// Checks a request on the landing side, if it is a CONNECT for the application behind `services`.
+pub(super) fn check_connect(
+    connection: &Connection,
+    services: &[ServiceName],
+    endpoints: &LocalEndpoints,
+    exchange: &Exchange,
+) -> Result<(), Error> {
+    if exchange.upgrade.is_none() || !is_tunnel(&exchange.request) {
+        return Ok(());
+    }
+    let view = connection.plane.view();
+    let is_proxy = services.iter().filter_map(|name| view.services.get(name)).any(|one| one.is_forward_proxy());
+    let is_guarded =
+        |address: &SocketAddr| connection.is_http_only(*address) || connection.inspects_requests(address.port());
+    let hides_requests = endpoints.permitted.hides_requests()
+        || exchange.request.extensions().get::<Inspected>().is_some()
+        || endpoints.addresses.iter().any(is_guarded);
+    if hides_requests && !is_proxy { Err(no_forward_proxy()) } else { Ok(()) }
+}
+
+/// Checks a request on the caller's side, if it is a CONNECT for the application. Only a service's own cluster knows
+/// whether it is a forward proxy, so the request says whether rules on this side would miss the tunnel's content.
+pub(in crate::pipeline) fn check_outbound_connect(
+    connection: &Connection,
+    ServiceDestination { service, port, .. }: &ServiceDestination,
+    is_routed: bool,
+    exchange: &mut Exchange,
+) -> Result<(), Error> {
+    if exchange.upgrade.is_none() || !is_tunnel(&exchange.request) || service.is_forward_proxy() {
+        return Ok(());
+    }
+    let is_inspected = is_routed || connection.inspects_requests(port.port);
+    // An instance without a sidecar has no landing side.
+    if service.is_http_only(port.port) || (is_inspected && !service.endpoints.is_empty()) {
+        return Err(no_forward_proxy());
+    }
+    if is_inspected {
+        exchange.request.extensions_mut().insert(Inspected);
+    }
+    Ok(())
+}
+
+fn no_forward_proxy() -> Error {
+    Error::denied(
+        "a CONNECT would hide requests that have to be checked: if the Service is a forward proxy, annotate it with \
+         isthmus.dev/forward-proxy: \"true\"",
+    )
+}

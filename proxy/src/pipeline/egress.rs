@@ -1,0 +1,99 @@
+//! The stages of a request that leaves the mesh, for an external host.
+
+use std::sync::Arc;
+
+use http::Response;
+use isthmus_model::rules::http::Scheme;
+use isthmus_model::service::AppProtocol;
+use isthmus_model::view::Extent;
+
+use super::external::ExternalCall;
+use super::filter::Called;
+use super::forward::Servers;
+use super::observe::Record;
+use super::read::Exchange;
+use super::resolve::Destination;
+use super::respond::Error;
+use super::route::{CalledPort, MatchedHead};
+use super::{Connection, apply, apply_rule, forward, route, tunnel};
+use crate::http::Body;
+
+pub(super) async fn serve_egress(
+    connection: &Arc<Connection>,
+    destination: &Destination,
+    exchange: &mut Exchange,
+    record: &mut Record,
+) -> Result<Response<Body>, Error> {
+    let call = match destination {
+        Destination::External(call) => call,
+        Destination::Original(address, name) => {
+            record.set_external(name.clone(), address.port());
+            record.set_application(*address);
+            let host = || address.to_string();
+            let addresses = [*address];
+            return forward::to_application(
+                connection,
+                &Servers::in_plaintext(&addresses, AppProtocol::Detect),
+                exchange,
+                &host,
+            )
+            .await;
+        }
+        Destination::Service(_) => return Err(Error::unavailable("no external host")),
+    };
+    let (plane, port, host) = (&connection.plane, call.port.number, || call.host.clone());
+    record.set_external(Some(call.name()), port);
+    if exchange.is_connect {
+        return connect(connection, ExternalCall::clone(call), exchange, record).await;
+    }
+    if let Some(routes) = call.entry.routes.for_port(port) {
+        let head = MatchedHead::new(&exchange.request, [port; 2], routes.compare_paths())?;
+        let matched = apply(
+            connection,
+            routes.match_request(&head),
+            &exchange.request,
+            &head,
+            &Called { scheme: Scheme::Http, host: &host, port },
+        )?;
+        let called = CalledPort { extent: Extent::Clusterset, port };
+        return apply_rule(connection, matched, called, Some(destination), exchange, record).await;
+    }
+    if call.port.traffic.is_some() {
+        return forward::to_service(connection, &call.as_service(plane, None).await?, exchange, None, record).await;
+    }
+    let addresses = call.resolve_addresses(plane).await?;
+    record.set_application(addresses[0]);
+    let servers = Servers { tls: call.port.tls.as_ref(), ..Servers::in_plaintext(&addresses, call.protocol()) };
+    forward::to_application(connection, &servers, exchange, &host).await
+}
+
+/// Answers a CONNECT for an external host, by its routes for connections and with its TLS.
+async fn connect(
+    connection: &Arc<Connection>,
+    mut call: ExternalCall,
+    exchange: &mut Exchange,
+    record: &mut Record,
+) -> Result<Response<Body>, Error> {
+    let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
+    if let Some(rule) = entry.routes.find_connection(port, Some(&call.host)) {
+        let backend = route::pick_backend(plane, rule)?;
+        if backend.external.is_none() {
+            let destination =
+                route::backend_for_bytes(plane, backend, CalledPort { extent: Extent::Clusterset, port }).await?;
+            return tunnel::connect_to_service(connection, destination, exchange).await;
+        }
+        call = route::resolve_external(plane, backend, port, Some(&call))?.for_subset(backend.subset.as_ref())?;
+    }
+    let addresses = call.resolve_addresses(plane).await?;
+    record.set_application(addresses[0]);
+    let tls = call.tls_connector(plane)?;
+    tunnel::connect_to_address(
+        connection,
+        &addresses,
+        AppProtocol::Tcp,
+        &|_| tls.clone(),
+        exchange,
+        record.workload_pair(),
+    )
+    .await
+}

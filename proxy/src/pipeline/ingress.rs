@@ -1,0 +1,150 @@
+//! The ingress stages: routes and authorizes an external request.
+
+use std::sync::Arc;
+
+use http::header::{Entry, HOST};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use isthmus_model::name::NamespacedName;
+use isthmus_model::rules::http::{self as rules, Routes};
+use isthmus_model::rules::plugin::Phase;
+use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
+
+use super::authorize::ext_authz::{self, Verdict};
+use super::filter::Called;
+use super::ingress_port::{IngressHandshake, Security};
+use super::listener::Listener;
+use super::observe::Record;
+use super::read::{Exchange, is_grpc};
+use super::respond::Error;
+use super::route::{self, CalledPort, Claims, MatchedHead};
+use super::{Connection, apply, apply_rule, authorize, cors, extend, finish_authorization};
+use crate::http::Body;
+use crate::http::fields::set_called;
+
+/// The reason for refusing a request that policies or plug-ins moved to another Gateway's route.
+const OTHER_GATEWAY: &str = "the request matches a route of another Gateway after its policies were applied";
+
+pub(super) async fn serve_ingress(
+    connection: &Arc<Connection>,
+    ingress: &IngressHandshake,
+    exchange: &mut Exchange,
+    record: &mut Record,
+) -> Result<Response<Body>, Error> {
+    let (listener, server_name) = (&connection.listener, ingress.server_name.as_deref());
+    if exchange.is_connect {
+        return Err(Error::new(StatusCode::METHOD_NOT_ALLOWED, "the ingress does not accept CONNECT"));
+    }
+    // Only HTTP/1.0 gets here without a host, as the health checks of HAProxy and F5 do by default.
+    if let Entry::Vacant(host) = exchange.request.headers_mut().entry(HOST) {
+        host.insert(HeaderValue::from_str(server_name.unwrap_or("localhost")).map_err(Error::bad_request)?);
+    }
+    let scheme = listener.scheme();
+    let called = exchange.authority(scheme)?;
+    let security = listener.role.security().ok_or_else(route::no_match)?;
+    let routes = security.routes_for_host(&connection.plane.view(), ingress, &called.host)?;
+    // Policies and external services must see the headers that the application gets.
+    exchange.write_caller_headers(connection);
+    set_called(exchange.request.headers_mut(), &called.host, called.port);
+    // The Gateways whose policies and plug-ins were applied to the request.
+    let mut judged = None;
+    if connection.plane.plugins().current().is_some() {
+        let gateways = route_at_ingress(connection, &called.host, &routes, exchange, Claims::Unchecked)?.1;
+        extend::begin_for_gateways(connection, exchange, gateways);
+        judged = Some(gateways);
+    }
+    let has_policies = |view: &View| !view.authorizations.is_empty() || !view.authentications.is_empty();
+    let mut added = HeaderMap::new();
+    for phase in [Phase::Authorization, Phase::Last] {
+        if let Some(reply) = extend::run_plugins(connection, exchange, phase).await? {
+            return Ok(reply);
+        }
+        let is_first = phase == Phase::Authorization;
+        // The application must get the request as it was authorized.
+        let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target());
+        if (is_first || is_other) && has_policies(&connection.plane.view()) {
+            let (verdict, gateways) =
+                Box::pin(authorize_route(connection, server_name, &called.host, &routes, exchange, is_first)).await?;
+            match verdict {
+                Verdict::Admitted(headers) => added = headers,
+                Verdict::Refused(response) => return Ok(record.record_denial(*response)),
+            }
+            if judged.replace(gateways).is_some_and(|judged| judged != gateways) {
+                return Err(Error::denied(OTHER_GATEWAY));
+            }
+        }
+    }
+    let head =
+        MatchedHead::new(&exchange.request, matched_ports(listener), routes.compare_paths(scheme, &called.host))?;
+    let head = head.at_ingress(scheme, Claims::Of(exchange.token.as_deref()));
+    let found = routes.match_request(scheme, &called.host, &head);
+    // JWT rules and external authorizers change headers, so another rule may match now.
+    if judged.is_some_and(|judged| found.is_some_and(|(_, gateways)| gateways != judged)) {
+        return Err(Error::denied(OTHER_GATEWAY));
+    }
+    exchange.ingress = found.map(|(_, gateways)| authorize::ingress::peer_header(&connection.plane.view(), gateways));
+    let found = found.map(|(matched, _)| matched);
+    // The port that the client called says nothing about the backend's port.
+    let matched = {
+        // A listener of `gateway.yaml` at an unusual port may be behind a port mapping, which only the client's host shows.
+        let is_known = listener.port() == scheme.default_port() || matches!(security, Security::Gateway { .. });
+        let port = if is_known { listener.port() } else { called.port };
+        let called = Called { scheme, host: &|| called.host.clone(), port };
+        apply(connection, found, &exchange.request, &head, &called)?
+    };
+    // The client's HTTP version says nothing about the application's.
+    exchange.prefers_http2 = is_grpc(exchange.request.headers());
+    let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
+    let followed = Box::pin(apply_rule(connection, matched, called, None, exchange, record)).await;
+    let mut response = followed.map_err(Error::for_public)?;
+    ext_authz::append_headers(response.headers_mut(), &added);
+    Ok(response)
+}
+
+/// Returns the ports that a rule's condition may name for a listener.
+fn matched_ports(listener: &Listener) -> [u16; 2] {
+    match (listener.role.security(), listener.port()) {
+        (Some(Security::Gateway { .. }), usual @ (80 | 443)) => [usual, usual + ISTIO_PORT_OFFSET],
+        (Some(Security::Gateway { .. }), port) => [port, port],
+        (_, port) => [port, listener.scheme().default_port()],
+    }
+}
+
+/// Finds the rule for an external request, and the Gateways that its route is attached to.
+fn route_at_ingress<'r>(
+    connection: &Connection,
+    host: &str,
+    routes: &'r Routes,
+    exchange: &Exchange,
+    claims: Claims<'_>,
+) -> Result<(rules::Matched<'r>, &'r [NamespacedName]), Error> {
+    let scheme = connection.listener.scheme();
+    let ports = matched_ports(&connection.listener);
+    let head = MatchedHead::new(&exchange.request, ports, routes.compare_paths(scheme, host))?;
+    routes.match_request(scheme, host, &head.at_ingress(scheme, claims)).ok_or_else(route::no_match)
+}
+
+/// Authorizes an external request by the policies of its route's Gateways, and returns those Gateways. CORS preflights
+/// carry no credentials, so the route answers them. `is_first`: the token has not been checked yet.
+async fn authorize_route<'r>(
+    connection: &Connection,
+    server_name: Option<&str>,
+    host: &str,
+    routes: &'r Routes,
+    exchange: &mut Exchange,
+    is_first: bool,
+) -> Result<(Verdict, &'r [NamespacedName]), Error> {
+    if exchange.request.method() == Method::OPTIONS
+        && let Ok((matched, gateways)) = route_at_ingress(connection, host, routes, exchange, Claims::Of(None))
+        && matched.rule.cors.as_ref().is_some_and(|cors| cors::preflight_response(cors, &exchange.request).is_some())
+        && exchange.token.is_none()
+    {
+        return Ok((Verdict::Admitted(HeaderMap::new()), gateways));
+    }
+    let (_, gateways) = route_at_ingress(connection, host, routes, exchange, Claims::Unchecked)?;
+    if is_first {
+        authorize::ingress::check_token(connection, gateways, exchange).map_err(Error::for_public)?;
+    }
+    let permitted = authorize::ingress::authorize_request(connection, server_name, gateways, exchange)
+        .map_err(Error::for_public)?;
+    Ok((finish_authorization(connection, permitted, exchange).await.map_err(Error::for_public)?, gateways))
+}

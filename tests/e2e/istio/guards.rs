@@ -1,0 +1,167 @@
+//! Ways around policies: statements about clients, other ports and namespaces, and bytes that hide requests.
+
+use std::net::SocketAddr;
+
+use isthmus_tests::harness::http;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::From::{Far, Near, Outside};
+use super::policies::{ECHO, policy};
+use super::{Shop, app, certify_app, curl, object, until};
+use crate::federation::{host, port};
+use crate::workload::{HTTP, Mesh, Offer, manifests};
+
+impl Shop {
+    /// Returns the manifests of an exported Service for a `port` of the instance of `echo`. `name` is that port's.
+    fn beside_echo(&self, service: &str, name: &str, port: u16) -> String {
+        let all = manifests(service, &[self.echo], Mesh::Sidecar, Offer::Exported);
+        let all = all.replace(&format!("name: http, port: {HTTP}"), &format!("name: {name}, port: {port}"));
+        format!("---\n{}", all.replace(&format!("service-account: {service}"), "service-account: echo"))
+    }
+
+    /// Returns the forward proxies of a workload in each cluster.
+    fn proxies(&self) -> [SocketAddr; 2] {
+        [self.near.outbound(), self.far.outbound()]
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_clusters_gateway_is_believed_only_if_it_is_listed() {
+    for (settings, [allowed, not_denied]) in [("", [" 403 "; 2]), ("trusted_clusters: [us-west]", [" 200 "; 2])] {
+        let shop = Shop::open(settings).await;
+        let (proxy, url) = (shop.west.at(port::EGRESS).to_string(), format!("http://{}:{HTTP}/", host("echo")));
+        for (action, network, expected) in [("ALLOW", "127.0.0.0/8", allowed), ("DENY", "192.0.2.0/24", not_denied)] {
+            let rules =
+                format!("{ECHO}, action: {action}, rules: [{{from: [{{source: {{remoteIpBlocks: [{network}]}}}}]}}]");
+            // The second policy shows that the first has arrived.
+            let marker =
+                policy("shop/b", &format!("action: DENY, rules: [{{to: [{{operation: {{paths: [/{action}]}}}}]}}]"));
+            shop.apply(&(policy("shop/a", &rules) + &marker));
+            shop.expect(Near, &format!("/{action}"), &[], &[" 403 ", "shop/b"]).await;
+            until(&rules, &[expected], async || curl(&["-x", &proxy, &url]).await).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_virtual_service_publishes_another_namespaces_service_only_with_a_grant() {
+    let shop = Shop::open("trusted_namespaces: [platform]").await;
+    let route = |namespace: &str| {
+        let spec = format!(
+            "hosts: [www.example.com], gateways: [public], http: [{{match: [{{uri: {{prefix: /{namespace}A/}}, ignoreUriCase: true}}], \
+             rewrite: {{uri: /}}, route: [{{destination: {{host: echo.shop.svc.cluster.local, port: {{number: {HTTP}}}}}}}]}}]"
+        );
+        object("VirtualService", &format!("{namespace}/a"), &spec)
+    };
+    shop.apply(&route("platform"));
+    shop.expect(Outside, "/PLATFORMa/books/New", &[], &[" 200 ", "GET /books/New "]).await;
+    shop.apply(&route("team"));
+    shop.expect(Outside, "/teamA/", &[], &[" 500 "]).await;
+    until("the reason", &["no ReferenceGrant in namespace shop"], async || {
+        shop.east.ask(["problem", "list"]).await.to_string()
+    })
+    .await;
+    let grant = "from: [{group: networking.istio.io, kind: VirtualService, namespace: team}], to: [{group: '', kind: Service, name: echo}]";
+    shop.apply(&(route("team") + &object("ReferenceGrant", "shop/a", grant)));
+    shop.expect(Outside, "/teamA/", &[], &[" 200 "]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_of_a_service_hold_at_its_ports_and_those_of_a_waypoint_are_a_layer() {
+    let shop = Shop::open("").await;
+    let _admin = app(shop.east.directory(), "admin", (shop.echo, 9081).into(), &[]);
+    shop.east.write("admin.yaml", &shop.beside_echo("admin", "http", 9081));
+    let (proxy, url) = (shop.near.outbound().to_string(), format!("http://{}:9081/", host("admin")));
+    let of = |service: &str, rules: &str| {
+        policy(
+            &format!("shop/{service}"),
+            &format!("targetRefs: [{{kind: Service, name: {service}}}], rules: [{rules}]"),
+        )
+    };
+    shop.apply(&of("echo", ""));
+    shop.expect(Near, "/", &[], &[" 403 "]).await;
+    until("a port without a policy", &[" 200 "], async || curl(&["-x", &proxy, &url]).await).await;
+    shop.apply(&(of("echo", "{}") + &policy("shop/nobody", "")));
+    shop.expect(Near, "/", &[], &[" 200 "]).await;
+    assert!(curl(&["-x", &proxy, &url]).await.contains(" 403 "));
+
+    let waypoint = "targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: waypoint}]";
+    let only_get = policy("shop/get", &format!("{waypoint}, rules: [{{to: [{{operation: {{methods: [GET]}}}}]}}]"));
+    let of_workload = |account: &str| {
+        policy(
+            "shop/own",
+            &format!("{ECHO}, rules: [{{from: [{{source: {{principals: [cluster.local/ns/shop/sa/{account}]}}}}]}}]"),
+        )
+    };
+    for (account, from_afar) in [("productpage", " 403 "), ("waypoint", " 200 ")] {
+        shop.apply(&(only_get.clone() + &of_workload(account)));
+        shop.expect(Far, "/", &[], &[from_afar]).await;
+        shop.expect(Near, "/", &[], &[" 200 "]).await;
+        shop.expect(Near, "/", &["-d", "a"], &[" 403 "]).await;
+    }
+}
+
+/// Sends a CONNECT for another host to `echo`, and then a request. Returns the answers.
+async fn connect_and_get(proxy: SocketAddr) -> String {
+    let Ok(mut stream) = http::connect_via_proxy(proxy, &format!("{}:{HTTP}", host("echo"))).await else {
+        return String::new();
+    };
+    stream.write_all(b"CONNECT example.com:80 HTTP/1.1\r\nHost: example.com:80\r\n\r\n").await.expect("written");
+    let mut answers = vec![0; "HTTP/1.1 200".len()];
+    stream.read_exact(&mut answers).await.expect("an answer");
+    // After a refusal, the connection may be closed already.
+    let _ = stream.write_all(b"GET /admin HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await;
+    let _ = stream.read_to_end(&mut answers).await;
+    String::from_utf8_lossy(&answers).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked() {
+    let shop = Shop::open("").await;
+    let plain = manifests("echo", &[shop.echo], Mesh::Sidecar, Offer::Exported);
+    let declared = plain.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
+    let marked =
+        declared.replacen("namespace: shop}", "namespace: shop, annotations: {isthmus.dev/forward-proxy: 'true'}}", 1);
+    let deny_admin = policy("shop/a", "action: DENY, rules: [{to: [{operation: {paths: [/admin]}}]}]");
+    let tokens = object(
+        "RequestAuthentication",
+        "shop/a",
+        "jwtRules: [{issuer: idp, jwksUri: 'http://other.shop.svc.cluster.local:9080/'}]",
+    );
+    let strict = object("PeerAuthentication", "shop/a", "mtls: {mode: STRICT}");
+    let (passes, refused) = ("GET /admin HTTP/1.1", "HTTP/1.1 403");
+    for (objects, expected) in [
+        (plain.clone() + &deny_admin, refused),
+        (plain.clone() + &strict, passes),
+        (plain.clone() + &tokens, refused),
+        (marked + &deny_admin, passes),
+        (declared, refused),
+        (plain.clone(), passes),
+    ] {
+        shop.east.write("echo.yaml", &objects);
+        for proxy in shop.proxies() {
+            until(&objects, &[expected], async || connect_and_get(proxy).await).await;
+        }
+    }
+    // Routes of the caller's cluster see no request in a tunnel either.
+    let routes = "hosts: [echo.shop.svc.clusterset.local], http: [{route: [{destination: {host: echo}}]}]";
+    shop.west.write("routes.yaml", &object("VirtualService", "shop/a", routes));
+    until("a route", &[refused], async || connect_and_get(shop.far.outbound()).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
+    let shop = Shop::open("").await;
+    certify_app(shop.east.directory(), "DNS:localhost").await;
+    let _secure = app(shop.east.directory(), "secure", (shop.echo, 8443).into(), &["tls"]);
+    let services = [("named", "http"), ("opaque", "tls"), ("undeclared", "web")];
+    let by_name: String = services.map(|(service, name)| shop.beside_echo(service, name, 8443)).concat();
+    let declared = by_name.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
+    for (objects, expected) in [(by_name, "secure over TLS"), (declared, "\nexit ")] {
+        shop.apply(&objects);
+        for (proxy, (service, _)) in shop.proxies().into_iter().flat_map(|proxy| services.map(|one| (proxy, one))) {
+            let (proxy, url) = (proxy.to_string(), format!("https://{}:8443/", host(service)));
+            until(&url, &[expected], async || curl(&["-k", "-x", &proxy, &url]).await.replace("\nexit 0", "")).await;
+        }
+    }
+}

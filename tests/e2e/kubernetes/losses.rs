@@ -1,0 +1,171 @@
+//! A node and then a whole cluster are lost under load. `.ci/losses` starts the three clusters that this needs; the first
+//! has three nodes. `ISTHMUS_TEST_POWER_OFF` is a script that cuts the power of node `$2` in the cluster of context `$1`.
+
+use std::time::{Duration, Instant};
+
+use isthmus_tests::harness::{wait_for, wait_until};
+use serde_json::Value;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::joining::join;
+use super::{Kubernetes, SOON, Turn};
+use crate::federation::{BINARY, DOMAIN};
+use crate::workload::service_export;
+
+const SYSTEM: &str = "isthmus-system";
+const REVIEWS: &str = "http://reviews.books.svc.clusterset.local:9080/";
+const DETAILS: &str = "http://details.books.svc.clusterset.local:8080/";
+const TWO_CLUSTERS: &str = "any one gateway, and us-west; if us-east is lost, take over in us-west";
+/// Longer than a load balancer takes to notice a dead node, and long enough for some hundred calls.
+const CALLS_FOR: Duration = Duration::from_secs(30);
+/// Far less than Kubernetes takes. docs/benchmarks.md has the time that the test prints.
+const REMOVED_WITHIN: Duration = Duration::from_secs(15);
+
+impl Kubernetes {
+    async fn shell(&self, script: &str, argument: &str) {
+        let mut shell = Command::new("sh");
+        let status =
+            shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context, argument]).status().await;
+        assert!(status.expect("sh runs").success(), "{script}");
+    }
+
+    async fn power_off(&self, node: &str) {
+        self.shell(&std::env::var("ISTHMUS_TEST_POWER_OFF").expect("see the top of this file"), node).await;
+    }
+
+    async fn node_of(&self, gateway: &str) -> String {
+        self.get(SYSTEM, &format!("pod/{gateway}"), ".spec.nodeName").await
+    }
+
+    async fn survives(&self, line: &str) {
+        let says = async || {
+            let status: Value = serde_json::from_str(&self.isthmus(["status", "-o", "json"]).await).expect("JSON");
+            status["survives"].as_str().is_some_and(|survives| survives.starts_with(line))
+        };
+        wait_until(SOON, line, says).await;
+    }
+
+    async fn writes(&self) {
+        self.isthmus(["token", "create", "--workload", "books/client"]).await;
+    }
+
+    async fn failed_calls(&self) -> Vec<String> {
+        let mut calls = self.end_calls("books").await;
+        let all = calls.len();
+        calls.retain(|call| call != "200");
+        println!("{}: {} of {all} calls failed", self.context, calls.len());
+        calls
+    }
+
+    /// The command with which `isthmus check` would replace a gateway.
+    async fn replacement(&self) -> String {
+        wait_for(SOON, "a command that replaces the gateway", async || {
+            let found = String::from_utf8(self.command(BINARY, ["check"]).output().await.ok()?.stdout).ok()?;
+            found.lines().find(|line| line.contains("delete pvc/")).map(str::to_owned)
+        })
+        .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes five minutes and destroys a cluster: `just nightly` runs it"]
+async fn a_node_and_then_the_first_cluster_are_lost() {
+    let Some(Turn { clusters: [east, west], .. }) = Turn::take().await else { return };
+    let contexts = east.kubectl(["config", "get-contexts", "-o", "name"], "").await;
+    let third = Kubernetes {
+        config: east.config.clone(),
+        context: contexts.lines().nth(2).expect("a third cluster").to_owned(),
+    };
+    install(east, west).await;
+    drain_a_voters_node(east, west).await;
+    lose_a_node(east, west).await;
+    let joins =
+        ["install", "--cluster", "witness", "--join-via", &west.context, "--role", "witness", "--set", "replicas=1"];
+
+    west.apply(&service_export("reviews").replace("shop", "books")).await;
+    west.wait_for_condition("Ready").await;
+    west.start_calls("books", REVIEWS).await;
+    // Both gateways of us-east share the last of their nodes by now.
+    let lost = Instant::now();
+    east.power_off(&east.node_of("isthmus-0").await).await;
+    wait_until(SOON, "the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover"))
+        .await;
+    west.isthmus(["registry", "takeover", "--yes"]).await;
+    west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
+    west.apply(&service_export("ratings").replace("shop", "books")).await;
+    third.isthmus(joins).await;
+
+    west.call("books", "http://ratings.books.svc.clusterset.local:8080/").await;
+    println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
+    sleep(CALLS_FOR).await;
+    assert_eq!(west.failed_calls().await, [""; 0]);
+
+    // The witness votes, and has no key.
+    west.survives("any one gateway").await;
+    assert!(!west.isthmus(["ca", "show"]).await.contains("witness"));
+}
+
+/// Gives the gateways of us-east two nodes of their own, and exports a service from there.
+async fn install(east: &Kubernetes, west: &Kubernetes) {
+    tokio::join!(east.prepare(), west.prepare());
+    for node in east.kubectl(["get", "nodes", "-o", "jsonpath={.items[1:].metadata.name}"], "").await.split(' ') {
+        east.kubectl(["label", "node", node, "for=gateways"], "").await;
+        east.kubectl(["taint", "node", node, "for=gateways:NoSchedule"], "").await;
+    }
+    let placed = ["--set", "nodeSelector.for=gateways", "--set", r#"tolerations=[{"key":"for","operator":"Exists"}]"#];
+    east.isthmus(["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"].into_iter().chain(placed))
+        .await;
+    tokio::join!(join(east, west), east.run_reviews("books"), west.run_reviews("books"));
+    assert_ne!(east.node_of("isthmus-0").await, east.node_of("isthmus-1").await);
+    // So that the calls of us-west have only the way through the load balancer of us-east.
+    east.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=details", "--port=8080"], "").await;
+    east.apply(&service_export("details").replace("shop", "books")).await;
+    east.apply(&service_export("reviews").replace("shop", "books")).await;
+    tokio::join!(east.call("books", DETAILS), west.call("books", DETAILS));
+    west.survives(TWO_CLUSTERS).await;
+    let status = east.kubectl(["-n", SYSTEM, "exec", "isthmus-0", "--", "isthmus", "status"], "").await;
+    assert!(status.contains(TWO_CLUSTERS), "{status}");
+}
+
+async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
+    let node = east.node_of("isthmus-0").await;
+    tokio::join!(east.start_calls("books", DETAILS), west.start_calls("books", DETAILS));
+    east.kubectl(["drain", &node, "--ignore-daemonsets"], "").await;
+    west.writes().await;
+    assert!(east.replacement().await.contains("data-isthmus-0"));
+    east.kubectl(["uncordon", &node], "").await;
+    east.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
+    west.survives(TWO_CLUSTERS).await;
+    assert_eq!([east.failed_calls().await, west.failed_calls().await], [[""; 0]; 2]);
+}
+
+/// The node of the gateway that holds the Lease loses its power for good.
+async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
+    let holder = east.get(SYSTEM, "leases", ".items[0].spec.holderIdentity").await;
+    let (node, address) =
+        (east.node_of(&holder).await, east.get(SYSTEM, &format!("pod/{holder}"), ".status.podIP").await);
+    let impatient = format!("-m 1 {DETAILS}");
+    tokio::join!(east.start_calls("books", &impatient), west.start_calls("books", DETAILS));
+    east.power_off(&node).await;
+    let lost = Instant::now();
+    let removed = async {
+        let ready = async || {
+            east.get(SYSTEM, "endpointslices", ".items[*].endpoints[?(@.conditions.ready==true)].addresses[0]").await
+        };
+        wait_until(REMOVED_WITHIN, "the gateway to leave all slices", async || {
+            !ready().await.split(' ').any(|one| one == address)
+        })
+        .await;
+        println!("out of all slices {:?} after the loss", lost.elapsed());
+    };
+    tokio::join!(removed, east.isthmus(["status"]), west.writes(), sleep(CALLS_FOR));
+    assert!(east.failed_calls().await.len() as u64 <= REMOVED_WITHIN.as_secs());
+    assert_eq!(west.failed_calls().await, [""; 0]);
+
+    let is_noticed = async || east.get(SYSTEM, &format!("node/{node}"), ".spec.taints").await.contains("unreachable");
+    wait_until(SOON, "Kubernetes to notice", is_noticed).await;
+    east.shell(&east.replacement().await, "").await;
+    east.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
+    west.survives(TWO_CLUSTERS).await;
+}

@@ -1,0 +1,200 @@
+//! The drills of docs/lost-cluster.md.
+
+use isthmus_tests::harness::wait_until;
+use serde_json::Value;
+
+use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
+use crate::load::Load;
+use crate::recovery::reports;
+use crate::root::founded_from_files;
+use crate::vault::{Vault, ca, done, refused};
+use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
+
+const TAKE_OVER: [&str; 3] = ["registry", "takeover", "--yes"];
+
+fn export(cluster: &Cluster, service: &str) {
+    cluster.write(&format!("{service}.yaml"), &manifests(service, &[cluster.host(40)], Mesh::None, Offer::Exported));
+}
+
+/// Waits until a gateway knows that the root's key is sealed to that many.
+pub(crate) async fn keepers(cluster: &Cluster, count: usize) {
+    let has_all =
+        async || cluster.ask(["ca", "show"]).await["roots"][0]["keepers"].as_array().map(Vec::len) == Some(count);
+    wait_until(SOON, "the key to be sealed", has_all).await;
+}
+
+async fn take_over(cluster: &Cluster) {
+    reports(cluster, "isthmus registry takeover").await;
+    cluster.ask(TAKE_OVER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
+    let [mut east, west] = start(["us-east", "us-west"]).await;
+    assert_eq!(west.status().await["registry"]["signed"], true);
+    let mut east_2 = east.add_gateway("gw-2").await;
+    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    let west_2 = west.add_gateway("gw-2").await;
+    keepers(&west, 4).await;
+    let (_reviews, client) =
+        (Workload::exported(&west, "reviews", 20).await, Client::run(&west, "productpage", 30).await);
+    answers_from(client.outbound(), "reviews", "us-west").await;
+    let load = Load::start(client.outbound(), "reviews", 50);
+    west.refuses(TAKE_OVER, "a majority of the voters answers").await;
+
+    east.crash().await;
+    east_2.crash().await;
+    reports(&west, "none of its gateways answers").await;
+    reports(&west, "run in us-west: isthmus registry takeover").await;
+    west.refuses(["registry", "takeover"], "no answer   us-east/gw-1, us-east/gw-2").await;
+    west.ask(TAKE_OVER).await;
+    export(&west, "ratings");
+    west_2.vip("ratings").await;
+    let mut eu = Cluster::new("eu-central", "");
+    eu.start(Some(&west_2.join_token("eu-central").await));
+    eu.vip("ratings").await;
+
+    // The first cluster has a quorum of its own when it comes back.
+    export(&east, "details");
+    east.start(None);
+    east_2.start(None);
+    eu.vip("details").await;
+    for gateway in [&east, &east_2, &west, &west_2, &eu] {
+        gateway.survives("any one gateway, and any one cluster").await;
+    }
+    assert_eq!(load.stop().await.failed, [""; 0]);
+    let audit = east.ask(["audit", "list"]).await;
+    let is_takeover = |record: &Value| record["event"] == "taken_over" && record["origin"] == "us-west";
+    assert!(audit["records"].as_array().expect("a list").iter().any(is_takeover), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_went_on_alone_keeps_its_revocations_and_addresses() {
+    let [mut east, mut west] = start(["us-east", "us-west"]).await;
+    keepers(&west, 2).await;
+    west.crash().await;
+    east.ask(["export-rule", "create", "shop/details", "us-east"]).await;
+    export(&east, "details");
+    let address = east.vip("details").await;
+    east.crash().await;
+    west.start(None);
+    take_over(&west).await;
+    export(&west, "ratings");
+    west.vip("ratings").await;
+
+    east.start(None);
+    west.vip("details").await;
+    assert_ne!(east.vip("ratings").await, address);
+    assert_eq!(east.vip("details").await, address);
+    assert_eq!(west.ask(["export-rule", "list"]).await["rules"][0]["scope"], "shop/details");
+    east.crash().await;
+    east.start(None);
+    east.survives("only gateways without a vote, and us-east; if us-west is lost, take over in us-east").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_chooses_the_side_that_had_taken_the_key_from_the_taker() {
+    let [mut east, mut west] = start(["us-east", "us-west"]).await;
+    let mut east_2 = east.add_gateway("gw-2").await;
+    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    let mut west_2 = west.add_gateway("gw-2").await;
+    keepers(&west_2, 4).await;
+    west.crash().await;
+    west_2.crash().await;
+    east.ask(["cluster", "set-role", "us-west", "voter"]).await;
+    keepers(&east_2, 2).await;
+    east.crash().await;
+    east_2.crash().await;
+    west.start(None);
+    west_2.start(None);
+    take_over(&west).await;
+    export(&west, "ratings");
+    west_2.vip("ratings").await;
+
+    east.start(None);
+    east_2.start(None);
+    for side in [&east, &west] {
+        reports(side, "cluster us-west is not a keeper").await;
+    }
+    east.join_token("us-east").await;
+    let follow = ["registry", "follow", "us-east", "--yes"];
+    west.refuses(follow, "run `isthmus registry takeover` in cluster us-east first").await;
+    east.ask(TAKE_OVER).await;
+    reports(&west, "both sides were taken over").await;
+    west.ask(follow).await;
+    export(&east, "details");
+    west_2.vip("details").await;
+    east_2.vip("ratings").await;
+    west_2.refuses(["cluster", "set-role", "us-west", "keeper"], "may do this only to itself").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_operator_of_an_offline_root_signs_the_takeover() {
+    let (vault, other) = (Vault::new(DOMAIN).await, Vault::new(DOMAIN).await);
+    let (mut east, mut west) = (founded_from_files(&vault).await, Cluster::new("us-west", ""));
+    west.start(Some(&east.join_token("us-west").await));
+    wait_until(SOON, "the join and a renewal to wait", async || east.status().await["issuance"]["waiting"] == 2).await;
+    ca(&east, &["pending", "--export", "requests.json"]).await;
+    vault.sign(&east).await;
+    ca(&east, &["import", "signed.json"]).await;
+    settled(&west, 2).await;
+    east.crash().await;
+    reports(&west, "isthmus registry takeover").await;
+
+    west.refuses(TAKE_OVER, "the root's key is offline").await;
+    let [unsigned, signed] = ["takeover.json", "signed.json"].map(|name| west.path(name).display().to_string());
+    assert!(west.cli(["registry", "takeover", "--out", &unsigned]).await.status.success());
+    let sign = ["registry", "sign", "--root-dir", "root", "--takeover", &unsigned, "--out", &signed, "--yes"];
+    refused(other.path(), &sign, "it asks root").await;
+    done(vault.path(), &sign).await;
+    west.refuses(["registry", "takeover", "--yes", "--signed", &unsigned], "not a file of `isthmus registry sign`")
+        .await;
+    west.ask(["registry", "takeover", "--yes", "--signed", &signed]).await;
+    export(&west, "ratings");
+    east.start(None);
+    east.vip("ratings").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_keeps_the_quorum_and_a_guest_does_not_count() {
+    let [mut east, west] = start(["us-east", "us-west"]).await;
+    let admit = async |name, role| {
+        let (mut cluster, token) =
+            (Cluster::new(name, ""), east.ask(["token", "create", "--cluster", name, "--role", role]).await);
+        assert_eq!(token["role"], role);
+        cluster.start(Some(&text(&token["token"])));
+        cluster.ready().await;
+        cluster
+    };
+    let shop = admit("shop", "guest").await;
+    let witness = admit("witness", "witness").await;
+    west.survives("any one gateway, and any one cluster").await;
+    assert_eq!(shop.status().await["registry"]["role"], "learner");
+    keepers(&west, 2).await;
+
+    east.crash().await;
+    export(&west, "ratings");
+    shop.vip("ratings").await;
+    west.add_gateway("gw-2").await;
+    export(&witness, "details");
+    reports(&witness, "a witness exports nothing").await;
+
+    // The only administrator was in the lost cluster.
+    west.refuses(TAKE_OVER, "--despite-quorum").await;
+    witness.refuses(TAKE_OVER.into_iter().chain(["--despite-quorum"]), "does not keep the root's key").await;
+    west.ask(TAKE_OVER.into_iter().chain(["--despite-quorum"])).await;
+    west.ask(["cluster", "leave", "us-east", "--now"]).await;
+    export(&west, "reviews");
+    shop.vip("reviews").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_with_most_votes_can_be_fenced() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let _east_2 = east.add_gateway("gw-2").await;
+    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    keepers(&west, 3).await;
+    east.ask(["cluster", "promote", "us-west"]).await;
+    west.ask(["cluster", "fence", "us-east", "--reason", "retired"]).await;
+    west.join_token("eu-central").await;
+}

@@ -1,0 +1,145 @@
+//! Takeovers, double takeovers and returns among the other faults.
+//!
+//! A takeover may lose writes, so these runs are not checked for linearizability. In the end all gateways have the same
+//! registry, in which nothing is trusted that either side refused, and no address has changed its meaning.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use isthmus_federation::node::TakeoverError;
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::token::{ClusterRole, TokenId};
+use isthmus_model::registry::vip::VipNumber;
+use isthmus_model::service::Export;
+use isthmus_tests::wan::Fault as Lane;
+use rand::Rng;
+use tokio::time::sleep;
+
+use crate::seeds::asked_for;
+use crate::world::{World, simulate};
+
+/// Three vote. The last one is only there to lose its rights.
+const CLUSTERS: usize = 4;
+/// Longer than an election, and than a gateway takes to examine a takeover.
+const A_WHILE: Duration = Duration::from_secs(10);
+
+/// A result that one side has given to its operator or its clients.
+#[derive(Debug)]
+enum Promise {
+    Revoked(ClusterName, TokenId),
+    NoKeeper(ClusterName),
+    OnlyExporter(ServiceName, ClusterName),
+    Address(ServiceName, VipNumber),
+}
+
+impl Promise {
+    fn is_kept(&self, registry: &Registry) -> bool {
+        match self {
+            Self::Revoked(cluster, token) => registry.is_withdrawn(cluster, token),
+            Self::NoKeeper(cluster) => registry.role_of(cluster) != ClusterRole::Keeper,
+            Self::OnlyExporter(service, only) => {
+                registry.clusters().into_iter().all(|cluster| cluster == only || !registry.may_export(cluster, service))
+            }
+            Self::Address(service, number) => registry
+                .exports()
+                .iter()
+                .all(|(other, _)| other == service || registry.vips().get(other) != Some(*number)),
+        }
+    }
+}
+
+impl World {
+    /// Makes some changes at a host whose cluster is an administrator.
+    async fn promise(&mut self, host: usize) -> Vec<Promise> {
+        let (handle, own) = (self.handle(host), self.hosts[host].name.cluster.clone());
+        let write = async |command| handle.propose(command).await.expect("this side has a quorum");
+        let mut promises = Vec::new();
+        for _ in 0..8 {
+            let (number, last) = (self.chance.gen_range(0..6), self.hosts[CLUSTERS - 1].name.cluster.clone());
+            let service = |namespace| format!("{namespace}/s{number}").parse::<ServiceName>().expect("valid");
+            promises.push(match self.chance.gen_range(0..6) {
+                0 => {
+                    let id = TokenId::from_random(self.chance.r#gen());
+                    write(Command::RevokeToken { id: id.clone() }).await;
+                    Promise::Revoked(own.clone(), id)
+                }
+                1 => {
+                    write(Command::SetRole { cluster: last.clone(), role: ClusterRole::Guest }).await;
+                    Promise::NoKeeper(last)
+                }
+                2 => {
+                    let scope = service("bank").to_string().parse().expect("valid");
+                    write(Command::SetExporters { scope, clusters: BTreeSet::from([own.clone()]) }).await;
+                    Promise::OnlyExporter(service("bank"), own.clone())
+                }
+                _ => {
+                    write(Command::SetExport { service: service("shop"), export: Export::default() }).await;
+                    let number = handle.registry().borrow().vips().get(&service("shop")).expect("an address");
+                    Promise::Address(service("shop"), number)
+                }
+            });
+        }
+        promises
+    }
+
+    async fn take_over_alone(&self, host: usize) {
+        self.block(&[host], Lane::Blackhole, true);
+        sleep(A_WHILE).await;
+        self.handle(host).take_over(None, false).await.expect("no majority answers");
+        self.setting.events.record(format!("c{host} took over"));
+    }
+
+    async fn follows(&self, host: usize, taker: usize) {
+        let lineage = self.handle(taker).registry().borrow().lineage().copied();
+        self.see(host, "the taker's registry", |registry| registry.lineage().copied() == lineage).await;
+    }
+}
+
+async fn part_and_return(world: &mut World, is_double: bool) {
+    world.found(CLUSTERS).await;
+    world.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
+    sleep(A_WHILE).await;
+    assert!(matches!(world.handle(1).take_over(None, false).await, Err(TakeoverError::MajorityAnswers)));
+    world.take_over_alone(1).await;
+    let mut promises = world.promise(1).await;
+    if is_double {
+        world.take_over_alone(0).await;
+    }
+    promises.extend(world.promise(0).await);
+
+    // The next fault strikes while gateways return.
+    world.setting.wan.heal();
+    sleep(Duration::from_millis(world.chance.gen_range(0..4_000))).await;
+    let fault = world.draw_fault();
+    world.suffer(&fault).await;
+    if is_double {
+        sleep(3 * A_WHILE).await;
+        let lineage = |host| world.handle(host).registry().borrow().lineage().copied();
+        let problems = world.handle(0).status().borrow().problems.clone();
+        assert!(
+            lineage(0) != lineage(1) && problems.iter().any(|problem| problem.contains("registry follow c1")),
+            "{problems:?}"
+        );
+        for host in (0..CLUSTERS).filter(|host| lineage(*host) != lineage(1)) {
+            world.handle(host).follow(world.hosts[1].name.cluster.clone()).await.expect("the operator has chosen");
+        }
+    }
+    for host in 0..CLUSTERS {
+        world.follows(host, 1).await;
+    }
+    sleep(A_WHILE).await;
+    world.settle(1).await;
+    let registry = world.handle(0).registry().borrow().clone();
+    promises.retain(|promise| !promise.is_kept(&registry));
+    assert!(promises.is_empty(), "{promises:?}");
+}
+
+#[test]
+fn no_seed_breaks_a_promise_across_a_takeover() {
+    for seed in asked_for() {
+        println!("seed {seed}");
+        simulate(seed, async |world| part_and_return(world, seed % 2 == 1).await);
+    }
+}
