@@ -5,7 +5,9 @@
 use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::to_plugin::Message as In;
 use isthmus_wire::plugin::{Answer, Part, Passed, ToPlugin};
-use wasmtime::{Config, Engine, Instance, InstancePre, Module, Store, Trap, TypedFunc, WasmParams, WasmResults, bail};
+use wasmtime::{
+    Config, Engine, Instance, InstancePre, Module, OptLevel, Store, Trap, TypedFunc, WasmParams, WasmResults, bail,
+};
 
 use crate::calls::linker;
 use crate::calls::other::LINES_MAX;
@@ -280,6 +282,10 @@ impl Plugin {
         config.consume_fuel(true);
         // Copy-on-write would keep the initial memory in a file.
         config.memory_init_cow(false);
+        // In an unoptimized build, Cranelift's optimizer takes a third of the seconds that a small plug-in needs.
+        if cfg!(debug_assertions) {
+            config.cranelift_opt_level(OptLevel::None);
+        }
         let engine = Engine::new(&config)?;
         let module = Module::new(&engine, module)?;
         if !VERSIONS.iter().any(|version| module.get_export(version).is_some()) {
@@ -361,7 +367,11 @@ impl Plugin {
 /// Returns a human-readable reason for a failure.
 pub(crate) fn reason(error: &wasmtime::Error) -> String {
     match error.downcast_ref::<Trap>() {
-        Some(Trap::OutOfFuel) => "it worked for longer than it may at once".to_owned(),
+        Some(Trap::OutOfFuel) => {
+            format!(
+                "it exceeded its limit of {CALLBACK_FUEL} instructions in one callback, or {START_FUEL} at its start"
+            )
+        }
         Some(Trap::UnreachableCodeReached) => "it panicked or aborted".to_owned(),
         Some(trap) => trap.to_string(),
         None => format!("{:#}", error.root_cause()),

@@ -136,7 +136,7 @@ fn a_module_that_cannot_start_reports_the_reason() {
             "proxy_magic",
         ),
         (plugin("(func (export \"proxy_on_configure\") (param i32 i32) (result i32) (i32.const 0))"), "refuses"),
-        (plugin("(func (export \"_start\") (loop (br 0)))"), "longer than"),
+        (plugin("(func (export \"_start\") (loop (br 0)))"), "instructions"),
         (plugin("(func (export \"_start\") (drop (memory.grow (i32.const 10000))))"), "32 MiB"),
     ] {
         let received = Program::start(&text).receive();

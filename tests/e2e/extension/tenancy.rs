@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::harness::wait_until;
-use isthmus_tests::plugins::compiled;
+use isthmus_tests::plugins::{STARTS_WITHIN, compiled};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -130,7 +130,7 @@ async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
          apiVersion: extensions.istio.io/v1alpha1\nkind: WasmPlugin\nmetadata: {name: headers, namespace: shop}\n\
          spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: public}], url: 'file://headers.wasm'}\n",
     );
-    wait_until(SOON, "the plug-in to see requests from outside", async || {
+    wait_until(STARTS_WITHIN, "the plug-in to see requests from outside", async || {
         let request = "GET / HTTP/1.1\r\nHost: shop.example.com\r\nConnection: close\r\n\r\n";
         whole_answer(ingress, request).await.contains("x-plugin")
     })

@@ -3,6 +3,7 @@
 use std::fs;
 
 use isthmus_tests::harness::wait_until;
+use isthmus_tests::plugins::{STARTS_WITHIN, compiled};
 
 use super::From::{Bare, Far, Near, Outside};
 use super::{Shop, app, certify_app, curl, front_door, object, until};
@@ -156,7 +157,7 @@ async fn keys_come_from_a_service_and_claims_choose_the_route() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_is_pulled_with_the_login_of_a_secret() {
-    let Some(programs) = isthmus_tests::plugins::compiled() else { return };
+    let Some(programs) = compiled() else { return };
     let mut east = Cluster::new("us-east", "found: true");
     let (registry, echo) = (east.host(40), east.host(20));
     certify_app(east.directory(), &format!("IP:{registry}")).await;
@@ -178,5 +179,5 @@ async fn a_program_is_pulled_with_the_login_of_a_secret() {
     let logins = format!(r#"{{"auths": {{"{registry}:5000": {{"username": "ann", "password": "secret"}}}}}}"#);
     east.write("secret.yaml", &format!("{{apiVersion: v1, kind: Secret, metadata: {{name: login, namespace: shop}}, stringData: {{.dockerconfigjson: '{logins}'}}}}"));
     let digest = isthmus_identity::sha256(&fs::read(program).expect("read")).to_string();
-    until("the program", &[&digest], async || east.ask(["proxies"]).await.to_string()).await;
+    wait_until(STARTS_WITHIN, "the program", async || east.ask(["proxies"]).await.to_string().contains(&digest)).await;
 }
