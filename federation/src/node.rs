@@ -10,6 +10,7 @@ mod follow;
 mod instance;
 mod peering;
 mod records;
+mod repeats;
 mod supervisor;
 mod takeover;
 

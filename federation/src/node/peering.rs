@@ -12,10 +12,12 @@ use isthmus_model::registry::merge::Consent;
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::{Greeting, RejoinPiece, RejoinRequest, ReplicaState, peering_server};
 use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::instance::COMMAND_LEN_MAX;
+use super::repeats::RepeatedReturns;
 use super::supervisor::Supervisor;
 use crate::raft::codec;
 use crate::raft::lineage::lineage_mark;
@@ -40,7 +42,7 @@ pub(super) struct PeeringService {
     /// The stream of each cluster of which a gateway is returning.
     returns: Mutex<BTreeMap<ClusterName, mpsc::WeakSender<Piece>>>,
     /// Held from a plan to its last write, so that the next plan sees these changes.
-    merging: Mutex<()>,
+    merging: Mutex<RepeatedReturns>,
 }
 
 impl PeeringService {
@@ -79,7 +81,13 @@ impl PeeringService {
 
     /// Commits what the caller's registry has to add, and returns the snapshot after that; none for a dry run.
     async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<Image>, Status> {
-        let (context, _turn) = (&self.supervisor.context, self.merging.lock().await);
+        let (context, mut repeats) = (&self.supervisor.context, self.merging.lock().await);
+        if let Some(wait) = repeats.wait_of(request.node, Instant::now()) {
+            let seconds = wait.as_secs() + 1;
+            return Err(Status::resource_exhausted(format!(
+                "this gateway has just returned: try again in {seconds} s"
+            )));
+        }
         let conflict = |why: &dyn ToString| Status::failed_precondition(why.to_string());
         let report = codec::read(&request.report).map_err(|error| conflict(&error))?;
         let consent = if request.chosen { Consent::Operator } else { Consent::Automatic };
@@ -89,6 +97,7 @@ impl PeeringService {
         if request.dry_run {
             return Ok(None);
         }
+        repeats.record(request.node, Instant::now());
         let mut before = 0;
         for changes in in_batches(changes) {
             before = context.committed().revision();

@@ -193,7 +193,8 @@ impl Sides<'_> {
         }
         let rules = [&self.fork.rights.export_rules, &ours.export_rules, &theirs.rights.export_rules];
         let scopes: BTreeSet<&ExportScope> = rules.into_iter().flat_map(ExportRules::keys).collect();
-        changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, self.may_widen())));
+        let may_widen = self.may_widen();
+        changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, may_widen)));
         let addresses = theirs.addresses.iter().filter(|(service, number)| !ours.vips.has_adopted(service, **number));
         // Free numbers first, so that none of them goes to a service that loses its own.
         let taken: BTreeSet<_> = ours.vips.services().map(|(_, number)| number).collect();
