@@ -10,9 +10,11 @@ use isthmus_federation::node::TakeoverError;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::Node;
 use isthmus_model::registry::token::{ClusterRole, TokenId};
 use isthmus_model::registry::vip::VipNumber;
 use isthmus_model::service::Export;
+use isthmus_model::value::digest::Digest;
 use isthmus_tests::wan::Fault as Lane;
 use rand::Rng;
 use tokio::time::sleep;
@@ -22,6 +24,8 @@ use crate::world::{World, simulate};
 
 /// Three vote. The last one is only there to lose its rights.
 const CLUSTERS: usize = 4;
+/// The host whose cluster is a second administrator at first.
+const DEPUTY: usize = 2;
 /// Longer than an election, and than a gateway takes to examine a takeover.
 const A_WHILE: Duration = Duration::from_secs(10);
 
@@ -30,6 +34,8 @@ const A_WHILE: Duration = Duration::from_secs(10);
 enum Promise {
     Revoked(ClusterName, TokenId),
     NoKeeper(ClusterName),
+    NoAdministrator(ClusterName),
+    Fenced(ClusterName, Vec<Digest>),
     OnlyExporter(ServiceName, ClusterName),
     Address(ServiceName, VipNumber),
 }
@@ -39,6 +45,10 @@ impl Promise {
         match self {
             Self::Revoked(cluster, token) => registry.is_withdrawn(cluster, token),
             Self::NoKeeper(cluster) => registry.role_of(cluster) != ClusterRole::Keeper,
+            Self::NoAdministrator(cluster) => !registry.is_administrator(cluster),
+            Self::Fenced(cluster, keys) => {
+                !registry.clusters().contains(cluster) && keys.iter().all(|key| registry.denied().contains_key(key))
+            }
             Self::OnlyExporter(service, only) => {
                 registry.clusters().into_iter().all(|cluster| cluster == only || !registry.may_export(cluster, service))
             }
@@ -59,7 +69,7 @@ impl World {
         for _ in 0..8 {
             let (number, last) = (self.chance.gen_range(0..6), self.hosts[CLUSTERS - 1].name.cluster.clone());
             let service = |namespace| format!("{namespace}/s{number}").parse::<ServiceName>().expect("valid");
-            promises.push(match self.chance.gen_range(0..6) {
+            promises.push(match self.chance.gen_range(0..7) {
                 0 => {
                     let id = TokenId::from_random(self.chance.r#gen());
                     write(Command::RevokeToken { id: id.clone() }).await;
@@ -74,6 +84,11 @@ impl World {
                     write(Command::SetExporters { scope, clusters: BTreeSet::from([own.clone()]) }).await;
                     Promise::OnlyExporter(service("bank"), own.clone())
                 }
+                3 => {
+                    let cluster = self.hosts[DEPUTY].name.cluster.clone();
+                    write(Command::SetAdministrator { cluster: cluster.clone(), administrator: false }).await;
+                    Promise::NoAdministrator(cluster)
+                }
                 _ => {
                     write(Command::SetExport { service: service("shop"), export: Export::default() }).await;
                     let number = handle.registry().borrow().vips().get(&service("shop")).expect("an address");
@@ -82,6 +97,16 @@ impl World {
             });
         }
         promises
+    }
+
+    /// Fences the last cluster at a host whose cluster is an administrator.
+    async fn fence(&self, host: usize) -> Promise {
+        let (handle, cluster) = (self.handle(host), self.hosts[CLUSTERS - 1].name.cluster.clone());
+        let registry = handle.registry().borrow().clone();
+        let keys = registry.nodes().values().filter(|node| node.cluster == cluster).flat_map(Node::keys).collect();
+        let fence = Command::Fence { cluster: cluster.clone(), why: "stolen".to_owned() };
+        handle.propose(fence).await.expect("this side has a quorum");
+        Promise::Fenced(cluster, keys)
     }
 
     async fn take_over_alone(&self, host: usize) {
@@ -97,8 +122,10 @@ impl World {
     }
 }
 
-async fn part_and_return(world: &mut World, is_double: bool) {
+async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
     world.found(CLUSTERS).await;
+    let promote = Command::SetAdministrator { cluster: world.hosts[DEPUTY].name.cluster.clone(), administrator: true };
+    world.handle(0).propose(promote).await.expect("it is the administrator");
     world.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
     sleep(A_WHILE).await;
     assert!(matches!(world.handle(1).take_over(None, false).await, Err(TakeoverError::MajorityAnswers)));
@@ -108,6 +135,12 @@ async fn part_and_return(world: &mut World, is_double: bool) {
         world.take_over_alone(0).await;
     }
     promises.extend(world.promise(0).await);
+    if has_fence {
+        let side = world.chance.gen_range(0..2);
+        promises.push(world.fence(side).await);
+    }
+    // A fenced gateway keeps running, and tries to return like the others.
+    let _fenced = world.hosts.pop_if(|_| has_fence);
 
     // The next fault strikes while gateways return.
     world.setting.wan.heal();
@@ -122,11 +155,11 @@ async fn part_and_return(world: &mut World, is_double: bool) {
             lineage(0) != lineage(1) && problems.iter().any(|problem| problem.contains("registry follow c1")),
             "{problems:?}"
         );
-        for host in (0..CLUSTERS).filter(|host| lineage(*host) != lineage(1)) {
+        for host in (0..world.hosts.len()).filter(|host| lineage(*host) != lineage(1)) {
             world.handle(host).follow(world.hosts[1].name.cluster.clone()).await.expect("the operator has chosen");
         }
     }
-    for host in 0..CLUSTERS {
+    for host in 0..world.hosts.len() {
         world.follows(host, 1).await;
     }
     sleep(A_WHILE).await;
@@ -140,6 +173,6 @@ async fn part_and_return(world: &mut World, is_double: bool) {
 fn no_seed_breaks_a_promise_across_a_takeover() {
     for seed in asked_for() {
         println!("seed {seed}");
-        simulate(seed, async |world| part_and_return(world, seed % 2 == 1).await);
+        simulate(seed, async |world| part_and_return(world, seed % 2 == 1, seed % 4 >= 2).await);
     }
 }
