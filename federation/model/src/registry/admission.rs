@@ -11,7 +11,7 @@ use crate::value::time::UnixMillis;
 
 use super::audit::Event;
 use super::node::{Certificates, ISSUED_MAX, Node, NodeId, Pending, Requests};
-use super::token::{Admitted, ClusterRole, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
+use super::token::{Admitted, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
 use crate::value::digest::Digest;
 
@@ -130,10 +130,8 @@ impl Registry {
         if self.nodes.values().any(|node| node.is_gateway(newcomer)) {
             self.check_denied_by_itself(&newcomer.cluster)?;
         }
-        if let Grant::Join(Invitation { role, .. }) = token.grant
-            && !self.is_member(&newcomer.cluster)
-        {
-            self.record_role(&newcomer.cluster, Some(role.unwrap_or(ClusterRole::Voter)));
+        if let Grant::Join(Invitation { role, .. }) = token.grant {
+            self.admit_in_role(&newcomer.cluster, role)?;
         }
         let node = self.admit_gateway(newcomer, at);
         if let Some(token) = self.tokens.get_mut(id) {

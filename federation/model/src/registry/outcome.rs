@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::node::NodeId;
+use super::token::ClusterRole;
 use crate::name::{ClusterName, FederationDomain, Label, ServiceName};
 
 /// The effect of a command.
@@ -66,6 +67,16 @@ pub enum Refusal {
         granted: Label,
         /// The region that presented it.
         presented: Label,
+    },
+    /// Minted for a role with fewer rights than the member has whose name was presented.
+    #[error(
+        "cluster {cluster} is a member already, and the token does not give the rights of a {present}: check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
+    )]
+    TokenWrongRole {
+        /// The cluster that presented it.
+        cluster: ClusterName,
+        /// That cluster's role.
+        present: ClusterRole,
     },
     /// Presented from a source address that the token does not allow.
     #[error("the token does not work from this address: it was created with --from; join from there")]

@@ -99,6 +99,22 @@ impl Registry {
         };
     }
 
+    /// Gives a new cluster the role that its token names. A gateway of a member has that cluster's rights, so its token
+    /// must not name fewer: whoever holds a token for a region chooses the cluster's name.
+    pub(super) fn admit_in_role(&mut self, cluster: &ClusterName, granted: Option<ClusterRole>) -> Result<(), Refusal> {
+        if !self.is_member(cluster) {
+            self.record_role(cluster, Some(granted.unwrap_or(ClusterRole::Voter)));
+            return Ok(());
+        }
+        let present = self.role_of(cluster);
+        let is_covered = granted.is_none_or(|granted| match granted {
+            ClusterRole::Keeper => true,
+            ClusterRole::Voter => present != ClusterRole::Keeper,
+            ClusterRole::Witness | ClusterRole::Guest => present == granted,
+        });
+        if is_covered { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster: cluster.clone(), present }) }
+    }
+
     pub(super) fn set_role(
         &mut self,
         origin: &ClusterName,

@@ -32,7 +32,7 @@ impl Federated {
 #[test]
 fn every_gateway_of_a_keeper_gets_the_key_and_no_other_voter() {
     let mut fed = Federated::of_keepers();
-    let (voter, sibling) = (fed.admits("us-east", "eu", 3, Voter), fed.admits("us-east", "us-west", 4, Guest));
+    let (voter, sibling) = (fed.admits("us-east", "eu", 3, Voter), fed.admits("us-east", "us-west", 4, Keeper));
     assert_eq!(fed.registry.keepers(&[1, voter].into()), [1, 2, sibling].into());
     let reseal = Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, voter]) };
     fed.refuses("us-east", reseal, Refusal::NotKeeper { origin: cluster("eu") });
@@ -56,6 +56,27 @@ fn a_cluster_cannot_raise_its_own_role() {
     fed.changes("shop", mint(4, invite("shop", |invitation| invitation.role = Some(Keeper))));
     fed.apply("shop", redeem(4, fixture::introduction("shop", "gw-3", "r1", 4))).expect("it replaces itself");
     assert_eq!(fed.registry.role_of(&cluster("shop")), Guest);
+}
+
+#[test]
+fn a_token_admits_no_gateway_to_a_member_with_more_rights() {
+    let all = [Keeper, Voter, Witness, Guest];
+    let admitted_to = [&all[..], &all[1..], &[Witness], &[Guest]];
+    for ((granted, admitted_to), present) in
+        all.into_iter().zip(admitted_to).flat_map(|one| all.map(|role| (one, role)))
+    {
+        let mut fed = Federated::of_keepers();
+        let for_any_name = |invitation: &mut Invitation| (invitation.cluster, invitation.role) = (None, Some(granted));
+        fed.changes("us-east", mint(4, invite("eu", for_any_name)));
+        fed.admits("us-east", "eu", 3, present);
+        let join = redeem(4, fixture::introduction("eu", "gw-4", "r1", 4));
+        if admitted_to.contains(&present) {
+            fed.apply("us-east", join).expect("the token covers the role");
+        } else {
+            fed.refuses("us-east", join, Refusal::TokenWrongRole { cluster: cluster("eu"), present });
+        }
+        assert_eq!(fed.registry.role_of(&cluster("eu")), present);
+    }
 }
 
 #[test]
