@@ -5,11 +5,11 @@
 //! Every Raft request and response therefore carries its sender's clock. A leader whose clock disagrees with the
 //! voters' refuses writes, and yields to a voter whose clock agrees.
 //!
-//! Only voters count, and a cluster has at most one, so a cluster with many gateways has no extra weight. The system
+//! Only voters count, and those of one cluster count as one, because they share their source of time. The system
 //! clock may jump at any moment: samples are extrapolated with the monotonic clock, so that a jump is detected at the
 //! next entry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -104,6 +104,22 @@ fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) ->
     }
 }
 
+/// Judges the clock of a gateway of `cluster` by the other `voters`, each with its cluster, and its time if it was heard.
+/// A cluster counts with its slowest clock. Siblings are compared only while no other cluster is heard.
+fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Option<UnixMillis>)]) -> Verdict {
+    let mut others: BTreeMap<&C, Option<UnixMillis>> = BTreeMap::new();
+    for (other, time) in voters.iter().filter(|(other, _)| other != cluster) {
+        let slowest = others.entry(other).or_default();
+        *slowest = slowest.iter().chain(time).min().copied();
+    }
+    let times: Vec<Option<UnixMillis>> = if others.values().all(Option::is_none) {
+        voters.iter().map(|(_, time)| *time).collect()
+    } else {
+        others.into_values().collect()
+    };
+    compare_with_median(own, &Vec::from_iter(times.iter().flatten().copied()), times.len() + 1)
+}
+
 /// The reason for which a leader's clock may not date an entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UntrustedClock {
@@ -153,11 +169,9 @@ impl Clocks {
         self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica)?.round_trip
     }
 
-    /// Returns the current time according to each of `replicas` that was heard recently.
-    fn times_of(&self, replicas: impl IntoIterator<Item = NodeId>) -> Vec<UnixMillis> {
-        let now = Instant::now();
-        let others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        replicas.into_iter().filter_map(|replica| others.get(&replica)?.carried_to(now)).collect()
+    /// Returns the current time according to a replica, if it was heard recently.
+    fn time_of(&self, replica: NodeId) -> Option<UnixMillis> {
+        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica)?.carried_to(Instant::now())
     }
 
     /// Compares a leader's clock with the voters', and a follower's with that of the leader, which the voters accept. A
@@ -166,14 +180,16 @@ impl Clocks {
     fn check_clock(&self, raft: &Raft) -> Verdict {
         let metrics = raft.metrics().borrow().clone();
         let (own, leads) = (self.local_time(), metrics.state.is_leader());
-        let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-        let others = self.times_of(voters.iter().copied().filter(|voter| *voter != metrics.id));
-        let by_voters = compare_with_median(own, &others, voters.len());
+        let membership = metrics.membership_config.membership();
+        let cluster_of = |id| Some(&membership.get_node(&id)?.0.as_ref()?.cluster);
+        let others = membership.voter_ids().filter(|voter| *voter != metrics.id);
+        let others: Vec<_> = others.map(|voter| (cluster_of(voter), self.time_of(voter))).collect();
+        let by_voters = compare_with_clusters(own, &cluster_of(metrics.id), &others);
         if leads {
             return by_voters;
         }
-        let leader = self.times_of(metrics.current_leader.filter(|leader| *leader != metrics.id));
-        let in_sync = by_voters == Verdict::InSync || leader.iter().any(|leader| clocks_agree(own, *leader));
+        let leader = metrics.current_leader.filter(|leader| *leader != metrics.id).and_then(|id| self.time_of(id));
+        let in_sync = by_voters == Verdict::InSync || leader.is_some_and(|leader| clocks_agree(own, leader));
         if in_sync { Verdict::InSync } else { Verdict::Open }
     }
 
@@ -261,6 +277,23 @@ mod tests {
     }
 
     #[test]
+    fn the_voters_of_one_cluster_have_one_clock() {
+        let (right, ahead) = (Some(UnixMillis(NOW)), Some(UnixMillis(NOW + HOUR)));
+        let outvoted = Verdict::Outvoted(Outvoted { own: UnixMillis(NOW + HOUR), voters: UnixMillis(NOW) });
+        for (own, others, expected) in [
+            (ahead, [("own", ahead), ("other", right)], outvoted),
+            (right, [("other", ahead), ("other", ahead)], Verdict::InSync),
+            (ahead, [("other", ahead), ("other", right)], outvoted),
+            (ahead, [("own", right), ("own", right)], outvoted),
+            // While the other cluster is down, the siblings go on alone.
+            (right, [("own", right), ("other", None)], Verdict::InSync),
+            (ahead, [("own", right), ("other", None)], outvoted),
+        ] {
+            assert_eq!(compare_with_clusters(own.expect("set"), &"own", &others), expected, "{own:?} {others:?}");
+        }
+    }
+
+    #[test]
     fn samples_go_on_by_the_stopwatch_until_they_are_too_old_and_are_bounded() {
         let at = Instant::now();
         let sample = ClockSample { clock: UnixMillis(NOW), at, round_trip: None };
@@ -274,6 +307,6 @@ mod tests {
         clocks.record_sample(2, Some(NOW), Some(Duration::from_millis(7)));
         clocks.record_sample(2, Some(NOW), None);
         assert_eq!((clocks.round_trip(1), clocks.round_trip(2)), (None, Some(Duration::from_millis(7))));
-        assert_eq!(clocks.times_of([1, NODES_MAX as u64 + 1]).len(), 1);
+        assert!(clocks.time_of(1).is_some() && clocks.time_of(NODES_MAX as u64 + 1).is_none());
     }
 }
