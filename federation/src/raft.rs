@@ -10,6 +10,7 @@
 //! | [`leadership`], [`election`], [`membership`] | eligibility to lead; elections; learners and voters |
 //! | [`network`], [`service`] | outgoing and incoming Raft messages |
 
+mod batch_limit;
 pub mod clocks;
 pub mod codec;
 pub mod config;

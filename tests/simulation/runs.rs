@@ -1,11 +1,12 @@
 //! The tests: invariants that hold for every seed, and injected bugs that the simulation must find.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use isthmus_federation::status::Role;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::token::NEVER_USED_UP;
-use isthmus_model::service::Export;
+use isthmus_model::service::{Export, ServiceSettings};
 use isthmus_tests::wan::{Fault as Lane, Shape};
 use tokio::time::Instant;
 
@@ -47,6 +48,27 @@ async fn next_write(world: &World, through: usize) -> Duration {
     let command = Command::SetExport { service: "ops/next".parse().expect("valid"), export };
     world.handle(through).propose(command).await.expect("written");
     began.elapsed()
+}
+
+#[test]
+fn a_replica_catches_up_over_a_link_that_is_too_slow_for_a_full_batch() {
+    simulate(1, async |world| {
+        // By the log, and not by a snapshot.
+        world.setting.entries_per_snapshot = NonZeroU64::new(1_000).expect("not zero");
+        world.found(2).await;
+        world.hosts[1].crash(usize::MAX).await;
+        let annotations = [("note".to_owned(), "x".repeat(1_000))].into();
+        let settings = Some(ServiceSettings { annotations, ..ServiceSettings::default() }.into());
+        let export = Export { settings, ..Export::default() };
+        for number in 0..200 {
+            let service = format!("shop/s{number}").parse().expect("valid");
+            world.handle(0).propose(Command::SetExport { service, export: export.clone() }).await.expect("written");
+        }
+        // 1 Mbit/s: four heartbeats for a full batch.
+        world.setting.wan.shape(0, 1, Shape { bandwidth: Some(125_000), ..world.setting.wan.shape_of(0, 1) });
+        world.hosts[1].start().await;
+        world.see(1, "all exports", |registry| registry.exports().len() == 200).await;
+    });
 }
 
 #[test]

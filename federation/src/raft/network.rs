@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::batch_limit::BatchLimit;
 use super::clocks::Clocks;
 use super::lineage::LineageCheck;
 use super::message::{Answer, Head, LACKS_COMMITTED, Voted, check_term};
@@ -70,6 +71,7 @@ pub struct Replica {
     network: Network,
     /// Whether its last request timed out, which is logged only once.
     late: AtomicBool,
+    batch: BatchLimit,
     peer_state: PeerState,
 }
 
@@ -79,7 +81,15 @@ impl RaftNetworkFactory<RegistryRaft> for Network {
     async fn new_client(&mut self, target: NodeId, node: &Peer) -> Replica {
         let channel = node.0.as_ref().map(|address| self.dialer.channel(address));
         let (late, peer_state) = (AtomicBool::default(), self.peer_states.get(target));
-        Replica { id: target, peer: node.clone(), channel, network: self.clone(), late, peer_state }
+        Replica {
+            id: target,
+            peer: node.clone(),
+            channel,
+            network: self.clone(),
+            late,
+            batch: BatchLimit::default(),
+            peer_state,
+        }
     }
 }
 
@@ -295,13 +305,25 @@ impl Drop for Waiting<'_> {
 impl RaftNetwork<RegistryRaft> for Replica {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<RegistryRaft>,
+        mut rpc: AppendEntriesRequest<RegistryRaft>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, CallError> {
         if self.network.rest.is_set() {
             return Err(Unreachable::new(&std::io::Error::other("this leader has suspended its heartbeats")).into());
         }
-        let answer = self.call(Call::Append, &rpc, option.hard_ttl()).await?;
+        let is_cut = rpc.entries.len() > self.batch.len_max();
+        rpc.entries.truncate(self.batch.len_max());
+        self.batch.begin(rpc.entries.len());
+        let answer = self.call(Call::Append, &rpc, option.hard_ttl()).await;
+        if !answer.as_ref().is_err_and(Failure::is_late) {
+            self.batch.end_in_time();
+        }
+        let answer = match answer? {
+            AppendEntriesResponse::Success if is_cut => {
+                AppendEntriesResponse::PartialSuccess(rpc.entries.last().map(|entry| entry.log_id))
+            }
+            answer => answer,
+        };
         let last = match &answer {
             AppendEntriesResponse::Success => rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
             AppendEntriesResponse::PartialSuccess(last) => *last,
