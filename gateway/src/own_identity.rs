@@ -39,7 +39,11 @@ pub struct OwnIdentity {
     cluster: ClusterName,
     live: LiveIdentity,
     authority: LiveAuthority,
+    /// The gateway's certificate chain, DER.
+    chain: Vec<Vec<u8>>,
     lifetime: (SystemTime, SystemTime),
+    /// The registry's roots and denied keys that were last applied.
+    applied: (Vec<Vec<u8>>, BTreeSet<Digest>),
     /// The new keys, while they wait for their certificates.
     next: Option<(GatewayKeys, Requests)>,
     /// The time since which the registry has lacked this gateway's key.
@@ -67,7 +71,9 @@ impl OwnIdentity {
             cluster,
             live,
             authority: authority.clone(),
+            chain: credentials.chain(),
             lifetime,
+            applied: (Vec::new(), BTreeSet::new()),
             next: None,
             unknown_since: None,
         };
@@ -95,27 +101,27 @@ impl OwnIdentity {
     }
 
     /// Applies the registry's roots and denied keys.
-    fn apply_trust(&self, registry: &Registry, trusted: &mut (Vec<Vec<u8>>, BTreeSet<Digest>)) {
-        let roots = registry.root_certificates();
-        let committed = (roots, registry.denied_in(&self.cluster));
-        if committed.0.is_empty() || committed == *trusted {
+    ///
+    /// A replica that catches up passes through old states. Their trust can exclude the leader, which then could never
+    /// send the rest. So a state from before this gateway's admission is ignored, and so are roots that lack its own.
+    fn apply_trust(&mut self, registry: &Registry) {
+        let committed = (registry.root_certificates(), registry.denied_in(&self.cluster));
+        if committed.0.is_empty() || registry.predates(self.node) || committed == self.applied {
             return;
         }
-        match TrustBundle::new(self.federation.clone(), committed.0.clone()) {
-            Ok(bundle) => {
-                self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
-                self.keep_roots(&committed.0);
-                *trusted = committed;
-            }
-            Err(error) => {
-                tracing::error!(%error, "the registry's roots are unusable; the old ones stay");
-                // Denied keys apply under the old roots too.
-                if let Some(known) = self.live.trust() {
-                    self.live.set_trust(TrustBundle::clone(&known).with_denied(Arc::new(committed.1.clone())));
-                }
-                *trusted = committed;
-            }
+        let bundle = TrustBundle::new(self.federation.clone(), committed.0.clone())
+            .inspect_err(|error| tracing::error!(%error, "the registry's roots are unusable; the old ones stay"))
+            .ok()
+            .filter(|bundle| !bundle.lacks_root_of(&self.chain, SystemTime::now()));
+        let has_roots = bundle.is_some();
+        // Denied keys apply under the old roots too.
+        if let Some(bundle) = bundle.or_else(|| self.live.trust().as_deref().cloned()) {
+            self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
         }
+        if has_roots {
+            self.keep_roots(&committed.0);
+        }
+        self.applied = committed;
     }
 
     /// Saves the roots to disk, so that they are known after a restart without a quorum.
@@ -154,9 +160,12 @@ impl OwnIdentity {
         }
         credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
         self.live.set_credentials(credentials.chain(), credentials.key().clone())?;
-        self.lifetime = credentials.lifetime();
+        (self.chain, self.lifetime) = (credentials.chain(), credentials.lifetime());
         self.authority.replace(credentials.authority().clone());
         self.next = None;
+        // Roots that lacked the previous certificate's root may fit this one.
+        self.applied.0.clear();
+        self.apply_trust(registry);
         tracing::info!(root = %issued.certificates.root, "this gateway has new certificates");
         Ok(())
     }
@@ -178,10 +187,9 @@ impl OwnIdentity {
     /// Renews the certificates and follows the registry's trust until `shutdown`.
     pub async fn run(mut self, handle: Handle, shutdown: CancellationToken) {
         let mut registry: watch::Receiver<Arc<Registry>> = handle.registry();
-        let mut trusted = (Vec::new(), BTreeSet::new());
         loop {
             let current = registry.borrow_and_update().clone();
-            self.apply_trust(&current, &mut trusted);
+            self.apply_trust(&current);
             let mut pause = LOOK_INTERVAL;
             let mut request = self.renewal_request(&current);
             if let Err(error) = self.install_issued(&current) {

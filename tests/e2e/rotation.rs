@@ -11,7 +11,7 @@ use crate::vault::{Vault, ca, imported, stderr_of};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from};
 
 /// The keys of the roots, as a gateway knows them.
-async fn roots(cluster: &Cluster) -> Vec<String> {
+pub(crate) async fn roots(cluster: &Cluster) -> Vec<String> {
     let ca = cluster.ask(["ca", "status"]).await;
     ca["roots"].as_array().expect("a list").iter().map(|root| text(&root["key"])).collect()
 }
@@ -71,12 +71,12 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
 }
 
 /// Starts `isthmus ca rotate` in the background.
-fn rotate(cluster: &Cluster) -> Process {
+pub(crate) fn rotate(cluster: &Cluster) -> Process {
     cluster.spawn("rotate", ["--admin", "unix:data/admin.sock", "ca", "rotate"])
 }
 
 /// The rotation that is under way, as a gateway knows it, once it is in `phase`.
-async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
+pub(crate) async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
     let what = format!("the rotation to be in phase {phase}");
     wait_for(SOON, &what, async || {
         let ca = cluster.admin("/v1/ca").await?;

@@ -7,6 +7,7 @@ use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
 use crate::load::Load;
 use crate::recovery::reports;
 use crate::root::founded_from_files;
+use crate::rotation::{in_phase, roots, rotate};
 use crate::vault::{Vault, ca, done, refused};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
 
@@ -126,6 +127,70 @@ async fn an_operator_chooses_the_side_that_had_taken_the_key_from_the_taker() {
     west_2.vip("details").await;
     east_2.vip("ratings").await;
     west_2.refuses(["cluster", "set-role", "us-west", "keeper"], "may do this only to itself").await;
+}
+
+/// Two clusters, of which the first has stopped and the second has taken over.
+async fn taken_over() -> [Cluster; 2] {
+    let [mut east, west] = start(["us-east", "us-west"]).await;
+    keepers(&west, 2).await;
+    east.crash().await;
+    take_over(&west).await;
+    export(&west, "ratings");
+    west.vip("ratings").await;
+    [east, west]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_the_taker_fenced_returns_when_the_fence_is_lifted() {
+    let [mut east, west] = taken_over().await;
+    west.ask(["cluster", "fence", "us-east", "--reason", "lost"]).await;
+    export(&east, "details");
+    east.start(None);
+    east.vip("details").await;
+    reports(&east, "whether that cluster has fenced this one").await;
+
+    west.ask(["cluster", "fence", "us-east", "--undo"]).await;
+    west.ask(["cluster", "set-role", "us-east", "keeper"]).await;
+    west.vip("details").await;
+    east.vip("ratings").await;
+    keepers(&east, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_missed_a_new_root_stays_apart_until_it_is_installed_again() {
+    let [mut east, west] = taken_over().await;
+    west.ask(["cluster", "leave", "us-east", "--now"]).await;
+    west.ask(["ca", "rotate"]).await;
+    export(&east, "details");
+    east.start(None);
+    east.vip("details").await;
+    reports(&east, "none of its gateways answers").await;
+    assert_eq!(west.status().await["services"], 1);
+
+    east.crash().await;
+    let mut successor = Cluster::replica(&east, "gw-1");
+    successor.start(Some(&west.join_token("us-east").await));
+    west.vip("details").await;
+    successor.vip("ratings").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_chooses_if_one_side_began_to_replace_the_root() {
+    let [mut east, mut west] = taken_over().await;
+    west.crash().await;
+    east.start(None);
+    east.ready().await;
+    let rotating = rotate(&east);
+    in_phase(&east, "distribute").await;
+    drop(rotating);
+
+    west.start(None);
+    reports(&east, "one side has changed the root").await;
+    east.ask(["registry", "follow", "us-west", "--yes"]).await;
+    east.vip("ratings").await;
+    export(&east, "details");
+    west.vip("details").await;
+    assert_eq!(roots(&east).await, roots(&west).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

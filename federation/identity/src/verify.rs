@@ -171,6 +171,13 @@ impl TrustBundle {
         Ok(Verified { id, key, not_after: window.not_after, voucher: certificate::voucher(&leaf) })
     }
 
+    /// Whether a chain (DER, leaf first) is refused because its root is not in the bundle.
+    #[must_use]
+    pub fn lacks_root_of(&self, chain: &[Vec<u8>], now: SystemTime) -> bool {
+        let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
+        matches!(self.verify(&chain, PeerUsage::Client, now), Err(VerifyError::UnknownRoot(_)))
+    }
+
     /// Builds a path to a root that is valid at `at`, and returns the intermediate on that path, if any.
     fn issuer(
         &self,

@@ -144,6 +144,12 @@ impl Registry {
         &self.nodes
     }
 
+    /// Whether this state is from before the admission of `node`.
+    #[must_use]
+    pub fn predates(&self, node: NodeId) -> bool {
+        self.next_node < node && !self.nodes.contains_key(&node)
+    }
+
     /// The certified gateways. Only these are visible to other members.
     pub fn members(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.is_certified())
