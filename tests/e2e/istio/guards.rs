@@ -1,6 +1,6 @@
 //! Ways around policies: statements about clients, other ports and namespaces, and bytes that hide requests.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use isthmus_tests::harness::http;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,14 +9,23 @@ use super::From::{Far, Near, Outside};
 use super::policies::{ECHO, policy};
 use super::{Shop, app, certify_app, curl, object, until};
 use crate::federation::{host, port};
-use crate::workload::{HTTP, Mesh, Offer, manifests};
+use crate::workload::{HTTP, Mesh, Offer, TCP, manifests};
+
+fn beside((account, address, mesh): (&str, Ipv4Addr, Mesh), service: &str, name: &str, port: u16) -> String {
+    let all = manifests(service, &[address], mesh, Offer::Exported);
+    let all = all.replace(&format!("name: http, port: {HTTP}"), &format!("name: {name}, port: {port}"));
+    format!("---\n{}", all.replace(&format!("service-account: {service}"), &format!("service-account: {account}")))
+}
 
 impl Shop {
     /// Returns the manifests of an exported Service for a `port` of the instance of `echo`. `name` is that port's.
     fn beside_echo(&self, service: &str, name: &str, port: u16) -> String {
-        let all = manifests(service, &[self.echo], Mesh::Sidecar, Offer::Exported);
-        let all = all.replace(&format!("name: http, port: {HTTP}"), &format!("name: {name}, port: {port}"));
-        format!("---\n{}", all.replace(&format!("service-account: {service}"), "service-account: echo"))
+        beside(("echo", self.echo, Mesh::Sidecar), service, name, port)
+    }
+
+    /// Does the same for the instance of `other`, which has no sidecar.
+    fn beside_other(&self, service: &str, name: &str, port: u16) -> String {
+        beside(("other", self.east.host(21), Mesh::None), service, name, port)
     }
 
     /// Returns the forward proxies of a workload in each cluster.
@@ -163,5 +172,38 @@ async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
             let (proxy, url) = (proxy.to_string(), format!("https://{}:8443/", host(service)));
             until(&url, &[expected], async || curl(&["-k", "-x", &proxy, &url]).await.replace("\nexit 0", "")).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_passes_no_tls_to_an_instance_without_a_sidecar_whose_app_protocol_is_http() {
+    let shop = Shop::open("").await;
+    certify_app(shop.east.directory(), "DNS:localhost").await;
+    let _secure = app(shop.east.directory(), "secure", (shop.east.host(21), 8443).into(), &["tls"]);
+    let services = [("named", "http"), ("opaque", "tls"), ("undeclared", "web")];
+    let by_name: String = services.map(|(service, name)| shop.beside_other(service, name, 8443)).concat();
+    let declared = by_name.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
+    for (objects, expected) in [(by_name, "secure over TLS"), (declared, "\nexit ")] {
+        shop.apply(&objects);
+        let proxies = [shop.east.at(port::EGRESS), shop.far.outbound()];
+        for (proxy, (service, _)) in proxies.into_iter().flat_map(|proxy| services.map(|one| (proxy, one))) {
+            let (proxy, url) = (proxy.to_string(), format!("https://{}:8443/", host(service)));
+            until(&url, &[expected], async || curl(&["-k", "-x", &proxy, &url]).await.replace("\nexit 0", "")).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_applies_the_token_rules_of_the_called_port_only() {
+    let shop = Shop::open("").await;
+    let _admin = app(shop.east.directory(), "admin", (shop.east.host(21), 9081).into(), &[]);
+    let both = shop.beside_other("both", "http", HTTP).replace(&format!("tcp, port: {TCP}"), "http-admin, port: 9081");
+    let rules = "targetRefs: [{kind: Service, name: admin}], \
+                 jwtRules: [{issuer: idp, jwksUri: 'http://other.shop.svc.cluster.local:9080/keys'}]";
+    shop.apply(&(both + &shop.beside_other("admin", "http", 9081) + &object("RequestAuthentication", "shop/a", rules)));
+    let proxy = shop.far.outbound().to_string();
+    for (port, expected) in [(9081, " 401 "), (HTTP, " 200 ")] {
+        let url = format!("http://{}:{port}/", host("both"));
+        until(&url, &[expected], async || curl(&["-x", &proxy, "-H", "Authorization: Bearer a.b.c", &url]).await).await;
     }
 }

@@ -2,7 +2,8 @@
 //! no common order of precedence.
 //!
 //! On a service port, the first kind in the order of [`RouteKind`] wins (GEP-1294). On a gateway, a trusted namespace
-//! wins, and then the older route.
+//! wins, and then the older route. A team's route displaces another namespace's only for the very same host, or an edit
+//! to a wildcard would take the hosts of all younger routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +20,26 @@ use crate::object::ObjectKey;
 /// Ports with routes, by service and route namespace. `None` means all ports.
 type Ports<'a> = BTreeMap<(&'a ServiceName, &'a Label), Vec<(&'a RouteName, Option<u16>)>>;
 
-/// Hosts with routes, by listener and route kind. `None` means all hosts.
-type Hosts<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<Option<&'a HostPattern>>>;
+/// Hosts with routes, by listener and route kind.
+type Hosts<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<Claim<'a>>>;
+
+/// A route's claim to a host of a gateway.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim<'a> {
+    /// `None` means all hosts.
+    host: Option<&'a HostPattern>,
+    /// The route's namespace, unless it is trusted.
+    team: Option<&'a Label>,
+}
+
+impl Claim<'_> {
+    fn displaces(&self, later: &Self) -> bool {
+        if self.team.is_some() && self.team != later.team {
+            return self.host.is_some() && self.host == later.host;
+        }
+        self.host.zip(later.host).is_none_or(|(one, other)| one.intersection(other).is_some())
+    }
+}
 
 /// Removes from each route the parents that a route of another kind has taken, and reports the conflict.
 pub(super) fn resolve_conflicts(
@@ -62,7 +81,10 @@ pub(super) fn resolve_conflicts(
                 Parent::Gateway { gateway, section } => {
                     let reason =
                         "an older route of another kind has some of its hosts: use routes of one kind for a host";
-                    let left = listeners_left(&mut hosts, name.kind, gateway.as_str(), *section, &route.hostnames);
+                    let team = Some(&name.name.namespace).filter(|namespace| !trusted.contains(namespace));
+                    let named = route.hostnames.iter().map(Some).chain(route.hostnames.is_empty().then_some(None));
+                    let claims: Vec<Claim<'_>> = named.map(|host| Claim { host, team }).collect();
+                    let left = listeners_left(&mut hosts, name.kind, gateway.as_str(), *section, &claims);
                     (left, reason.to_owned())
                 }
             };
@@ -113,22 +135,47 @@ fn listeners_left<'a>(
     kind: RouteKind,
     gateway: &'a str,
     section: Option<Scheme>,
-    hosts: &'a [HostPattern],
+    own: &[Claim<'a>],
 ) -> Vec<Parent> {
-    let own: Vec<Option<&HostPattern>> = if hosts.is_empty() { vec![None] } else { hosts.iter().map(Some).collect() };
-    let overlap = |one: Option<&HostPattern>, other: Option<&HostPattern>| {
-        one.zip(other).is_none_or(|(one, other)| one.intersection(other).is_some())
-    };
     let is_taken = |scheme: Scheme| {
         let others = RouteKind::ALL.into_iter().filter(|other| *other != kind);
         let mut others = others.filter_map(|other| known.get(&(gateway, scheme, other))).flatten();
-        others.any(|other| own.iter().any(|own| overlap(*own, *other)))
+        others.any(|other| own.iter().any(|own| other.displaces(own)))
     };
     let asked: Vec<Scheme> = section.map_or_else(|| vec![Scheme::Http, Scheme::Https], |section| vec![section]);
     let left: Vec<Scheme> = asked.iter().copied().filter(|scheme| !is_taken(*scheme)).collect();
     for scheme in &left {
-        known.entry((gateway, *scheme, kind)).or_default().extend(&own);
+        known.entry((gateway, *scheme, kind)).or_default().extend(own);
     }
     let parent = |section| Parent::Gateway { gateway: gateway.to_owned(), section };
     if left == asked { vec![parent(section)] } else { left.into_iter().map(|scheme| parent(Some(scheme))).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_teams_wildcard_displaces_no_route_of_another_namespace() {
+        for (older, hosts, younger_hosts, is_served) in [
+            ("team", "*.example.com", "shop.example.com", true),
+            ("team", "", "shop.example.com", true),
+            ("team", "", "", true),
+            ("team", "shop.example.com", "shop.example.com", false),
+            ("shop", "*.example.com", "shop.example.com", false),
+            ("isthmus-system", "*.example.com", "shop.example.com", false),
+        ] {
+            let route = |created, name: String, hosts: &str| {
+                let hostnames = hosts.split_whitespace().map(|host| host.parse().expect("valid")).collect();
+                let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
+                let route = HttpRoute { parents, hostnames, created, ..HttpRoute::default() };
+                (RouteName::try_from(name).expect("valid"), Arc::new(route))
+            };
+            let younger = route(2, "HTTPRoute shop/web".to_owned(), younger_hosts);
+            let mut catalog = LocalCatalog::default();
+            catalog.routes.extend([route(1, format!("GRPCRoute {older}/api"), hosts), younger.clone()]);
+            resolve_conflicts(&mut catalog, &TrustedNamespaces::Listed(BTreeSet::new()), &mut Vec::new());
+            assert_eq!(catalog.routes[&younger.0].parents.len(), usize::from(is_served), "{older} {hosts:?}");
+        }
+    }
 }

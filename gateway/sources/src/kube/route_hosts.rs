@@ -30,13 +30,11 @@ impl RouteHosts {
         let is_trusted = |name: &RouteName| trusted.contains(&name.name.namespace);
         let mut ranked: Vec<_> = at_ingress(routes).collect();
         ranked.sort_by_key(|(name, route)| (!is_trusted(name), route.created, &name.name));
-        // An operator's route for `*.example.com` is a default, under which teams may own hosts.
-        let may_own = |name: &RouteName, host: &HostPattern| !is_trusted(name) || host.exact_name().is_some();
         let mut owners: BTreeMap<&HostPattern, &RouteName> = BTreeMap::new();
         for (name, route) in &ranked {
             let comes_first =
                 |host: &HostPattern| is_trusted(name) || self.0.contains(&(name.name.namespace.clone(), host.clone()));
-            for host in hosts(route).filter(|host| may_own(name, host) && comes_first(host)) {
+            for host in hosts(route).filter(|host| comes_first(host)) {
                 owners.entry(host).or_insert(name);
             }
         }
@@ -44,8 +42,10 @@ impl RouteHosts {
         for (name, route) in ranked.into_iter().filter(|(name, _)| !is_trusted(name)) {
             let namespace = &name.name.namespace;
             let foreign = |host: &HostPattern| {
-                let owner = *host.covering_patterns().find_map(|pattern| owners.get(&pattern))?;
-                (owner.name.namespace != *namespace).then(|| (host.clone(), owner))
+                let (pattern, owner) = host.covering_patterns().find_map(|pattern| owners.get_key_value(&pattern))?;
+                // An operator's route for `*.example.com` is a default, below which teams may own hosts.
+                let is_free = is_trusted(owner) && *pattern != host;
+                (owner.name.namespace != *namespace && !is_free).then(|| (host.clone(), *owner))
             };
             let Some((host, owner)) = hosts(route).find_map(foreign) else {
                 for host in hosts(route) {
@@ -123,7 +123,7 @@ mod tests {
 
         // An edit of an older route takes no host, neither in this run nor in the next.
         for mut served in [RouteHosts::served_by(&routes), served] {
-            for (hosts, is_attached) in [("other.example.com", false), ("*.example.com", true)] {
+            for (hosts, is_attached) in [("other.example.com", false), ("*.example.com", false), ("*.com", true)] {
                 let mut edited = written.clone();
                 edited.extend([route((2, ("shop/api", hosts, true)))]);
                 served.settle(&mut edited, &trusted);

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Troubles;
-use super::settings::{SettingError, Settings};
+use super::settings::{SettingError, Settings, remove_external_fields};
 use crate::kube::outside::SERVICE as EAST_WEST_SERVICE;
 use crate::kube::{Backoff, InPod, LeaderInputs};
 
@@ -96,6 +96,9 @@ fn manifest(name: &str, kind: Option<&str>, ports: &[(u16, u16)], settings: &[Se
     let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
     let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
     settings.iter().for_each(|settings| settings.write_to(&mut service));
+    if service["spec"]["type"] == "ClusterIP" {
+        remove_external_fields(&mut service);
+    }
     let spec = &mut service["spec"];
     if spec["type"] != "ClusterIP" && spec["externalTrafficPolicy"].is_null() {
         // `Local` preserves the source address, by which the gateways limit connections.
@@ -276,6 +279,20 @@ mod tests {
         let chart = include_str!("../../../../deploy/chart/templates/services.yaml");
         assert!(chart.contains(&format!("{{port: {}, endPort: {}}}", TARGETS.start(), TARGETS.end())));
         assert!(USUAL.iter().all(|(_, target)| chart.contains(&format!("{{port: {target}}}"))));
+    }
+
+    #[test]
+    fn a_service_that_a_team_narrows_to_the_cluster_has_no_fields_of_a_load_balancer() {
+        let annotations = json!({ "service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8", "a": "b" });
+        let spec = json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"], "externalTrafficPolicy": "Cluster" });
+        let (class, team) = (
+            json!({ "metadata": { "annotations": annotations }, "spec": spec }),
+            json!({ "spec": { "type": "ClusterIP" } }),
+        );
+        let settings = [class, team].map(|settings| Settings::read(&settings).expect("valid"));
+        let service = manifest("gw", Some("LoadBalancer"), &[], &settings);
+        assert_eq!(service["metadata"]["annotations"], json!({ "a": "b" }));
+        assert_eq!(Vec::from_iter(service["spec"].as_object().expect("fields").keys()), ["ports", "selector", "type"]);
     }
 
     #[test]

@@ -109,6 +109,17 @@ impl Settings {
     }
 }
 
+/// Removes the fields that the API server refuses in a Service of the type `ClusterIP`. A class may have set them for the
+/// load balancer that a team does without.
+pub(super) fn remove_external_fields(service: &mut Value) {
+    if let Some(spec) = service["spec"].as_object_mut() {
+        spec.retain(|field, _| field == "type" || !SPEC_FIELDS.contains(&field.as_str()));
+    }
+    if let Some(annotations) = service["metadata"]["annotations"].as_object_mut() {
+        annotations.retain(|key, _| !RANGES.contains(&format!("annotations/{key}").as_str()));
+    }
+}
+
 /// Whether a value lets fewer clients reach the Service than the class's does.
 fn narrows(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
     if !RANGES.contains(&name) {

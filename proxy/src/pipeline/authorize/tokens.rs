@@ -18,8 +18,7 @@ pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut 
     if exchange.is_connect {
         return Ok(());
     }
-    let called = exchange.request.uri().port_u16().unwrap_or(HTTP_PORT);
-    let port = |view: &View| application_port_in(view, connection, called);
+    let port = Port::Called(exchange.request.uri().port_u16().unwrap_or(HTTP_PORT));
     let token = with_token_rules(connection, port, |rules| authenticate(rules, &mut exchange.request));
     exchange.token = token.transpose()?.flatten().map(Box::new);
     Ok(())
@@ -27,16 +26,19 @@ pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut 
 
 /// Whether JWT rules apply to a connection's requests for the application's `port`.
 pub(in crate::pipeline) fn checks_tokens(connection: &Connection, port: u16) -> bool {
-    with_token_rules(connection, |_| port, |_| ()).is_some()
+    with_token_rules(connection, Port::Application(port), |_| ()).is_some()
 }
 
-/// Calls `apply` with the JWT rules for a connection's requests, if there are any. `port` finds the application's
-/// port in a view.
-fn with_token_rules<T>(
-    connection: &Connection,
-    port: impl Fn(&View) -> u16,
-    apply: impl FnOnce(&[&JwtRule]) -> T,
-) -> Option<T> {
+/// The port of a request.
+#[derive(Clone, Copy)]
+enum Port {
+    /// The Service's port, which each instance may serve at another one.
+    Called(u16),
+    Application(u16),
+}
+
+/// Calls `apply` with the JWT rules for a connection's requests to `port`, if there are any.
+fn with_token_rules<T>(connection: &Connection, port: Port, apply: impl FnOnce(&[&JwtRule]) -> T) -> Option<T> {
     let view = connection.plane.view();
     // The rules of a service that the workload has just left still apply for a moment.
     let last = match &connection.scope {
@@ -51,18 +53,25 @@ fn with_token_rules<T>(
     let own = own.as_ref().and_then(SpiffeId::as_workload);
     let forwarding: Vec<JwtRule>;
     let mut rules: Vec<&JwtRule> = Vec::new();
-    let port = port(last.as_ref().unwrap_or(&view));
+    let own_port = match port {
+        Port::Called(called) => application_port_in(last.as_ref().unwrap_or(&view), connection, called),
+        Port::Application(port) => port,
+    };
     match &connection.scope {
         Scope::Session(_, LandingSite::Workload(workload)) => {
             let target = PolicyTarget::Workload(own, workload.address);
-            rules.extend([&view].into_iter().chain(&last).flat_map(|view| view.jwt_rules_for(target, port)));
+            rules.extend([&view].into_iter().chain(&last).flat_map(|view| view.jwt_rules_for(target, own_port)));
         }
         Scope::Session(session, LandingSite::Gateway) => {
             // Any of the instances may get the request.
             let service = view.services.get(&session.service);
             for endpoint in service.iter().flat_map(|service| service.endpoints.iter()) {
                 let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
-                for rule in endpoint.ports.values().flat_map(|port| view.jwt_rules_for(target, *port)) {
+                let port = match port {
+                    Port::Called(called) => endpoint.ports.get(&called).copied().unwrap_or(called),
+                    Port::Application(port) => port,
+                };
+                for rule in view.jwt_rules_for(target, port) {
                     if !rules.contains(&rule) {
                         rules.push(rule);
                     }
@@ -75,7 +84,7 @@ fn with_token_rules<T>(
             }
         }
         Scope::Application(target) => {
-            rules.extend(view.jwt_rules_for(PolicyTarget::Workload(own, target.address), port))
+            rules.extend(view.jwt_rules_for(PolicyTarget::Workload(own, target.address), own_port))
         }
         Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {}
     }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::service::AppProtocol;
+use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::View;
 
 use super::{LandingSite, LocalEndpoints};
@@ -122,7 +122,13 @@ pub(in crate::pipeline) fn check_outbound_connect(
     }
     let is_inspected = is_routed || connection.inspects_requests(port.port);
     // An instance without a sidecar has no landing side.
-    if service.is_http_only(port.port) || (is_inspected && !service.endpoints.is_empty()) {
+    let view = connection.plane.view();
+    let is_promised = |endpoint: &Endpoint| {
+        let application = endpoint.ports.get(&port.port).map(|port| SocketAddr::new(endpoint.address, *port));
+        application.is_some_and(|application| view.promised_http(application, Some(&service.name.namespace)).is_some())
+    };
+    let is_http_only = service.is_http_only(port.port) || service.endpoints.iter().any(is_promised);
+    if is_http_only || (is_inspected && !service.endpoints.is_empty()) {
         return Err(no_forward_proxy());
     }
     if is_inspected {

@@ -43,6 +43,9 @@ pub(super) struct Opened {
     transport: Transport,
     /// The ends under which it is counted, once bytes are copied.
     ends: ConnectionEnds,
+    /// The port of an instance without our sidecar that another Service's `appProtocol` reserves for requests. The stream
+    /// then serves only to see whether the server speaks first.
+    http_only_port: Option<u16>,
     _load: Load,
     _permit: Permit,
     _place: Option<ConnectionPermit>,
@@ -74,6 +77,9 @@ impl Opened {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
+        if let Some(port) = self.http_only_port {
+            return Err(io::Error::other(unread::only_http(port)));
+        }
         let flow = self.ends.begin();
         match self.transport {
             Transport::Secured(stream, lease) => {
@@ -156,7 +162,11 @@ pub(super) async fn open_with(
                 pick.record_success(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
-                return Ok(Opened { transport, ends, _load: pick.into_load(), _permit: permit, _place: place });
+                let is_direct = !matches!(transport, Transport::Secured(_, Some(_)));
+                let is_promised = |to: &SocketAddr| plane.view().promised_http(*to, Some(&name.namespace)).is_some();
+                let http_only_port = upstream.filter(|to| is_direct && is_promised(to)).map(|to| to.port());
+                let _load = pick.into_load();
+                return Ok(Opened { transport, ends, http_only_port, _load, _permit: permit, _place: place });
             }
             Err(NotOpened::Denied(reason)) => {
                 pick.record_success(Instant::now());

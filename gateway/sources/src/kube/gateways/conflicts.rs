@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol, Refusal};
 use isthmus_model::rules::tenancy::{SharedLimit, TrustedNamespaces};
 
@@ -113,13 +112,20 @@ impl Candidate<'_> {
         [self, other].iter().all(|one| one.listener.protocol != Ok(ListenerProtocol::Tcp))
     }
 
-    /// Checks a listener of another object of the same Gateway. Listeners without a host, and the Gateway's wildcards,
-    /// are defaults below which ListenerSets have their hosts.
-    fn disputes_within(&self, other: &Self) -> Option<Refusal> {
-        let is_default = |host: &HostPattern| self.object == self.owner && host.exact_name().is_none();
-        let names_hosts =
-            other.listener.host.is_some() && self.listener.host.as_ref().is_some_and(|host| !is_default(host));
-        let taken = (names_hosts && self.has_hosts_of(other)).then_some(HOSTNAME_CONFLICT);
+    /// Whether ListenerSets may have their hosts below this listener's: it is the Gateway's own, with a wildcard or
+    /// without a host, or one of the Gateway's or a trusted namespace without a host.
+    fn is_default(&self, trusted: &TrustedNamespaces) -> bool {
+        let namespace = &self.object.namespace;
+        match &self.listener.host {
+            Some(host) => self.object == self.owner && host.exact_name().is_none(),
+            None => *namespace == self.owner.namespace || trusted.contains(namespace),
+        }
+    }
+
+    /// Checks a listener of another object of the same Gateway.
+    fn disputes_within(&self, other: &Self, trusted: &TrustedNamespaces) -> Option<Refusal> {
+        let is_below_default = self.is_default(trusted) || other.is_default(trusted);
+        let taken = (!is_below_default && self.has_hosts_of(other)).then_some(HOSTNAME_CONFLICT);
         Some(self.refusal(conflict(self.listener, other.listener, false).or(taken)?))
     }
 
@@ -172,7 +178,7 @@ pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: 
         // The Gateway API puts a Gateway's own listeners before those of its ListenerSets.
         let served = served.get(&Some(owner.clone()));
         siblings.sort_by_cached_key(|one| (one.object != owner, one.rank(trusted, served)));
-        losers(&siblings, |winner, one| winner.disputes_within(one).filter(|_| winner.object != one.object))
+        losers(&siblings, |winner, one| winner.disputes_within(one, trusted).filter(|_| winner.object != one.object))
     });
     for ((number, index), refusal) in lost.collect::<Vec<_>>() {
         objects[number].1.listeners[index].protocol = Err(refusal);

@@ -113,6 +113,11 @@ fn an_object_counts_as_its_own_namespace_and_trusted_ones_win() {
     let below = listener(80, "HTTP", "a.example.org");
     let siblings = [parent, set_for("shop/a", &[www(80), below]), set_for("team/a", &[www(81)])];
     assert_eq!(reasons(&resolved(&siblings, IngressSharing::Separate, &[])), ["ok", "ok", "ok", HOSTNAME_CONFLICT]);
+    for (namespace, expected) in [("team", HOSTNAME_CONFLICT), ("isthmus-system", "ok"), ("edge", "ok")] {
+        let all_hosts = set_for(&format!("{namespace}/all"), &[listener(81, "HTTP", "")]);
+        let gateways = resolved(&[siblings[0].clone(), siblings[1].clone(), all_hosts], IngressSharing::Separate, &[]);
+        assert_eq!(reasons(&gateways).into_iter().min(), Some(expected), "{namespace}");
+    }
     let operator_is_late = [gateway_for("shop/a", &[www(80)]), gateway_for("isthmus-system/a", &[www(80)])];
     assert_eq!(reasons(&at_shared(&operator_is_late)), ["ok", HOSTNAME_CONFLICT]);
 }
