@@ -1,8 +1,10 @@
 //! A node and then a whole cluster are lost under load. `.ci/losses` starts the three clusters that this needs; the first
-//! has three nodes. `ISTHMUS_TEST_POWER_OFF` is a script that cuts the power of node `$2` in the cluster of context `$1`.
+//! has three nodes. `ISTHMUS_TEST_MACHINES` is a script for the cluster of context `$1`: with `off` or `on` as `$2` it switches
+//! the power of node `$3`, and with `down` it deletes the cluster.
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::Value;
 use tokio::process::Command;
@@ -19,19 +21,24 @@ const DETAILS: &str = "http://details.books.svc.clusterset.local:8080/";
 const TWO_CLUSTERS: &str = "any one gateway, and us-west; if us-east is lost, take over in us-west";
 /// Longer than a load balancer takes to notice a dead node, and long enough for some hundred calls.
 const CALLS_FOR: Duration = Duration::from_secs(30);
-/// Far less than Kubernetes takes. docs/benchmarks.md has the time that the test prints.
-const REMOVED_WITHIN: Duration = Duration::from_secs(15);
+/// The time in which a gateway without power leaves its Services. docs/benchmarks.md has the time that the test prints.
+const REMOVED_WITHIN: Duration = Duration::from_secs(5);
+/// The time from the loss of a cluster until the other has taken over, exported a service and admitted a cluster.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
 
 impl Kubernetes {
-    async fn shell(&self, script: &str, argument: &str) {
+    async fn shell(&self, script: &str, arguments: &[&str]) {
         let mut shell = Command::new("sh");
-        let status =
-            shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context, argument]).status().await;
-        assert!(status.expect("sh runs").success(), "{script}");
+        shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context]).args(arguments);
+        assert!(shell.status().await.expect("sh runs").success(), "{script}");
     }
 
-    async fn power_off(&self, node: &str) {
-        self.shell(&std::env::var("ISTHMUS_TEST_POWER_OFF").expect("see the top of this file"), node).await;
+    async fn machines(&self, arguments: &[&str]) {
+        self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("see the top of this file"), arguments).await;
+    }
+
+    async fn has_all_gateways(&self) {
+        self.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
     }
 
     async fn node_of(&self, gateway: &str) -> String {
@@ -69,7 +76,7 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes five minutes and destroys a cluster: `just nightly` runs it"]
+#[ignore = "takes ten minutes and destroys a cluster: `just nightly` runs it"]
 async fn a_node_and_then_the_first_cluster_are_lost() {
     let Some(Turn { clusters: [east, west], .. }) = Turn::take().await else { return };
     let contexts = east.kubectl(["config", "get-contexts", "-o", "name"], "").await;
@@ -79,31 +86,9 @@ async fn a_node_and_then_the_first_cluster_are_lost() {
     };
     install(east, west).await;
     drain_a_voters_node(east, west).await;
+    lose_a_cluster_beside_a_witness(east, west, &third).await;
     lose_a_node(east, west).await;
-    let joins =
-        ["install", "--cluster", "witness", "--join-via", &west.context, "--role", "witness", "--set", "replicas=1"];
-
-    west.apply(&service_export("reviews").replace("shop", "books")).await;
-    west.wait_for_condition("Ready").await;
-    west.start_calls("books", REVIEWS).await;
-    // Both gateways of us-east share the last of their nodes by now.
-    let lost = Instant::now();
-    east.power_off(&east.node_of("isthmus-0").await).await;
-    wait_until(SOON, "the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover"))
-        .await;
-    west.isthmus(["registry", "takeover", "--yes"]).await;
-    west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
-    west.apply(&service_export("ratings").replace("shop", "books")).await;
-    third.isthmus(joins).await;
-
-    west.call("books", "http://ratings.books.svc.clusterset.local:8080/").await;
-    println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
-    sleep(CALLS_FOR).await;
-    assert_eq!(west.failed_calls().await, [""; 0]);
-
-    // The witness votes, and has no key.
-    west.survives("any one gateway").await;
-    assert!(!west.isthmus(["ca", "show"]).await.contains("witness"));
+    delete_the_first_cluster(east, west, &third).await;
 }
 
 /// Gives the gateways of us-east two nodes of their own, and exports a service from there.
@@ -135,19 +120,47 @@ async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
     west.writes().await;
     assert!(east.replacement().await.contains("data-isthmus-0"));
     east.kubectl(["uncordon", &node], "").await;
-    east.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
+    east.has_all_gateways().await;
     west.survives(TWO_CLUSTERS).await;
     assert_eq!([east.failed_calls().await, west.failed_calls().await], [[""; 0]; 2]);
 }
 
-/// The node of the gateway that holds the Lease loses its power for good.
+/// With a witness, the second cluster goes on writing while no gateway of the first has power.
+async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, third: &Kubernetes) {
+    let witness = ["--role", "witness", "--set", "replicas=1"];
+    third.isthmus(["install", "--cluster", "witness", "--join-via", &east.context].into_iter().chain(witness)).await;
+    west.survives("any one gateway, and any one cluster").await;
+    assert!(!west.isthmus(["ca", "show"]).await.contains("witness"), "it does not get the key");
+
+    let nodes = [east.node_of("isthmus-0").await, east.node_of("isthmus-1").await];
+    let switch = async |power| join_all(nodes.iter().map(async |node| east.machines(&[power, node]).await)).await;
+    switch("off").await;
+    let lost = Instant::now();
+    west.writes().await;
+    println!("written beside the witness {:?} after the loss", lost.elapsed());
+    switch("on").await;
+    // Kubernetes has not noticed, so only the gateways know when they are back.
+    let is_down = async || west.isthmus(["problem", "list"]).await.contains("answer");
+    wait_until(SOON, "both gateways to be back", async || !is_down().await).await;
+    east.has_all_gateways().await;
+    third.isthmus(["uninstall", "--purge"]).await;
+    west.survives(TWO_CLUSTERS).await;
+}
+
+/// The node of the first gateway, which holds the Lease and which commands ask first, loses its power for good.
 async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
-    let holder = east.get(SYSTEM, "leases", ".items[0].spec.holderIdentity").await;
-    let (node, address) =
-        (east.node_of(&holder).await, east.get(SYSTEM, &format!("pod/{holder}"), ".status.podIP").await);
+    let first_holds_lease = async || east.get(SYSTEM, "leases", ".items[0].spec.holderIdentity").await == "isthmus-0";
+    if !first_holds_lease().await {
+        east.kubectl(["-n", SYSTEM, "delete", "pod/isthmus-1"], "").await;
+        wait_until(SOON, "the Lease to move", first_holds_lease).await;
+        east.has_all_gateways().await;
+        west.survives(TWO_CLUSTERS).await;
+    }
+    let (node, address) = (east.node_of("isthmus-0").await, east.get(SYSTEM, "pod/isthmus-0", ".status.podIP").await);
+    tokio::join!(east.call("books", DETAILS), west.call("books", DETAILS));
     let impatient = format!("-m 1 {DETAILS}");
     tokio::join!(east.start_calls("books", &impatient), west.start_calls("books", DETAILS));
-    east.power_off(&node).await;
+    east.machines(&["off", &node]).await;
     let lost = Instant::now();
     let removed = async {
         let ready = async || {
@@ -159,13 +172,38 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
         .await;
         println!("out of all slices {:?} after the loss", lost.elapsed());
     };
-    tokio::join!(removed, east.isthmus(["status"]), west.writes(), sleep(CALLS_FOR));
+    let asked = async {
+        let status = east.command(BINARY, ["status"]).output().await.expect("it ran");
+        let notice = format!("no answer from isthmus-0 on node {node}; asking isthmus-1");
+        assert!(status.status.success() && String::from_utf8_lossy(&status.stderr).contains(&notice), "{status:?}");
+    };
+    tokio::join!(removed, asked, west.writes(), sleep(CALLS_FOR));
     assert!(east.failed_calls().await.len() as u64 <= REMOVED_WITHIN.as_secs());
     assert_eq!(west.failed_calls().await, [""; 0]);
 
     let is_noticed = async || east.get(SYSTEM, &format!("node/{node}"), ".spec.taints").await.contains("unreachable");
     wait_until(SOON, "Kubernetes to notice", is_noticed).await;
-    east.shell(&east.replacement().await, "").await;
-    east.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
+    east.shell(&east.replacement().await, &[]).await;
+    east.has_all_gateways().await;
     west.survives(TWO_CLUSTERS).await;
+}
+
+async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &Kubernetes) {
+    west.apply(&service_export("reviews").replace("shop", "books")).await;
+    west.wait_for_condition("Ready").await;
+    west.start_calls("books", REVIEWS).await;
+    let lost = Instant::now();
+    east.machines(&["down"]).await;
+    wait_until(SOON, "the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover"))
+        .await;
+    west.isthmus(["registry", "takeover", "--yes"]).await;
+    west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
+    west.apply(&service_export("ratings").replace("shop", "books")).await;
+    third.isthmus(["install", "--cluster", "eu-central", "--join-via", &west.context]).await;
+    west.call("books", "http://ratings.books.svc.clusterset.local:8080/").await;
+    println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
+    assert!(lost.elapsed() < RECOVERED_WITHIN);
+    assert!(third.isthmus(["service", "list"]).await.contains("books/ratings"));
+    sleep(CALLS_FOR).await;
+    assert_eq!(west.failed_calls().await, [""; 0]);
 }
