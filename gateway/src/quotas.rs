@@ -18,7 +18,7 @@ const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
 /// partition still uses its share.
 const GATEWAY_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a computed division is cached, because many sidecars ask for their share of the same limit.
-const DIVISION_HOLDS_FOR: Duration = Duration::from_millis(200);
+const SHARES_CACHED_FOR: Duration = Duration::from_millis(200);
 
 /// The known usage of limits. Clones share it.
 #[derive(Clone)]
@@ -160,7 +160,7 @@ impl Limit {
     /// Returns the division among the local data planes, one of which just reported `usage`.
     fn divide_locally<'a>(&mut self, usage: Usage, others: impl Iterator<Item = &'a Usage>, now: Instant) -> Divided {
         if let Some(known) = self.divided
-            && now - known.at < DIVISION_HOLDS_FOR
+            && now - known.at < SHARES_CACHED_FOR
         {
             return known;
         }

@@ -49,7 +49,7 @@ pub fn certificate_summary(der: &[u8]) -> Result<(String, SystemTime), IdentityE
 /// Parses exactly one X.509 v3 certificate of bounded size.
 pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Flaw> {
     if der.len() > CERTIFICATE_LEN_MAX {
-        return Err("it is larger than any certificate of a federation");
+        return Err("it has more than 4096 bytes, the limit for certificates");
     }
     let (rest, certificate) = X509Certificate::from_der(der).map_err(|_| "it is not X.509 in DER")?;
     if !rest.is_empty() {

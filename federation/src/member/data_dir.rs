@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use data_encoding::BASE64;
+use data_encoding::{BASE64, DecodeError};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::blob::Blob;
@@ -192,7 +192,7 @@ impl DataDir {
         if node.format != FORMAT {
             return Err(damaged(format!("format {} is not format {FORMAT}", node.format)));
         }
-        node.roots().map_err(damaged)?;
+        node.roots().map_err(|error| damaged(format!("a root: {error}")))?;
         Ok(Some(node))
     }
 
@@ -382,10 +382,9 @@ impl NodeFile {
     /// The roots, DER.
     ///
     /// # Errors
-    /// A description of the base64 error.
-    pub fn roots(&self) -> Result<Vec<Vec<u8>>, String> {
-        let decode = |root: &String| BASE64.decode(root.as_bytes()).map_err(|error| format!("a root: {error}"));
-        self.roots.iter().map(decode).collect()
+    /// If one is not base64.
+    pub fn roots(&self) -> Result<Vec<Vec<u8>>, DecodeError> {
+        self.roots.iter().map(|root| BASE64.decode(root.as_bytes())).collect()
     }
 }
 

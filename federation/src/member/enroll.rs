@@ -210,7 +210,9 @@ pub enum EnrollError {
 pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<Member>, EnrollError> {
     let Some(file) = data.read_node()? else { return Ok(None) };
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
-    let roots = file.roots().map_err(|reason| DataDirError::Damaged { path: "node.json".to_owned(), reason })?;
+    let roots = file
+        .roots()
+        .map_err(|error| DataDirError::Damaged { path: "node.json".to_owned(), reason: format!("a root: {error}") })?;
     keyring::recover(&data.next_identity(), &data.identity_path())?;
     Ok(Some(Member {
         name: name.clone(),

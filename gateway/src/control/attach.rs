@@ -146,7 +146,7 @@ impl Session {
                         return Ok(());
                     }
                     let current = registry.borrow_and_update().clone();
-                    self.credential.still_holds(&self.inputs.site.cluster, &current, SystemTime::now())?;
+                    self.credential.check_still_valid(&self.inputs.site.cluster, &current, SystemTime::now())?;
                 }
                 changed = view.changed() => {
                     if changed.is_err() {
@@ -220,7 +220,7 @@ impl Session {
         }
         let (lifetime, now) = (self.inputs.certificate_ttl, SystemTime::now());
         let registry = self.inputs.registry.borrow().clone();
-        self.credential.still_holds(&self.inputs.site.cluster, &registry, now)?;
+        self.credential.check_still_valid(&self.inputs.site.cluster, &registry, now)?;
         let authority = self.inputs.authority.current();
         let signed = authority.sign(csr, &self.identity, self.credential.voucher(), lifetime, now);
         let chain = signed.map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -126,7 +126,7 @@ fn by_certificate(
         not_after if not_after > now => Credential::Certificate { voucher, not_after },
         _ => Credential::Token(voucher),
     };
-    credential.still_holds(&site.cluster, registry, now)?;
+    credential.check_still_valid(&site.cluster, registry, now)?;
     Ok((workload, credential))
 }
 
@@ -158,7 +158,7 @@ fn by_former(
     }
     let voucher = former.voucher().cloned().ok_or_else(|| Status::permission_denied(RENEWED_OVER_SOCKET))?;
     let credential = Credential::Token(voucher);
-    credential.still_holds(&site.cluster, registry, now)?;
+    credential.check_still_valid(&site.cluster, registry, now)?;
     Ok((workload.clone(), credential))
 }
 
@@ -173,7 +173,7 @@ impl Credential {
 
     /// Checks that the stream may continue and get more certificates. A token's expiry prevents only first contacts;
     /// its revocation also ends streams and renewals.
-    pub(super) fn still_holds(
+    pub(super) fn check_still_valid(
         &self,
         cluster: &ClusterName,
         registry: &Registry,
@@ -365,13 +365,15 @@ mod tests {
         let certificate = Credential::Certificate { voucher: token_id(), not_after: now + HOUR };
         for credential in [&token, &certificate] {
             assert_eq!(credential.voucher(), Some(&token_id()), "whoever renews is known by the same token");
-            credential.still_holds(&site().cluster, &good, now).expect("holds");
-            let status = credential.still_holds(&site().cluster, &revoked, now).expect_err("revoked");
+            credential.check_still_valid(&site().cluster, &good, now).expect("holds");
+            let status = credential.check_still_valid(&site().cluster, &revoked, now).expect_err("revoked");
             assert!(status.message().contains("0101010101010101 was revoked"), "{status}");
         }
-        token.still_holds(&site().cluster, &good, now + 2 * HOUR).expect("a token's expiry does not end a stream");
-        certificate.still_holds(&site().cluster, &good, now + HOUR).expect_err("expired");
-        Credential::User.still_holds(&site().cluster, &revoked, now + 2 * HOUR).expect("holds");
+        token
+            .check_still_valid(&site().cluster, &good, now + 2 * HOUR)
+            .expect("a token's expiry does not end a stream");
+        certificate.check_still_valid(&site().cluster, &good, now + HOUR).expect_err("expired");
+        Credential::User.check_still_valid(&site().cluster, &revoked, now + 2 * HOUR).expect("holds");
         assert_eq!(Credential::User.voucher(), None);
     }
 }

@@ -19,15 +19,27 @@ pub(crate) fn message(body: &Bytes) -> Option<Bytes> {
     (body.first() == Some(&0) && body.len() >= PREFIX_LEN).then(|| body.slice(PREFIX_LEN..))
 }
 
+/// The reason why a message of a stream is refused.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MessageError {
+    #[error("its message is compressed, which is not supported")]
+    Compressed,
+    #[error("its message has {length} bytes, and the limit is {len_max}")]
+    TooLong { length: usize, len_max: usize },
+}
+
 /// Removes the next complete message from a stream's buffered `input`.
 ///
 /// # Errors
 /// When the message is compressed, or longer than `len_max`.
-pub(crate) fn next_message(input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, &'static str> {
+pub(crate) fn next_message(input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, MessageError> {
     let Some((mut prefix, rest)) = input.split_at_checked(PREFIX_LEN) else { return Ok(None) };
     let (is_compressed, length) = (prefix.get_u8(), prefix.get_u32() as usize);
-    if is_compressed != 0 || length > len_max {
-        return Err("its message is compressed or too long");
+    if is_compressed != 0 {
+        return Err(MessageError::Compressed);
+    }
+    if length > len_max {
+        return Err(MessageError::TooLong { length, len_max });
     }
     if rest.len() < length {
         return Ok(None);

@@ -29,7 +29,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, AlertDescription};
 
 use super::balance::outliers::Failure;
-use super::session::Opened;
+use super::session::{DESTINATIONS_MAX, Opened};
 use crate::http::h2::client::Sender;
 use crate::http::server::{SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{Metrics, Reason};
@@ -65,7 +65,7 @@ pub enum DialError {
     #[error("{0} is not among the identities that may answer for the service")]
     Identity(SocketAddr),
     /// The pool is full of busy sessions.
-    #[error("too many destinations have open sessions")]
+    #[error("{DESTINATIONS_MAX} destinations have sessions in use, which is the limit")]
     PoolFull,
     /// The process is ending.
     #[error("the dial was abandoned")]

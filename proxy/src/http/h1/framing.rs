@@ -42,7 +42,7 @@ pub enum FramingError {
     #[error("a chunk's data is not followed by CRLF after the announced size")]
     End,
     /// More than [`EXTENSIONS_MAX`].
-    #[error("the chunks have too many extensions")]
+    #[error("the body has more than {EXTENSIONS_MAX} bytes of chunk extensions")]
     Extensions,
     /// Malformed, or more than [`TRAILERS_MAX`].
     #[error("trailers: {0}")]

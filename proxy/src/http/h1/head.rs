@@ -16,6 +16,9 @@ use crate::http::interim::expects;
 use crate::http::server::{FIELDS_MAX, HEAD_BYTES_MAX, RESPONSE_HEAD_BYTES_MAX};
 use crate::http::spelling::Spelling;
 
+/// The longest target that `http::Uri` takes, in bytes.
+const TARGET_LEN_MAX: usize = u16::MAX as usize - 1;
+
 /// Why a head is refused. The text is sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeadError {
@@ -25,8 +28,8 @@ pub enum HeadError {
     /// The target is not a URI.
     #[error("the request's target is not a valid URI")]
     Target,
-    /// Longer than `http::Uri` takes.
-    #[error("the request's target is too long")]
+    /// More than [`TARGET_LEN_MAX`] bytes.
+    #[error("the request's target has more than {TARGET_LEN_MAX} bytes")]
     LongTarget,
     /// More than [`FIELDS_MAX`] fields or [`HEAD_BYTES_MAX`] bytes.
     #[error("the message has more than {FIELDS_MAX} header fields or {HEAD_BYTES_MAX} bytes of them")]
@@ -257,7 +260,7 @@ fn headers(head: &Bytes, places: &[Place]) -> Result<HeaderMap, HeadError> {
 fn target(text: Bytes) -> Result<Uri, HeadError> {
     Uri::from_maybe_shared(text.clone()).or_else(|_| {
         let text = encode(&text);
-        let is_long = text.len() >= usize::from(u16::MAX);
+        let is_long = text.len() > TARGET_LEN_MAX;
         Uri::from_maybe_shared(text).map_err(|_| if is_long { HeadError::LongTarget } else { HeadError::Target })
     })
 }
