@@ -184,35 +184,38 @@ impl AdminClient {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|error| CliError::Failed(error.to_string()))?;
-        match &self.address {
-            AdminAddress::Socket(path) => self.send(UnixStream::connect(path), request).await,
-            AdminAddress::Port(authority) => self.send(TcpStream::connect(authority), request).await,
-            AdminAddress::Context(context, pod) => self.send(open_tunnel(context, pod.as_deref()), request).await,
-        }
-    }
-
-    async fn send<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        connect: impl Future<Output = io::Result<IO>>,
-        request: Request<Full<Bytes>>,
-    ) -> Result<Bytes, CliError> {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
-        let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let stream = stream.map_err(|error| self.unreachable(error))?;
-        let broke = |error: hyper::Error| self.unreachable(io::Error::other(error));
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
-        // The task ends with the exchange; connection errors surface in the response.
-        tokio::spawn(connection);
-        let response = sender.send_request(request).await.map_err(broke)?;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
+        let sender = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let mut sender = sender.map_err(|error| self.unreachable(error))?;
+        let response = sender.send_request(request).await.map_err(|error| self.unreachable(io::Error::other(error)))?;
         let status = response.status();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
         let body = body.map_err(|error| self.unreachable(io::Error::other(error)))?.to_bytes();
         if status.is_success() { Ok(body) } else { Err(refusal(status, &body)) }
     }
 
+    async fn connect(&self) -> io::Result<Connection> {
+        match &self.address {
+            AdminAddress::Socket(path) => handshake(UnixStream::connect(path).await?).await,
+            AdminAddress::Port(authority) => handshake(TcpStream::connect(authority).await?).await,
+            AdminAddress::Context(context, pod) => open_tunnel(context, pod.as_deref()).await,
+        }
+    }
+
     fn unreachable(&self, source: io::Error) -> CliError {
         CliError::Unreachable { address: self.address.clone(), source }
     }
+}
+
+/// A connection to an admin API.
+pub(crate) type Connection = http1::SendRequest<Full<Bytes>>;
+
+/// Speaks HTTP over `stream`.
+pub(crate) async fn handshake(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Connection> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    // The task ends when the sender is dropped; connection errors surface in the response.
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 fn refusal(status: StatusCode, body: &[u8]) -> CliError {

@@ -10,7 +10,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::StatusCode;
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
 use isthmus_config::GatewayConfig;
 use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
 use k8s_openapi::api::core::v1::Pod;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{causes, client};
+use crate::client::{Connection, handshake};
 use crate::{CliError, notify};
 
 /// The command in the gateways' image.
@@ -34,15 +36,15 @@ const OPEN_WITHIN: Duration = Duration::from_secs(9);
 /// The size of the read-ahead buffer for a response.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A connection to an admin socket.
-pub(crate) struct Tunnel {
+/// The bytes to and from an admin socket.
+struct Tunnel {
     stream: Join<ReadHalf<SimplexStream>, WriteHalf<SimplexStream>>,
     /// The relay process, which ends with the tunnel.
     _relay: AttachedProcess,
 }
 
 /// Connects to the gateway in a pod of the cluster of `context`, or to any that is ready.
-pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel> {
+pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Connection> {
     let deadline = Instant::now() + OPEN_WITHIN;
     let client = client(Some(context)).await.map_err(io::Error::other)?;
     let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
@@ -58,13 +60,13 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel>
         let (pods, name) = (pods.clone(), pod.name_any());
         attempts.spawn(async move {
             sleep(NEXT_AFTER * turn).await;
-            start_relay(&pods, &name).await.map(|tunnel| (turn as usize, tunnel))
+            connect(&pods, &name).await.map(|connection| (turn as usize, connection))
         });
     }
     let mut cause = String::new();
     while let Ok(Some(attempt)) = timeout_at(deadline, attempts.join_next()).await {
         match attempt? {
-            Ok((turn, tunnel)) => {
+            Ok((turn, connection)) => {
                 if turn > 0 {
                     notify(format_args!(
                         "isthmus: no answer from {}; asking {}",
@@ -72,7 +74,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Tunnel>
                         ready[turn].name_any()
                     ));
                 }
-                return Ok(tunnel);
+                return Ok(connection);
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(error) => cause = format!(": {error}"),
@@ -96,6 +98,16 @@ fn to_error(error: kube::Error) -> io::Error {
         _ => false,
     };
     io::Error::new(if is_refused { io::ErrorKind::PermissionDenied } else { io::ErrorKind::Other }, causes(&error))
+}
+
+/// Returns a connection over which the gateway has answered once. The API server accepts the WebSocket before it dials
+/// the node (KEP-4006), so a tunnel also opens to a node without power.
+async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<Connection> {
+    let mut connection = handshake(start_relay(pods, name).await?).await?;
+    let probe = Request::head("/v1/snapshot").header(header::HOST, "localhost").body(Full::default());
+    connection.send_request(probe.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
+    connection.ready().await.map_err(io::Error::other)?;
+    Ok(connection)
 }
 
 async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<Tunnel> {
