@@ -76,7 +76,7 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten minutes and destroys a cluster: `just nightly` runs it"]
+#[ignore = "takes five minutes and destroys a cluster: `just nightly` runs it"]
 async fn a_node_and_then_the_first_cluster_are_lost() {
     let Some(Turn { clusters: [east, west], .. }) = Turn::take().await else { return };
     let contexts = east.kubectl(["config", "get-contexts", "-o", "name"], "").await;
@@ -199,11 +199,14 @@ async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &
     west.isthmus(["registry", "takeover", "--yes"]).await;
     west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
     west.apply(&service_export("ratings").replace("shop", "books")).await;
+    // A cluster imports services only into namespaces that it has.
+    third.kubectl(["create", "namespace", "books"], "").await;
     third.isthmus(["install", "--cluster", "eu-central", "--join-via", &west.context]).await;
     west.call("books", "http://ratings.books.svc.clusterset.local:8080/").await;
+    let is_imported = async || third.isthmus(["service", "list"]).await.contains("books/ratings");
+    wait_until(SOON, "the new cluster to have the new service", is_imported).await;
     println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
     assert!(lost.elapsed() < RECOVERED_WITHIN);
-    assert!(third.isthmus(["service", "list"]).await.contains("books/ratings"));
     sleep(CALLS_FOR).await;
     assert_eq!(west.failed_calls().await, [""; 0]);
 }
