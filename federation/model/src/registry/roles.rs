@@ -100,7 +100,7 @@ impl Registry {
     }
 
     /// Gives a new cluster the role that its token names. A gateway of a member has that cluster's rights, so its token
-    /// must not name fewer: whoever holds a token for a region chooses the cluster's name.
+    /// must not name fewer: a token for a region lets the joining gateway choose its cluster's name.
     pub(super) fn admit_in_role(&mut self, cluster: &ClusterName, granted: Option<ClusterRole>) -> Result<(), Refusal> {
         if !self.is_member(cluster) {
             self.record_role(cluster, Some(granted.unwrap_or(ClusterRole::Voter)));
