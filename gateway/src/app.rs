@@ -52,7 +52,7 @@ const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 /// # Errors
 /// The reason why the gateway did not start.
 pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
-    tokio::runtime::Runtime::new()?.block_on(serve_until_signal(config, join, pod))
+    isthmus_proxy::app::workers().enable_all().build()?.block_on(serve_until_signal(config, join, pod))
 }
 
 async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {

@@ -95,12 +95,21 @@ Examples:
 Signals:
   SIGTERM, SIGINT   stop accepting, let requests finish for drain_seconds, exit";
 
+/// A runtime with worker threads that serves many clients evenly. Beyond 256 ready tasks, a worker moves tasks to a queue
+/// that it would otherwise look at only about every 200 µs, so a few clients would be served many times while most wait.
+#[must_use]
+pub fn workers() -> Builder {
+    let mut builder = Builder::new_multi_thread();
+    builder.global_queue_interval(2);
+    builder
+}
+
 /// The runtime for `threads` worker threads. One means only the calling thread: every thread costs a stack
 /// and a malloc arena, and a sidecar should take few megabytes.
 fn runtime(threads: u16) -> std::io::Result<Runtime> {
     let mut builder = match threads {
         0 | 1 => Builder::new_current_thread(),
-        _ => Builder::new_multi_thread(),
+        _ => workers(),
     };
     if threads > 1 {
         builder.worker_threads(usize::from(threads));

@@ -13,11 +13,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::tenancy::ElasticLimit;
 use prometheus_client::metrics::gauge::Gauge;
 use serde::Serialize;
 use tokio::sync::Notify;
+use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{Direction, DirectionLabels, Metrics, Reason, ReasonLabels};
@@ -472,8 +474,11 @@ impl PendingConnection {
         count: impl FnOnce(),
     ) -> Option<T> {
         tokio::select! {
+            biased;
             came = waiting => Some(came),
-            () = self.evicted() => {
+            // The runtime learns of bytes that have arrived only in its next turn. Without it, a burst of connections
+            // would displace each other although they have sent, and their clients would come back as the next burst.
+            () = self.evicted().then(|()| yield_now()) => {
                 count();
                 None
             }
@@ -582,6 +587,20 @@ mod tests {
         moved[0].move_to(ip(1)).expect("it is there already");
         drop((moved, refused));
         assert_eq!((open.get(), counted(&gate).len()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn a_connection_whose_bytes_have_arrived_is_not_displaced_by_a_burst() {
+        let ((gate, _), listener) = (gate(), std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
+        let entry = gate.try_admit(ip(1)).expect("room");
+        let mut client = std::net::TcpStream::connect(listener.local_addr().expect("bound")).expect("connected");
+        std::io::Write::write_all(&mut client, b"GET").expect("written");
+        let (accepted, _) = listener.accept().expect("accepted");
+        accepted.set_nonblocking(true).expect("set");
+        let accepted = tokio::net::TcpStream::from_std(accepted).expect("registered");
+        let ([oldest, silent, ..], stop) = ([(); 4].map(|()| entry.mark_pending()), CancellationToken::new());
+        assert!(oldest.wait_or_evict(accepted.readable(), &stop, || ()).await.is_some());
+        assert!(silent.wait_or_evict(std::future::pending::<()>(), &stop, || ()).await.is_none());
     }
 
     #[test]
