@@ -20,6 +20,7 @@ pub mod lineage;
 pub mod membership;
 pub mod message;
 pub mod network;
+pub(crate) mod pace;
 pub mod peer_state;
 pub mod problems;
 pub mod propose;

@@ -6,3 +6,4 @@ pub mod dial;
 pub(crate) mod greet;
 pub mod peer;
 pub mod serve;
+mod silence;

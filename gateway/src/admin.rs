@@ -16,6 +16,7 @@ mod explain;
 mod exporters;
 mod failure;
 mod known;
+mod link;
 mod membership;
 mod orders;
 mod routes;

@@ -23,6 +23,7 @@ use isthmus_sources::{Source, SourceState};
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
+use isthmus_wire::peer::link_server::LinkServer;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -34,7 +35,9 @@ use crate::east_west::{EastWestListener, Named};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::own_identity::OwnIdentity;
-use crate::peers::{HealthService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor};
+use crate::peers::{
+    HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor,
+};
 use crate::plugins::Programs;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
@@ -233,9 +236,10 @@ impl GatewayContext {
             view: self.view.clone(),
         });
         let routes = replica.gateway_services().add_service(health).add_service(traffic);
-        let gateways = serve::start(routes, serve::CALLS_PER_CONNECTION, &self.tasks, self.shutdown.clone());
+        let routes = routes.add_service(LinkServer::new(LinkService::default()));
+        let gateways = serve::start(routes, serve::Limits::GATEWAYS, &self.tasks, self.shutdown.clone());
         let newcomers =
-            serve::start(replica.join_services(), serve::CALLS_PER_CONNECTION, &self.tasks, self.shutdown.clone());
+            serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &self.tasks, self.shutdown.clone());
         self.tasks.spawn(listener.serve(self.plane.clone(), named, gateways, newcomers, self.shutdown.clone()));
     }
 
@@ -307,7 +311,12 @@ impl GatewayContext {
             self.tasks.spawn(socket.serve(control.clone(), self.shutdown.clone()));
         }
         let routes = tonic::service::Routes::new(control);
-        let server = serve::start(routes, control::STREAMS_PER_CONNECTION, &self.tasks, self.shutdown.clone());
+        let server = serve::start(
+            routes,
+            serve::Limits::for_anyone(control::STREAMS_PER_CONNECTION),
+            &self.tasks,
+            self.shutdown.clone(),
+        );
         self.tasks.spawn(listener.serve(self.plane.clone(), server, self.shutdown.clone()));
     }
 

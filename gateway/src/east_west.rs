@@ -9,8 +9,10 @@
 //! If the load balancer sends a PROXY header, that is read first, and the connection is attributed to the client that
 //! it names.
 
+mod connect;
 mod listener;
 mod load;
 mod sni;
 
+pub(crate) use connect::connector;
 pub use listener::{EastWestListener, Named};

@@ -9,6 +9,7 @@ pub mod handshake;
 pub mod limits;
 pub mod preface;
 pub mod proxy_protocol;
+pub mod send_queue;
 pub mod socket;
 pub mod splice;
 pub mod system_roots;

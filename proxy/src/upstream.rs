@@ -11,3 +11,4 @@ pub mod pool;
 pub(crate) mod private;
 pub mod session;
 mod streams;
+pub(crate) mod suspicion;

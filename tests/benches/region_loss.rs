@@ -24,12 +24,8 @@ const AFTER: Duration = Duration::from_secs(7);
 const EVENT: Duration = Duration::from_secs(3);
 /// Repetitions of each kind of loss, each in a new federation.
 const ROUNDS: usize = 3;
-/// The target for the slowest requests of the event.
-const SLOWEST: Duration = Duration::from_secs(1);
-/// The latency above which a request counts as slow when a gateway is frozen.
-const SLOW: Duration = Duration::from_millis(500);
-/// The target for how long a frozen gateway makes requests slow.
-const SETTLED_WITHIN: Duration = Duration::from_secs(3);
+/// The target for the slowest request of the event.
+const SLOWEST: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
     run("region_loss", Box::pin(region_loss()))
@@ -41,12 +37,6 @@ async fn region_loss() -> io::Result<Report> {
     report_on(&mut report, "region killed", &killed);
     let frozen = rounds("frozen", |region| signal(region.gateway_pid, Signal::STOP)).await?;
     report_on(&mut report, "gateway frozen", &frozen);
-    let settled = frozen.iter().map(Round::slow_for).max().unwrap_or_default();
-    report.below(
-        format!("gateway frozen: last answer that took over {} ms", SLOW.as_millis()),
-        Quantity::Time(settled),
-        Quantity::Time(SETTLED_WITHIN),
-    );
     Ok(report)
 }
 
@@ -110,12 +100,6 @@ impl Round {
     fn event(&self) -> impl Iterator<Item = &Request> {
         self.requests.iter().filter(|request| request.ended() >= self.at && request.due < self.at + EVENT)
     }
-
-    /// The time from the loss until the last slow request was answered.
-    fn slow_for(&self) -> Duration {
-        let slow = self.requests.iter().filter(|request| request.ended() >= self.at && request.took > SLOW);
-        slow.map(|request| request.ended().duration_since(self.at)).max().unwrap_or_default()
-    }
 }
 
 impl std::fmt::Display for Round {
@@ -131,7 +115,7 @@ impl std::fmt::Display for Round {
             self.failed(),
             event.max().as_millis(),
             over(Duration::from_millis(100)),
-            over(SLOW),
+            over(SLOWEST),
         )?;
         let failure = self.requests.iter().find_map(|request| request.outcome.as_ref().err());
         failure.map_or(Ok(()), |failure| write!(f, "; first failure: {failure}"))
@@ -148,7 +132,7 @@ fn report_on(report: &mut Report, what: &str, rounds: &[Round]) {
     report.figure(format!("{what}: p99 before"), Quantity::Time(before));
     let event: Samples = rounds.iter().flat_map(Round::event).collect();
     let seconds = EVENT.as_secs();
-    let limit = Quantity::Time(SLOWEST);
-    report.below(format!("{what}: p99 in the {seconds} s after"), Quantity::Time(event.percentile(99)), limit);
-    report.figure(format!("{what}: slowest in the {seconds} s after"), Quantity::Time(event.max()));
+    report.figure(format!("{what}: p99 in the {seconds} s after"), Quantity::Time(event.percentile(99)));
+    let (slowest, limit) = (Quantity::Time(event.max()), Quantity::Time(SLOWEST));
+    report.below(format!("{what}: slowest in the {seconds} s after"), slowest, limit);
 }

@@ -28,8 +28,6 @@ const FLAPS: usize = 3;
 /// From one continent to another, one way.
 const FAR: Shape = Shape { delay: Duration::from_millis(150), jitter: Duration::from_millis(10), bandwidth: None };
 /// The time for which a lost packet delays later data: until its retransmission, a round trip later (RFC 5681 §3.2).
-/// With the link's own round trip that is 600 ms of the 750 ms after which a silent peer counts as lost, on a machine
-/// that may be busy.
 const STALL: Duration = Duration::from_millis(300);
 /// The interval between packet losses on any link; 1% of the requests are affected.
 const STALL_EVERY: Duration = Duration::from_secs(1);
@@ -126,7 +124,7 @@ async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
     }
     wait_until(SOON, "a log to name who does not answer", async || {
         let has_logged = |cluster: &Cluster| {
-            cluster.gateway.as_ref().is_some_and(|gateway| gateway.stderr().contains("no answer within 100ms"))
+            cluster.gateway.as_ref().is_some_and(|gateway| gateway.stderr().contains("a gateway is down"))
         };
         network.clusters.iter().any(has_logged)
     })

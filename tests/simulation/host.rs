@@ -98,7 +98,7 @@ pub(crate) fn address(machine: MachineId) -> SocketAddr {
 
 fn connect(wan: &VirtualWan, from: MachineId) -> Connect {
     let wan = wan.clone();
-    Connect::from_fn(move |to| {
+    Connect::from_fn(move |to, _| {
         let wan = wan.clone();
         Box::pin(async move { Ok(Box::new(wan.connect(from, to).await?) as Box<dyn Wire>) })
     })
@@ -312,8 +312,8 @@ struct Listeners {
 
 fn listeners(replica: &Replica, tasks: &TaskTracker, stop: &CancellationToken) -> Listeners {
     Listeners {
-        gateways: serve::start(replica.gateway_services(), serve::CALLS_PER_CONNECTION, tasks, stop.clone()),
-        joins: serve::start(replica.join_services(), serve::CALLS_PER_CONNECTION, tasks, stop.clone()),
+        gateways: serve::start(replica.gateway_services(), serve::Limits::GATEWAYS, tasks, stop.clone()),
+        joins: serve::start(replica.join_services(), serve::Limits::NEWCOMERS, tasks, stop.clone()),
     }
 }
 

@@ -185,6 +185,7 @@ mod tests {
             role,
             heard_at: None,
             heard_ago_ms: None,
+            round_trip_us: None,
         };
         api::Cluster {
             name: name.parse().expect("valid"),

@@ -19,6 +19,7 @@ mod istio;
 mod peer;
 mod pinned;
 mod public;
+pub mod race;
 mod self_signed;
 #[cfg(test)]
 mod tests;

@@ -57,6 +57,9 @@ pub struct PeerHealth {
     /// The milliseconds by which its clock was ahead at its last message, if it reports its time.
     #[serde(default)]
     pub clock_ahead: Option<i64>,
+    /// The usual round trip to it, at its last message.
+    #[serde(skip)]
+    pub round_trip: Option<std::time::Duration>,
     /// The address that it has announced, while the registry has another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<std::net::SocketAddr>,

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use isthmus_identity::{
     BearerToken, Expected, PeerUsage, TrustBundle, VerifyError, certificate_key_digest, pinned_client_config,
 };
@@ -25,6 +27,8 @@ use crate::rpc::dial::{self, ALPN_H2, Connect};
 
 /// Pause before the contacts are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The time after which the next contact is asked as well.
+const NEXT_CONTACT_AFTER: Duration = Duration::from_secs(2);
 /// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
 /// them by hand.
 const SIGNED_PAUSE: Duration = Duration::from_secs(2);
@@ -103,22 +107,18 @@ async fn ask_contacts(
     connect: &Connect,
 ) -> Result<(SocketAddr, Admission), EnrollError> {
     let started = Instant::now();
-    let mut last = "the token names no contact".to_owned();
+    let mut last = String::new();
     let (mut logged, mut waits) = (false, false);
     loop {
-        for contact in &token.contacts {
-            match request_admission(*contact, token, request, patience.attempt, connect).await {
-                Ok(Answer::Admitted(admission)) => return Ok((*contact, admission)),
-                Ok(Answer::Waiting { offline }) => {
-                    if !waits {
-                        waits = true;
-                        wait_for_signature(token, offline);
-                    }
-                    break;
+        match ask_each(token, request, patience.attempt, connect).await {
+            Ok((contact, Answer::Admitted(admission))) => return Ok((contact, admission)),
+            Ok((_, Answer::Waiting { offline })) => {
+                if !std::mem::replace(&mut waits, true) {
+                    wait_for_signature(token, offline);
                 }
-                Err(EnrollError::Unreachable { last: why }) => last = format!("{contact}: {why}"),
-                Err(error) => return Err(error),
             }
+            Err(EnrollError::Unreachable { last: why }) => last = why,
+            Err(error) => return Err(error),
         }
         // The deadline does not apply to an admitted gateway, which may be waiting for an operator.
         if !waits && started.elapsed() > patience.deadline {
@@ -129,6 +129,28 @@ async fn ask_contacts(
             logged = true;
         }
         tokio::time::sleep(if waits { SIGNED_PAUSE } else { RETRY_PAUSE }).await;
+    }
+}
+
+/// Returns the first answer of a contact. The next one is asked when one fails or is slow. A join can be repeated, so it
+/// does no harm if two contacts get it.
+async fn ask_each(
+    token: &BearerToken,
+    request: &JoinRequest,
+    timeout: Duration,
+    connect: &Connect,
+) -> Result<(SocketAddr, Answer), EnrollError> {
+    let ask = |contact| async move { (contact, request_admission(contact, token, request, timeout, connect).await) };
+    let (mut contacts, mut asked) = (token.contacts.iter().copied(), FuturesUnordered::new());
+    let mut last = "the token names no contact".to_owned();
+    loop {
+        asked.extend(contacts.next().map(ask));
+        match tokio::time::timeout(NEXT_CONTACT_AFTER, asked.next()).await {
+            Ok(Some((contact, Err(EnrollError::Unreachable { last: why })))) => last = format!("{contact}: {why}"),
+            Ok(Some((contact, answer))) => return answer.map(|answer| (contact, answer)),
+            Ok(None) => return Err(EnrollError::Unreachable { last }),
+            Err(_) => {}
+        }
     }
 }
 

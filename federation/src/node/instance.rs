@@ -25,6 +25,7 @@ use crate::raft::election::{Election, ElectionService};
 use crate::raft::leadership::Leadership;
 use crate::raft::lineage::{LineageCheck, RolledBack};
 use crate::raft::network::{MESSAGE_LEN_MAX, Network};
+use crate::raft::pace::Pace;
 use crate::raft::peer_state::PeerStates;
 use crate::raft::problems::ReplicationProblems;
 use crate::raft::propose::{Local, Proposer, RegistryService};
@@ -65,14 +66,14 @@ impl Instance {
         let (registry, due, digests) = (machine.watch(), machine.due(), machine.digests());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
         let network = network(context, registry.clone(), log.clone(), rolled_back.clone())?;
-        let Network { dialer, quorum, lineage, protocols, problems, .. } = network.clone();
+        let Network { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
         let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
         if founding.is_some() {
             initialize(&raft, context).await?;
         }
         let (writer, writing) = Writer::new(raft.clone(), stop.clone());
-        let election = Election::new(raft.clone(), writer.clone(), network, timing);
+        let election = Election::new(raft.clone(), writer.clone(), network);
         let agreement = Agreement::new(dialer.clone(), lineage.clone(), registry.clone(), voting.voters_max);
         let service = RaftService {
             raft: raft.clone(),
@@ -97,7 +98,7 @@ impl Instance {
         let instance =
             Self { proposer, election, replicating, snapshot: due, services, stop, tasks: TaskTracker::new() };
         instance.spawn(writing);
-        instance.start_raft_tasks(context, quorum);
+        instance.start_raft_tasks(context, quorum, pace);
         instance.start_member_tasks(context, rolled_back, founding);
         Ok(instance)
     }
@@ -114,13 +115,12 @@ impl Instance {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
-    fn start_raft_tasks(&self, context: &Context, quorum: QuorumAck) {
+    fn start_raft_tasks(&self, context: &Context, quorum: QuorumAck, pace: Pace) {
         let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
         let Replicating { raft, clocks, growth, lately, .. } = self.replicating.clone();
         self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
         self.spawn(snapshot::build(raft.clone(), self.snapshot.clone(), stop()));
-        let sources =
-            status::StatusSources { raft, quorum, growth, clocks, lineage: local.lineage.clone(), patience: lately };
+        let sources = status::StatusSources { raft, quorum, growth, clocks, lineage: local.lineage.clone(), pace };
         self.spawn(status::publish_status(sources, context.status.clone(), stop()));
         self.spawn(membership::reconcile_membership(
             local,
@@ -179,6 +179,7 @@ fn network(
     }
     let discarded = file.map(|file| file.discarded).unwrap_or_default();
     Ok(Network {
+        pace: Pace::new(context.options.timing),
         dialer: context.dialer.clone(),
         quorum: QuorumAck::default(),
         lineage: LineageCheck::new(context.own_name(), registry.clone(), discarded, rolled_back, problems.clone()),

@@ -1,7 +1,7 @@
 //! Fits the number of entries in one message to a replica's link and speed.
 //!
-//! The Raft library gives each message one heartbeat, and repeats a late one unchanged. A replica that is too slow for a
-//! full batch would never catch up.
+//! A replica gets no heartbeat while a message is on its way, so a message is late if it takes more than one. The Raft
+//! library drops a very late one, and repeats it unchanged: a replica that is too slow for a full batch would never catch up.
 
 /// The fewest entries that a message may always have, some 10 kB. A replica that was only unreachable then needs few round
 /// trips for the entries that it missed.

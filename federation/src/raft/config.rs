@@ -10,6 +10,7 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::watch;
 
 use super::clocks::Clocks;
+use super::pace::ROUND_TRIP_MAX;
 use super::snapshot::RATE_DEFAULT;
 use super::store::Disk;
 use crate::rpc::dial::{Connect, Siblings};
@@ -34,11 +35,10 @@ impl Default for Voting {
     }
 }
 
-/// Raft's timeouts.
+/// Raft's timeouts on a fast network. They grow with round trips of more than half a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How long a leader waits for a response. It must exceed the longest round trip, or nothing can be committed.
-    /// Heartbeats are sent every 1.5 times this duration.
+    /// The time within which a replica should respond. Heartbeats are sent every 1.5 times this duration.
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
@@ -47,7 +47,7 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// Fits a WAN whose round trips stay under 400 ms: no two continents are further apart.
+    /// A lost leader is replaced within four seconds.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(500),
@@ -100,14 +100,19 @@ impl Default for Options {
     }
 }
 
+/// The interval of a leader's heartbeats.
+pub(crate) fn heartbeat_interval(timing: Timing) -> Duration {
+    timing.heartbeat * 3 / 2
+}
+
 /// The leader lease: how long a replica refuses other candidates after hearing from a leader. It exceeds the heartbeat
-/// interval, which the library sets to 1.5 times `heartbeat`. [`crate::raft::election`] makes voters stay with a leader
-/// for longer.
+/// interval. [`crate::raft::election`] makes voters stay with a leader for longer. The library also waits this long for
+/// a vote, so elections need a shorter round trip.
 pub(crate) fn leader_lease(timing: Timing) -> Duration {
     timing.heartbeat * 2
 }
 
-/// The Raft library's configuration. It leaves elections to [`crate::raft::election`].
+/// The Raft library's configuration. It leaves elections and heartbeats to [`crate::raft::election`].
 ///
 /// # Errors
 /// If `timing` is inconsistent.
@@ -131,6 +136,9 @@ pub(crate) fn raft_config(
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_elect: false,
+        // Without its heartbeats, this is how long the library waits for the answer to entries.
+        heartbeat_interval: millis(timing.heartbeat.max(ROUND_TRIP_MAX)),
+        enable_heartbeat: false,
         ..config.validate()?
     })
 }

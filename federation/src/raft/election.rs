@@ -9,6 +9,7 @@
 //!   candidate only if a majority would: they have not heard a leader for a while, and its log is at least as up to
 //!   date as theirs;
 //! - the election timeout is redrawn each time, and is shortest for the best-placed candidate of the last election;
+//! - the timeouts grow with the round trips between the voters ([`crate::raft::pace`]);
 //! - a leader that no quorum answers stops its heartbeats, so that the others elect one that they can reach;
 //! - a leader transfers leadership before it stops, and to a voter with much shorter round trips to the others (§3.10).
 //!
@@ -58,7 +59,7 @@ impl Election {
     /// Runs the election loop until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let metrics = self.raft.metrics();
-        let mut timer = ElectionTimer::new(self.timing);
+        let mut timer = ElectionTimer::new(self.pace.timing());
         let mut leading: Option<Leading> = None;
         let mut probed = Instant::now();
         let every_round = async {
@@ -67,6 +68,8 @@ impl Election {
                     let metrics = metrics.borrow().clone();
                     (metrics.id, voters(&metrics), metrics.state.is_leader())
                 };
+                self.pace.follow(self.round_trips(own, &voters).into_iter().flatten().collect());
+                timer.timing = self.pace.timing();
                 if !self.lineage.may_participate() {
                     // Let the others elect a leader that has the committed entries.
                     self.set_heartbeats(false);
@@ -89,7 +92,7 @@ impl Election {
                 tokio::time::sleep(LOOK_INTERVAL).await;
             }
         };
-        shutdown.run_until_cancelled(every_round).await;
+        shutdown.run_until_cancelled(async { tokio::join!(every_round, self.send_heartbeats()) }).await;
         // Stop heartbeats, so that no follower waits for a leader that is shutting down.
         self.set_heartbeats(false);
     }
@@ -108,7 +111,7 @@ impl Election {
         }
         match leading.silent_since {
             None => self.check_answers(leading, voters),
-            Some(since) if since.elapsed() >= self.timing.heartbeat => {
+            Some(since) if since.elapsed() >= self.pace.timing().heartbeat => {
                 // A silent leader counts as gone and votes for others, but it may be the only voter that has all
                 // entries.
                 let wanted = self.would_be_elected(own, voters).await;
@@ -134,7 +137,7 @@ impl Election {
     /// Suspends heartbeats when no quorum answers.
     fn check_answers(&self, leading: &mut Leading, voters: &BTreeSet<NodeId>) {
         let unanswered = self.quorum.time_unacknowledged().min(leading.since.elapsed());
-        if voters.len() > 1 && unanswered > self.timing.election_max {
+        if voters.len() > 1 && unanswered > self.pace.timing().election_max {
             tracing::warn!(
                 "no quorum answers this gateway, which leads the registry: it falls silent, so that the others elect another"
             );
@@ -178,26 +181,31 @@ impl Election {
 #[derive(Clone, Debug)]
 struct ElectionTimer {
     timing: Timing,
-    /// The election timeout.
-    silence: Duration,
+    /// The position of the election timeout in its range, from 0 to 1.
+    draw: f64,
     /// The earliest time of the next attempt.
     not_before: Option<Instant>,
 }
 
-fn random_timeout(from: Duration, to: Duration) -> Duration {
-    from + to.saturating_sub(from).mul_f64(<Runtime as AsyncRuntime>::thread_rng().r#gen())
+fn draw() -> f64 {
+    <Runtime as AsyncRuntime>::thread_rng().r#gen()
+}
+
+fn between(from: Duration, to: Duration, draw: f64) -> Duration {
+    from + to.saturating_sub(from).mul_f64(draw)
 }
 
 impl ElectionTimer {
     fn new(timing: Timing) -> Self {
-        Self { timing, silence: random_timeout(timing.election_min, timing.election_max), not_before: None }
+        Self { timing, draw: draw(), not_before: None }
     }
 
     /// Whether the timer has expired at `now`. `heard` is when a leader was last heard, or this voter last campaigned
     /// or voted. The timeout is shortest for the `foremost` voter, whose candidacy failed but outranks all others that
     /// it knows of. The outranked candidates have learnt of it, and wait longer.
     fn is_over(&self, heard: Instant, foremost: bool, now: Instant) -> bool {
-        let silence = if foremost { self.timing.election_min } else { self.silence };
+        let silence =
+            between(self.timing.election_min, self.timing.election_max, if foremost { 0.0 } else { self.draw });
         now >= heard + silence && self.may_retry(now)
     }
 
@@ -208,13 +216,13 @@ impl ElectionTimer {
 
     /// Backs off after a failed pre-vote. A pre-vote disturbs nothing, so the backoff is short.
     fn pre_vote_failed(&mut self, now: Instant) {
-        self.not_before = Some(now + random_timeout(self.timing.election_min / 8, self.timing.election_min / 4));
+        self.not_before = Some(now + between(self.timing.election_min / 8, self.timing.election_min / 4, draw()));
     }
 
     /// Backs off after starting an election. If the vote was split, the same candidates should not collide again.
     fn back_off(&mut self, now: Instant) {
         *self = Self::new(self.timing);
-        self.not_before = Some(now + random_timeout(self.timing.election_min / 2, self.timing.election_min));
+        self.not_before = Some(now + between(self.timing.election_min / 2, self.timing.election_min, draw()));
     }
 }
 

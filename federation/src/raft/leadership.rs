@@ -175,7 +175,8 @@ impl Leadership {
     /// Asks one witness. `None` if it does not answer, or speaks protocol 3, which lacks this RPC.
     async fn ask_witness(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
-        let answer = timeout(ANSWER_WITHIN, client.confirm(Request::new(claim))).await.ok()?;
+        let answer =
+            timeout(self.dialer.path(witness).allow(ANSWER_WITHIN), client.confirm(Request::new(claim))).await.ok()?;
         answer.ok().map(|answer| answer.into_inner().votes)
     }
 }

@@ -21,6 +21,7 @@ use super::batch_limit::BatchLimit;
 use super::clocks::Clocks;
 use super::lineage::LineageCheck;
 use super::message::{Answer, Head, LACKS_COMMITTED, Voted, check_term};
+use super::pace::Pace;
 use super::peer_state::{PeerState, PeerStates};
 use super::problems::{Direction, ReplicationProblems};
 use super::protocol::{Protocols, Spoken};
@@ -61,6 +62,7 @@ pub struct Network {
     pub(crate) problems: ReplicationProblems,
     pub(crate) peer_states: PeerStates,
     pub(crate) log: LogStore,
+    pub(crate) pace: Pace,
 }
 
 /// The client for one other replica.
@@ -169,6 +171,11 @@ impl Replica {
             check_term(theirs.leader_id().term, ours.leader_id().term).map_err(Failure::Refused)?;
         }
         Ok(answer)
+    }
+
+    fn round_trip(&self) -> Duration {
+        let usual = |address| self.network.dialer.path(address).round_trip().usual();
+        self.peer.0.as_ref().and_then(usual).unwrap_or_default()
     }
 
     fn wrap_message(&self, body: Vec<u8>, acknowledged: Option<Acknowledged>) -> RaftMessage {
@@ -294,8 +301,7 @@ impl Drop for Waiting<'_> {
             tracing::warn!(
                 replica = id,
                 address = ?peer.0,
-                "no answer within {:?}: the gateway is gone, or further away than `raft.heartbeat`, which has to be longer \
-                 than the round trip",
+                "no answer within {:?}: the gateway is gone, or its link is very slow; see `isthmus cluster list`",
                 self.patience
             );
         }
@@ -314,8 +320,9 @@ impl RaftNetwork<RegistryRaft> for Replica {
         let is_cut = rpc.entries.len() > self.batch.len_max();
         rpc.entries.truncate(self.batch.len_max());
         self.batch.begin(rpc.entries.len());
+        let (sent, in_time) = (Instant::now(), self.network.pace.configured().heartbeat + self.round_trip());
         let answer = self.call(Call::Append, &rpc, option.hard_ttl()).await;
-        if !answer.as_ref().is_err_and(Failure::is_late) {
+        if sent.elapsed() <= in_time {
             self.batch.end_in_time();
         }
         let answer = match answer? {

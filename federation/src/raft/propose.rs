@@ -40,7 +40,7 @@ use crate::rpc::peer::Peer;
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts: a fraction of an election.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The timeout for one attempt that is forwarded to the leader.
+/// The timeout for one attempt that is forwarded to the leader, besides its round trips.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the local replica may take to apply a forwarded write. The write's response waits for that, so that a list
 /// after a create shows the new item.
@@ -158,9 +158,12 @@ impl Proposer {
         };
         let signature = signature.map(signature::to_wire);
         let mut request = Request::new(ProposeRequest { command, token_secret: token_secret.to_vec(), signature });
-        request.set_timeout(FORWARD_TIMEOUT);
+        let within = self.dialer.path(&peer).allow(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
-        match client.propose(request).await.map(Response::into_inner) {
+        // The header ends the leader's work, and starts only once there is a connection.
+        request.set_timeout(within);
+        let reply = tokio::time::timeout(within, client.propose(request)).await;
+        match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer"))).map(Response::into_inner) {
             Ok(ProposeReply { result: Some(result), index }) => read_reply(result, index),
             Ok(ProposeReply { result: None, .. }) => Attempt::Failed("the leader gave an empty answer".to_owned()),
             Err(status) => Attempt::Failed(format!("{} at {}: {}", peer.cluster, peer.east_west, status.message())),

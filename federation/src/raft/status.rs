@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::clocks::Clocks;
 use super::lineage::LineageCheck;
+use super::pace::Pace;
 use super::replicas::Growth;
 use super::types::Raft;
 use crate::rpc::peer::Peer;
@@ -121,8 +122,8 @@ pub(crate) struct StatusSources {
     pub(crate) growth: Growth,
     pub(crate) clocks: Clocks,
     pub(crate) lineage: LineageCheck,
-    /// The silence after which the state is stale: one election timeout.
-    pub(crate) patience: Duration,
+    /// The state is stale after a silence of one election timeout.
+    pub(crate) pace: Pace,
 }
 
 /// Publishes the status until shutdown.
@@ -131,7 +132,7 @@ pub(crate) async fn publish_status(
     publish: watch::Sender<RegistryStatus>,
     shutdown: CancellationToken,
 ) {
-    let StatusSources { raft, quorum, growth, clocks, lineage, patience } = looking;
+    let StatusSources { raft, quorum, growth, clocks, lineage, pace } = looking;
     let metrics = raft.metrics();
     let mut stopped = false;
     loop {
@@ -149,7 +150,11 @@ pub(crate) async fn publish_status(
             if let Some(millis) = metrics.millis_since_quorum_ack.filter(|_| metrics.state.is_leader()) {
                 quorum.record_age(Duration::from_millis(millis));
             }
-            status(&metrics, stale_since(quorum.time_unacknowledged(), patience, now), lineage.problems())
+            status(
+                &metrics,
+                stale_since(quorum.time_unacknowledged(), pace.timing().election_max, now),
+                lineage.problems(),
+            )
         };
         publish.send_if_modified(|known| {
             let changed = *known != current;

@@ -10,7 +10,7 @@ use tonic::Code;
 use super::dial::Dialer;
 use super::peer::PeerAddress;
 
-/// The time for a new connection and an answer, on the slowest WAN.
+/// The time for a new connection and an answer, besides their round trips.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The largest answer: a kilobyte for each takeover on record, with room.
 const ANSWER_LEN_MAX: usize = 32 << 10;
@@ -25,7 +25,7 @@ pub(crate) enum Answer {
 
 pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> Answer {
     let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(ANSWER_LEN_MAX);
-    match timeout(ANSWER_WITHIN, client.greet(greeting)).await {
+    match timeout(dialer.path(peer).allow(ANSWER_WITHIN), client.greet(greeting)).await {
         Ok(Ok(state)) => Answer::State(state.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => Answer::Outdated,
         Ok(Err(_)) | Err(_) => Answer::Silence,

@@ -29,24 +29,49 @@ use super::caller::{Caller, Proof};
 
 /// Connections queued for the server. It takes them at once, so the queue is usually empty.
 const WAITING_MAX: usize = 64;
-/// Concurrent calls on one connection between gateways: Raft pipelines a handful, and the health stream holds one.
-pub const CALLS_PER_CONNECTION: u32 = 64;
+/// The receive window of a connection between gateways, in bytes, for `isthmus cluster test`: as much as a session's
+/// may grow to. Every call is read at once.
+pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
 /// Header bytes of one call, decoded.
 const HEADERS_LEN_MAX: u32 = 16 << 10;
 /// Streams reset by the peer that may wait to be noticed (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
-/// The interval and timeout of HTTP/2 keep-alive pings.
+/// The interval of HTTP/2 keep-alive pings.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a peer may leave sent data unread: several keep-alive timeouts. A peer that does not read never receives
+/// How long a peer may leave sent data unread: longer than a ping may wait. A peer that does not read never receives
 /// the close of its connection either, and would keep its slot.
 pub const UNREAD_MAX: Duration = Duration::from_secs(30);
 
-/// Serves `routes` on every connection sent to the returned channel, with at most `calls` concurrent calls on each. At
-/// shutdown, connections get a GOAWAY and their calls may finish.
+/// The limits of a server's connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Concurrent calls.
+    calls: u32,
+    /// The receive window, in bytes; `None` for the library's 1 MiB.
+    window: Option<u32>,
+    /// The time for the answer to a ping.
+    pong_within: Duration,
+}
+
+impl Limits {
+    /// For other gateways. Raft pipelines a handful of calls, and the health stream holds one. On a slow link, a ping
+    /// waits behind a piece of a snapshot.
+    pub const GATEWAYS: Self = Self { calls: 64, window: Some(GATEWAY_WINDOW), pong_within: Duration::from_secs(20) };
+    /// For gateways that join.
+    pub const NEWCOMERS: Self = Self::for_anyone(Self::GATEWAYS.calls);
+
+    /// For clients that need no certificate, with at most `calls` concurrent calls.
+    #[must_use]
+    pub const fn for_anyone(calls: u32) -> Self {
+        Self { calls, window: None, pong_within: Duration::from_secs(5) }
+    }
+}
+
+/// Serves `routes` on every connection sent to the returned channel. At shutdown, connections get a GOAWAY and their
+/// calls may finish.
 pub fn start<S>(
     routes: Routes,
-    calls: u32,
+    limits: Limits,
     tasks: &TaskTracker,
     shutdown: CancellationToken,
 ) -> mpsc::Sender<PeerStream<S>>
@@ -56,11 +81,13 @@ where
     let (connections, incoming) = mpsc::channel(WAITING_MAX);
     let incoming = ReceiverStream::new(incoming).map(Ok::<_, io::Error>);
     let server = Server::builder()
-        .max_concurrent_streams(calls)
+        .max_concurrent_streams(limits.calls)
+        .initial_stream_window_size(limits.window)
+        .initial_connection_window_size(limits.window)
         .http2_max_header_list_size(HEADERS_LEN_MAX)
         .http2_max_pending_accept_reset_streams(Some(RESETS_PENDING_MAX))
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
+        .http2_keepalive_timeout(Some(limits.pong_within))
         .add_routes(routes);
     tasks.spawn(async move {
         let stopped = shutdown.cancelled_owned();

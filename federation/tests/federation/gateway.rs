@@ -90,8 +90,8 @@ impl Gateway {
         let replica =
             Replica::start(&mut member, identity.clone(), options, stop.clone()).await.expect("the replica starts");
         let tasks = TaskTracker::new();
-        let gateways = serve::start(replica.gateway_services(), serve::CALLS_PER_CONNECTION, &tasks, stop.clone());
-        let joins = serve::start(replica.join_services(), serve::CALLS_PER_CONNECTION, &tasks, stop.clone());
+        let gateways = serve::start(replica.gateway_services(), serve::Limits::GATEWAYS, &tasks, stop.clone());
+        let joins = serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &tasks, stop.clone());
         let join_sni = member.name.federation.join_sni();
         let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::Optional, &[b"h2"]));
         let (stopped, trust) = (stop.clone(), identity.clone());

@@ -27,6 +27,7 @@
 //! | `GET /v1/config` | the gateway's configuration |
 //! | `GET /v1/audit` | [`Audit`] |
 //! | `POST /v1/clusters/{name}` with [`MembershipChange`] | [`MembershipChanged`] |
+//! | `POST /v1/clusters/{name}/test` | [`LinkTest`] |
 //! | `GET /v1/tokens` | [`Tokens`] |
 //! | `POST /v1/tokens` with [`TokenRequest`] | [`TokenCreated`] |
 //! | `DELETE /v1/tokens/{id}` | [`TokenRevoked`] |
@@ -84,7 +85,7 @@ pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
 pub use explain::{ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
-pub use membership::{Audit, Departed, MembershipChange, MembershipChanged};
+pub use membership::{Audit, Departed, LinkTest, MembershipChange, MembershipChanged};
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
     Certificate, Certificates, ClusterTraffic, Event, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
@@ -292,6 +293,14 @@ pub struct Cluster {
     pub gateways: Vec<Gateway>,
 }
 
+impl Cluster {
+    /// The shortest round trip to one of its gateways, in microseconds.
+    #[must_use]
+    pub fn round_trip_us(&self) -> Option<u64> {
+        self.gateways.iter().filter_map(|gateway| gateway.round_trip_us).min()
+    }
+}
+
 /// A replica's role in the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -324,6 +333,8 @@ pub struct Gateway {
     pub heard_at: Option<UnixMillis>,
     /// The time since `heard_at`, in milliseconds.
     pub heard_ago_ms: Option<u64>,
+    /// The usual round trip to it, in microseconds; null for this gateway, and unless it is up.
+    pub round_trip_us: Option<u64>,
 }
 
 /// Every service that the gateway knows.

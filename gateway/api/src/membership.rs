@@ -1,6 +1,6 @@
 //! Membership changes and the audit trail.
 
-use isthmus_model::name::ClusterName;
+use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::audit::Record;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
@@ -63,4 +63,19 @@ pub struct MembershipChanged {
 pub struct Audit {
     /// The last thousand records.
     pub records: Vec<Record>,
+}
+
+/// The measurements of the link to another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkTest {
+    /// The other cluster.
+    pub cluster: ClusterName,
+    /// The gateway at the other end.
+    pub gateway: Label,
+    /// The median round trip, in microseconds.
+    pub round_trip_us: u64,
+    /// The throughput of one connection from the other cluster.
+    pub download_bits_per_second: u64,
+    /// The throughput of one connection to it.
+    pub upload_bits_per_second: u64,
 }

@@ -63,6 +63,8 @@ pub struct ClusterTraffic {
     pub reach: Reach,
     /// The time of its last answer, if it is unreachable.
     pub heard_at: Option<UnixMillis>,
+    /// The round trip to it, in microseconds; null for this gateway's cluster, and if it is unreachable.
+    pub round_trip_us: Option<u64>,
     /// Services that it exports.
     pub exports: usize,
     /// Services of it that get calls, exported or not.

@@ -25,6 +25,12 @@ pub fn span(millis: u64) -> String {
     unit.map_or_else(|| format!("{millis} ms"), |(length, name, _)| format!("{} {name}", millis / length))
 }
 
+/// A round trip of microseconds: `0.4 ms`, `82 ms`.
+#[must_use]
+pub fn round_trip(micros: u64) -> String {
+    format!("{:.*} ms", usize::from(micros < 10_000), micros as f64 / 1e3)
+}
+
 /// Formats the offset of a clock that is `ahead` milliseconds ahead: `5 min ahead of`, `5 min behind`.
 #[must_use]
 pub fn apart(ahead: i64) -> String {
@@ -55,6 +61,7 @@ mod tests {
         ] {
             assert_eq!(span(millis), text);
         }
+        assert_eq!([420, 81_700].map(round_trip), ["0.4 ms", "82 ms"]);
         assert_eq!((apart(300_000).as_str(), apart(-300_000).as_str()), ("5 min ahead of", "5 min behind"));
         assert_eq!(moment(UnixMillis(1_700_000_000_999)), "2023-11-14T22:13:20Z");
         assert_eq!(moment(UnixMillis(u64::MAX)), "18446744073709551615 ms since the epoch");

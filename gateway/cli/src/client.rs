@@ -140,6 +140,12 @@ impl AdminClient {
         self.call(Method::POST, path, body.into()).await
     }
 
+    /// Sends a POST request without a body, whose response is expected to take seconds.
+    pub(super) async fn post_slow(&self, path: &str) -> Result<Value, CliError> {
+        let answer = self.exchange_in_time(Method::POST, path, Bytes::new()).await?;
+        serde_json::from_slice(&answer).map_err(|error| unreadable(&error))
+    }
+
     /// Sends a POST request whose response is not JSON.
     pub(super) async fn fetch(&self, path: &str, body: &impl serde::Serialize) -> Result<Bytes, CliError> {
         let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
@@ -160,14 +166,18 @@ impl AdminClient {
     }
 
     async fn answer(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
-        let mut answer = std::pin::pin!(tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(method, path, body)));
-        let answered = tokio::select! {
+        let mut answer = std::pin::pin!(self.exchange_in_time(method, path, body));
+        tokio::select! {
             answered = answer.as_mut() => answered,
             () = tokio::time::sleep(PATIENCE) => {
                 notify(format_args!("isthmus: waiting for the gateway at {} ...", self.address));
                 answer.await
             }
-        };
+        }
+    }
+
+    async fn exchange_in_time(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
+        let answered = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(method, path, body)).await;
         let silent = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {ANSWER_TIMEOUT:?}"));
         answered.unwrap_or_else(|_| Err(self.unreachable(silent())))
     }

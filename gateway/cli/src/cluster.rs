@@ -1,6 +1,7 @@
-//! `isthmus cluster`: lists clusters and changes their membership.
+//! `isthmus cluster`: lists clusters, tests the links to them, and changes their membership.
 
 pub(crate) mod list;
+mod test;
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use super::{Asker, CliError, notify};
 pub(super) const EXAMPLES: &str = "\
 A cluster may drain and leave by itself. Everything else is for clusters that administer the federation:
 the one that founded it, and those that it made administrators.
-Changes need the Unix socket: --admin unix:PATH.
+Changes and tests need the Unix socket: --admin unix:PATH.
 
 Examples:
   isthmus cluster list
+  isthmus cluster test us-west
   # Moves requests of other clusters away, then withdraws the exports
   isthmus cluster drain us-west
   isthmus cluster drain us-west --undo
@@ -65,6 +67,12 @@ pub(super) enum Command {
     /// List the member clusters and their gateways
     #[command(after_help = list::EXAMPLES)]
     List,
+    /// Measure the round trip and the throughput to another cluster
+    #[command(after_help = test::EXAMPLES)]
+    Test {
+        /// The cluster
+        cluster: ClusterName,
+    },
     /// Move traffic away from a cluster, and withdraw its exports
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
@@ -122,6 +130,10 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(30);
 pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError> {
     match command {
         Command::List => asker.show("/v1/clusters", list::table).await,
+        Command::Test { cluster } => {
+            notify(format_args!("isthmus: testing the link to {cluster}, which takes ten seconds ..."));
+            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test")).await?, test::report)
+        }
         Command::Drain { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Drain { draining: !undo }).await?;
             if !undo {

@@ -19,8 +19,8 @@ use serde_json::{Map, Value};
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{Failure, read_json};
 use super::{
-    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, membership, orders, takeover, tokens,
-    traffic,
+    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, link, membership, orders, takeover,
+    tokens, traffic,
 };
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
 use crate::state::{AdminState, GatewaySnapshot};
@@ -68,6 +68,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/tokens", post(create_token))
             .route("/v1/tokens/{id}", delete(revoke_token))
             .route("/v1/clusters/{name}", post(change_membership))
+            .route("/v1/clusters/{name}/test", post(link::answer))
             .route("/v1/exporters", post(set_exporters))
             .route("/v1/backup", post(backup::create))
             .route("/v1/diagnosis", get(diagnosis::answer))

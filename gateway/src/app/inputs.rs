@@ -6,7 +6,6 @@ use std::sync::Arc;
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::{Connect, Wire};
 use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
@@ -16,7 +15,6 @@ use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
 use isthmus_proxy::net::preface::LoadBalancers;
-use isthmus_proxy::net::socket::connect_balanced;
 use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_sources::{ReadOptions, Source, SourceState};
 use prometheus_client::registry::Registry as MetricsRegistry;
@@ -25,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::east_west::EastWestListener;
+use crate::east_west::connector;
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
@@ -59,7 +58,7 @@ pub(super) async fn enroll(
     let patience = Patience { attempt: config.join.attempt, deadline: config.join.deadline };
     match (join, pod) {
         (Some(token), _) => {
-            let joined = member::join(&name, &data, &token, patience, &Connect::tcp()).await;
+            let joined = member::join(&name, &data, &token, patience, &connector()).await;
             joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
         }
         (None, Some(pod)) => Ok(pod.enroll(&name, &data, config.found, patience).await?),
@@ -81,9 +80,7 @@ pub(super) fn options(config: &GatewayConfig, pod: Option<&InPod>) -> Options {
         timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
         voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
-        connect: Connect::from_fn(|address| {
-            Box::pin(async move { Ok(Box::new(connect_balanced(address).await?) as Box<dyn Wire>) })
-        }),
+        connect: connector(),
         siblings: pod.map(|pod| pod.siblings.clone()),
         outside: pod.map(|pod| pod.outside.clone()),
         ..Options::default()

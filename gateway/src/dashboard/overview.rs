@@ -86,6 +86,7 @@ fn clusters(now: &GatewaySnapshot, calls: &[Calls]) -> Vec<ClusterTraffic> {
             region: cluster.locality.region.as_str().to_owned(),
             reach: cluster.reach,
             heard_at: heard_at.filter(|_| cluster.reach == Reach::Down),
+            round_trip_us: cluster.round_trip_us().filter(|_| cluster.name != now.config.cluster),
             exports: cluster.exports,
             per_second: sum.per_second,
             failed_per_second: sum.failed_per_second,

@@ -14,12 +14,14 @@ use isthmus_identity::ClientAuth;
 use isthmus_model::decision::affinity::score;
 use isthmus_model::name::Label;
 use isthmus_model::view::Service;
+use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
 use isthmus_proxy::listeners::serve_terminated;
 use isthmus_proxy::metrics::{Direction, Reason};
 use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::limits::{ConnectionPermit, PendingConnection};
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, usable};
+use isthmus_proxy::net::send_queue::Refilled;
 use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
 use isthmus_proxy::{DataPlane, Metrics};
@@ -225,6 +227,8 @@ impl ListenerState {
         pending: PendingConnection,
     ) {
         let Admitted { stream: client, peer, entry } = admitted;
+        // Only this end sees the link: the sidecar cannot tell a dead caller from a slow one.
+        set_user_timeout(&client, SESSION_SILENCE_MAX);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = clients {
             landings.sort_by_cached_key(|landing| Reverse(score(clients, landing.address)));
@@ -235,7 +239,7 @@ impl ListenerState {
             let counted = self.load.count_session(address);
             if !has_sidecar {
                 // Boxed, so that passthrough sessions do not pay for the size of this future.
-                Box::pin(self.serve_terminated(Prefixed::new(read, client), peer, pending)).await;
+                Box::pin(self.serve_terminated(client, read, peer, pending)).await;
                 return drop((counted, entry));
             }
             let Some(upstream) = connect(address).await else { continue };
@@ -249,7 +253,7 @@ impl ListenerState {
         }
         if landings.is_empty() {
             // Terminate TLS to respond that no instance is ready.
-            return Box::pin(self.serve_terminated(Prefixed::new(read, client), peer, pending)).await;
+            return Box::pin(self.serve_terminated(client, read, peer, pending)).await;
         }
         self.metrics().handshake_failed(Reason::Connect);
     }
@@ -270,7 +274,10 @@ impl ListenerState {
     }
 
     /// Terminates a session's TLS and serves it.
-    async fn serve_terminated(&self, stream: Prefixed<TcpStream>, peer: SocketAddr, pending: PendingConnection) {
+    async fn serve_terminated(&self, client: TcpStream, read: Bytes, peer: SocketAddr, pending: PendingConnection) {
+        let mut client = Refilled::new(client);
+        client.tune();
+        let stream = Prefixed::new(read, client);
         if let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await {
             serve_terminated(tls, self.plane.clone(), peer, self.shutdown.clone()).await;
         }

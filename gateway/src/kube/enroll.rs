@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use isthmus_config::kube::{FOUNDER_MAP, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause, server_time};
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
 use isthmus_identity::BearerToken;
 use isthmus_model::name::Label;
@@ -20,6 +19,7 @@ use kube::{Api, Error};
 use tokio::time::sleep;
 
 use super::{InPod, LastFailure};
+use crate::east_west::connector;
 
 /// The label of Secrets with which gateways ask for a token.
 pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";
@@ -135,7 +135,7 @@ impl InPod {
     ) -> Result<Member, EnrollError> {
         let outside = *self.outside.borrow();
         let name = GatewayName { east_west: outside.unwrap_or(name.east_west), ..name.clone() };
-        member::join(&name, data, token, patience, &Connect::tcp()).await
+        member::join(&name, data, token, patience, &connector()).await
     }
 
     fn secrets(&self) -> Api<Secret> {

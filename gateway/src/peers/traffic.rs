@@ -173,8 +173,9 @@ impl OtherGateways {
                 let address = PeerAddress::from(node);
                 let client = TrafficClient::new(self.handle.dialer().channel(&address));
                 let asking = question(client.max_decoding_message_size(ANSWER_BYTES_MAX), address.cluster.clone());
+                let within = self.handle.dialer().path(&address).allow(ANSWER_WITHIN);
                 async move {
-                    let answer = timeout(ANSWER_WITHIN, asking).await.ok().flatten();
+                    let answer = timeout(within, asking).await.ok().flatten();
                     answer.ok_or_else(|| format!("{}/{}", address.cluster, address.gateway))
                 }
             })

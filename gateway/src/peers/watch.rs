@@ -1,6 +1,7 @@
 //! The receiving side of the health stream.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -15,12 +16,15 @@ use isthmus_wire::health::{self, Offered, Updates};
 use isthmus_wire::peer::HealthUpdate;
 use isthmus_wire::quota::{self, LIMITS_PER_GATEWAY_MAX};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::SILENCE_MAX;
+use super::SILENCE_MIN;
+use super::link::measure_round_trips;
 use crate::quotas::Quotas;
 
+/// The silence after which a stream is given up although its connection lives. A large update on a slow link takes long.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The pause between attempts to reconnect to a gateway that is down.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 /// The further pause after an invalid update. The next stream is likely to begin with the same, of up to 32 MiB.
@@ -76,7 +80,10 @@ impl PeerWatcher {
                     let (table, quotas) = (self.table.clone(), self.quotas.clone());
                     let peer =
                         Peer { id: *id, address: address.clone(), dialer: self.handle.dialer().clone(), table, quotas };
-                    tokio::spawn(stop.clone().run_until_cancelled_owned(peer.watch_peer()));
+                    let watching = async move {
+                        tokio::join!(peer.watch_peer(), measure_round_trips(&peer.dialer, &peer.address))
+                    };
+                    tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
                     (address.clone(), stop)
                 });
             }
@@ -115,12 +122,32 @@ struct Peer {
 }
 
 impl Peer {
-    async fn watch_peer(self) {
+    /// Waits for `answer`, which takes `round_trips`, and marks the gateway down if it is overdue. `None` if it does not
+    /// come.
+    async fn wait_for<T>(&self, answer: impl Future<Output = T>, round_trips: u32, why: &str) -> Option<T> {
+        let (mut answer, began) = (pin!(answer), Instant::now());
+        // The first connect measures the path meanwhile.
+        let overdue_at = || {
+            let path = self.dialer.path(&self.address).round_trip();
+            began + SILENCE_MIN + path.patience() + path.usual().unwrap_or_default() * round_trips
+        };
+        loop {
+            match timeout_at(overdue_at(), &mut answer).await {
+                Ok(answer) => return Some(answer),
+                Err(_) if Instant::now() >= overdue_at() => break,
+                Err(_) => {}
+            }
+        }
+        self.mark_down(why);
+        timeout_at(began + SILENCE_MAX, answer).await.ok()
+    }
+
+    async fn watch_peer(&self) {
         // The remaining attempts to open the stream that may fail before the gateway counts as down.
         let mut lenient = 0;
         loop {
-            match timeout(SILENCE_MAX, health::watch(self.dialer.channel(&self.address))).await {
-                Ok(Ok(stream)) => match self.read_stream(stream).await {
+            match self.wait_for(health::watch(self.dialer.channel(&self.address)), 3, "it does not answer").await {
+                Some(Ok(stream)) => match self.read_stream(stream).await {
                     // A gateway closes connections with a certificate of a retired root, but accepts new ones.
                     Ended::Broken { after_update: true, .. } => {
                         lenient = REOPENINGS;
@@ -132,13 +159,13 @@ impl Peer {
                         tokio::time::sleep(INVALID_PAUSE).await;
                     }
                 },
-                Ok(Err(_)) if lenient > 0 => {
+                Some(Err(_)) if lenient > 0 => {
                     lenient -= 1;
                     tokio::time::sleep(REOPENING_PAUSE).await;
                     continue;
                 }
-                Ok(Err(status)) => self.mark_down(status.message()),
-                Err(_) => self.mark_down("it does not answer"),
+                Some(Err(status)) => self.mark_down(status.message()),
+                None => {}
             }
             lenient = 0;
             tokio::time::sleep(RECONNECT_PAUSE).await;
@@ -147,20 +174,21 @@ impl Peer {
 
     /// Reads a stream to its end, and returns how it ended.
     async fn read_stream(&self, mut stream: Updates) -> Ended {
+        const STOPPED: &str = "its health reports stopped";
         let mut first = true;
         loop {
-            match timeout(SILENCE_MAX, stream.message()).await {
-                Ok(Ok(Some(update))) => {
+            match self.wait_for(stream.message(), 0, STOPPED).await {
+                Some(Ok(Some(update))) => {
                     if let Err(error) = update.and_then(|update| self.apply_update(update, first)) {
                         return Ended::Invalid(error);
                     }
                     first = false;
                 }
-                Ok(Ok(None)) => return Ended::Over("it ended its health stream".to_owned()),
-                Ok(Err(status)) => {
+                Some(Ok(None)) => return Ended::Over("it ended its health stream".to_owned()),
+                Some(Err(status)) => {
                     return Ended::Broken { why: status.message().to_owned(), after_update: !first };
                 }
-                Err(_) => return Ended::Over("its health reports stopped".to_owned()),
+                None => return Ended::Over(STOPPED.to_owned()),
             }
         }
     }
@@ -189,12 +217,14 @@ impl Peer {
             knows_sidecars,
             protocol,
             moved_to: self.dialer.moved_to(&self.address),
+            round_trip: self.dialer.path(&self.address).round_trip().usual(),
             clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),
         };
         if known.reach != Reach::Up {
             tracing::info!(cluster = %self.address.cluster, gateway = %self.address.gateway, "a gateway is up");
         }
-        let news = PeerHealth { heard_at: health.heard_at, clock_ahead: health.clock_ahead, ..known } != health;
+        let PeerHealth { heard_at, clock_ahead, round_trip, .. } = health;
+        let news = PeerHealth { heard_at, clock_ahead, round_trip, ..known } != health;
         self.publish_health(health, news);
         Ok(())
     }

@@ -6,8 +6,10 @@
 mod body;
 pub(crate) mod client;
 mod data;
-mod ping;
+pub(crate) mod flow;
+pub(crate) mod ping;
 pub(crate) mod server;
+mod transport;
 mod tunnel;
 
 pub use body::BodyReader;

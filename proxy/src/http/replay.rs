@@ -18,6 +18,7 @@ use super::body::BodyError;
 use super::server::SHARED_FRAME_MAX;
 use super::{Body, Received};
 use crate::net::flow_control::STREAM_WINDOW;
+use crate::net::flow_control::growth::WINDOW_MAX;
 
 /// Request bodies up to this size are read before the request is sent, so that it can be sent again.
 pub const REPLAYED_MAX: u64 = 64 * 1024;
@@ -27,6 +28,8 @@ pub const REPLAYED_WITHIN: Duration = Duration::from_secs(300);
 /// Bytes of a longer body that are buffered for a retry while it is sent: as many as another data plane accepts before
 /// it has found an application for the request.
 const KEPT_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
+/// The same for a session whose windows may have grown. Beyond [`KEPT_MAX`], bodies get only half of [`ALL_KEPT_MAX`].
+const GROWN_KEPT_MAX: usize = WINDOW_MAX as usize;
 /// Limit for all bodies together. Further bodies are not buffered.
 const ALL_KEPT_MAX: usize = 32 * 1024 * 1024;
 /// Memory that a piece takes besides its bytes.
@@ -108,7 +111,8 @@ impl Kept {
         let cost = PIECE_COST + frame.data_ref().map_or(0, Bytes::len);
         self.cost += cost;
         let all = ALL_KEPT.fetch_add(cost, Ordering::Relaxed) + cost;
-        if self.cost <= self.most && all <= ALL_KEPT_MAX {
+        let all_max = if self.cost <= KEPT_MAX { ALL_KEPT_MAX } else { ALL_KEPT_MAX / 2 };
+        if self.cost <= self.most && all <= all_max {
             self.pieces.push_back(piece);
             self.given += 1;
         } else {
@@ -266,6 +270,13 @@ impl Replay {
         Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: AtomicBool::new(false) }))
     }
 
+    /// Buffers more of the body, because the peer may accept more before it has found an application for the request.
+    pub(crate) fn expect_grown_window(&self) {
+        if let Self::Streamed(source) = self {
+            source.lock().kept.most = GROWN_KEPT_MAX;
+        }
+    }
+
     /// Whether more of the body was read than [`REPLAYED_MAX`], or than is buffered.
     #[must_use]
     pub fn is_upload(&self) -> bool {
@@ -284,6 +295,14 @@ impl Replay {
         match self {
             Self::Whole(..) => true,
             Self::Streamed(source) => source.lock().kept.is_whole,
+        }
+    }
+
+    /// The bytes that are buffered; `None` if the body cannot be sent once more.
+    pub(crate) fn kept_len(&self) -> Option<usize> {
+        match self {
+            Self::Whole(bytes, _) => Some(bytes.len()),
+            Self::Streamed(source) => Some(&source.lock().kept).filter(|kept| kept.is_whole).map(|kept| kept.cost),
         }
     }
 

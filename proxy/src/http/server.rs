@@ -74,6 +74,13 @@ pub const SEND_BUFFER: usize = 64 * 1024;
 pub const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long the client may take to answer a ping. gRPC waits 20 s (its keepalive timeout).
 pub const PONG_WITHIN: Duration = Duration::from_secs(20);
+/// The same for a data plane of another cluster, and how long it may take nothing. Pings wait behind a window of data in
+/// the gateway, and its first WINDOW_UPDATE comes after a third of that: this allows 10 kbit/s. The gateway sees the
+/// link itself, and ends a dead session after [`SESSION_SILENCE_MAX`].
+pub const DISTANT_SILENCE_MAX: Duration = Duration::from_secs(300);
+/// The silence after which a session is dead. Until then its streams wait, because a migrating machine, or a process
+/// without CPU time, comes back.
+pub const SESSION_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The protocol of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,8 +100,21 @@ pub enum PeerKind {
     ExternalHosts(Duration),
     /// One client.
     One,
-    /// Many clients, which must not affect each other.
-    Many,
+    /// A data plane of this cluster, with many clients that must not affect each other.
+    Near,
+    /// The same of another cluster.
+    Distant,
+}
+
+impl PeerKind {
+    pub(super) fn is_session(self) -> bool {
+        matches!(self, Self::Near | Self::Distant)
+    }
+
+    /// How long it may show no sign of life while a ping waits for its answer.
+    pub(super) fn silence_max(self) -> Duration {
+        if self == Self::Distant { DISTANT_SILENCE_MAX } else { PONG_WITHIN }
+    }
 }
 
 /// The end of the wait for a client's next request, in milliseconds after the connection began. The timer checks it when

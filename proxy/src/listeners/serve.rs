@@ -14,12 +14,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::istio;
 use crate::data_plane::DataPlane;
-use crate::http::server::{Answering, PeerKind, SHARED_RECORDS_MAX};
+use crate::http::server::{Answering, DISTANT_SILENCE_MAX, PeerKind, SHARED_RECORDS_MAX};
 use crate::http::{Received, h2, reply};
 use crate::metrics::{LastCount, Reason, ReasonLabels};
 use crate::net::accept::{Accepted, Lifetime, Tasks};
 use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
+use crate::net::send_queue;
 use crate::net::socket::{cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::LastPair;
 use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
@@ -199,14 +200,22 @@ impl Listener {
         };
         let Some(tls) = handshake else { return };
         let (site, permit) = (LandingSite::Workload(workload), Some(Arc::new(permit)));
+        let serving = async move {
+            let Some((tls, session)) = authenticate(tls, &plane, peer).await else { return };
+            if is_distant(&session, &plane) {
+                set_user_timeout(tls.get_ref().0, DISTANT_SILENCE_MAX);
+                send_queue::tune(tls.get_ref().0);
+            }
+            self.serve_session((tls, session), plane, site, life, permit, peer).await;
+        };
         // Boxed, so that an unauthenticated connection costs no more than its handshake.
-        Box::pin(self.serve_session(tls, plane, site, life, permit, peer)).await;
+        Box::pin(serving).await;
     }
 
     /// Serves a peer's HTTP/2 session after the TLS handshake.
     async fn serve_session<S>(
         self: Arc<Self>,
-        mut tls: TlsStream<S>,
+        (mut tls, session): (TlsStream<S>, Arc<PeerSession>),
         plane: DataPlane,
         site: LandingSite,
         life: Lifetime,
@@ -215,25 +224,12 @@ impl Listener {
     ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let session = match PeerSession::authenticate(&plane, tls.get_ref().1) {
-            Ok(session) => Arc::new(session),
-            Err(error) => {
-                tracing::debug!(%error, peer = %address, "session refused");
-                plane.metrics().handshake_failed(error.reason());
-                // A clean close shows the peer that none of its requests was read, so it may retry them elsewhere.
-                if let Err(error) = tls.shutdown().await {
-                    tracing::debug!(%error, peer = %address, "a refused session broke");
-                }
-                return;
-            }
-        };
         tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
         let tls = cut_when_revoked(tls, session.peer.clone());
         let (drain, ending, source) = (life.drain.clone(), session.clone(), address.ip().to_canonical());
-        let own_cluster = plane.view().site.cluster.clone();
+        let is_elsewhere = is_distant(&session, &plane);
         let (listener, own, view_of) = (self.clone(), plane.identity().id(), plane.clone());
         let ends = async move {
-            let is_elsewhere = ending.peer.id().trust_domain.cluster != own_cluster;
             let leaving = async {
                 match site {
                     LandingSite::Workload(workload) if is_elsewhere => {
@@ -261,8 +257,35 @@ impl Listener {
             }
             Box::pin(run(connection.clone(), request))
         };
-        h2::server::serve(Box::new(tls), PeerKind::Many, ends, Arc::new(handle)).await;
+        let carries = if is_elsewhere { PeerKind::Distant } else { PeerKind::Near };
+        h2::server::serve(Box::new(tls), carries, ends, Arc::new(handle)).await;
     }
+}
+
+/// Checks the peer and the server name of a session, and closes it if they are refused.
+async fn authenticate<S>(
+    mut tls: TlsStream<S>,
+    plane: &DataPlane,
+    address: SocketAddr,
+) -> Option<(TlsStream<S>, Arc<PeerSession>)>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let error = match PeerSession::authenticate(plane, tls.get_ref().1) {
+        Ok(session) => return Some((tls, Arc::new(session))),
+        Err(error) => error,
+    };
+    tracing::debug!(%error, peer = %address, "session refused");
+    plane.metrics().handshake_failed(error.reason());
+    // A clean close shows the peer that none of its requests was read, so it may retry them elsewhere.
+    if let Err(error) = tls.shutdown().await {
+        tracing::debug!(%error, peer = %address, "a refused session broke");
+    }
+    None
+}
+
+fn is_distant(session: &PeerSession, plane: &DataPlane) -> bool {
+    session.peer.id().trust_domain.cluster != plane.view().site.cluster
 }
 
 /// Serves a session that a gateway terminates, for instances without a sidecar. `tls` has completed its handshake:
@@ -272,10 +295,11 @@ pub async fn serve_terminated<S>(tls: TlsStream<S>, plane: DataPlane, peer: Sock
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let Some(session) = authenticate(tls, &plane, peer).await else { return };
     let role = Role::Inbound(Workload::at_address(peer.ip()));
     let listener = Arc::new(Listener::new(&plane, role, Vec::new(), 0));
     let tasks = Tasks::new(shutdown);
-    listener.serve_session(tls, plane, LandingSite::Gateway, tasks.life().clone(), None, peer).await;
+    listener.serve_session(session, plane, LandingSite::Gateway, tasks.life().clone(), None, peer).await;
     // Tunnels outlive the session.
     tasks.wait_for_tasks().await;
 }

@@ -2,7 +2,10 @@
 //!
 //! Data stays unread when its receiver stalls: a slow client, or an application that hangs. Each HTTP/2 stream may
 //! buffer one flow-control window. The more streams are stalled, the smaller the windows of all streams are, so that
-//! the process stays within its memory and serves the others.
+//! the process stays within its memory and serves the others. Another part of the budget lets the windows of sessions
+//! between clusters grow ([`growth`]).
+
+pub(crate) mod growth;
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Receive window of one stream, in bytes: 80 Mbit/s at 100 ms. gRPC Java begins with 1 MiB, and nginx with 64 KiB.
+/// The usual receive window of one stream, in bytes: 5 Gbit/s at 1 ms. gRPC Java begins with 1 MiB, and nginx with 64 KiB.
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// Data that the first stalled streams may hold together. Further ones get smaller windows: 2,000 hold five times as much.
 const BUDGET: u32 = 16 * 1024 * 1024;
@@ -65,18 +68,49 @@ fn window_for(stalled: usize) -> u32 {
     (BUDGET / parts).clamp(WINDOW_MIN, STREAM_WINDOW)
 }
 
-/// The window of new connections' streams.
-pub(crate) fn current() -> u32 {
-    *WINDOW.borrow()
+/// The window that the streams of one connection should have.
+pub(crate) struct Window {
+    /// The part that all connections have.
+    common: u32,
+    /// The part that follows this connection's link, and its source.
+    added: u32,
+    growth: Option<watch::Receiver<u32>>,
 }
 
-/// Resolves with the window that a connection's streams should have, once it differs from `window`. `is_pending`: the
-/// last change was refused, because the peer has not acknowledged the one before.
-pub(crate) async fn next_window(window: u32, is_pending: bool) -> u32 {
-    let mut windows = WINDOW.subscribe();
-    if is_pending {
-        sleep(AGAIN_AFTER).await;
+impl Window {
+    /// The window of a new connection.
+    pub(crate) fn current() -> Self {
+        Self { common: *WINDOW.borrow(), added: 0, growth: None }
     }
+
+    pub(crate) fn bytes(&self) -> u32 {
+        self.common + self.added
+    }
+
+    /// Returns the sender of the bytes that are added to this window.
+    pub(crate) fn let_grow(&mut self) -> watch::Sender<u32> {
+        let (added, growth) = watch::channel(0);
+        self.growth = Some(growth);
+        added
+    }
+
+    /// Resolves when the window has to be set again. `is_set`: `h2` took the last change, which it refuses until the peer
+    /// has acknowledged the one before.
+    pub(crate) async fn next(mut self, is_set: bool) -> Self {
+        let grown = async { self.growth.as_mut()?.changed().await.ok() };
+        tokio::select! {
+            common = next_common(self.common) => self.common = common,
+            Some(()) = grown => {}
+            () = sleep(AGAIN_AFTER), if !is_set => {}
+        }
+        self.added = self.growth.as_mut().map_or(0, |growth| *growth.borrow_and_update());
+        self
+    }
+}
+
+/// Resolves with the window of all connections, once it differs from `window`.
+async fn next_common(window: u32) -> u32 {
+    let mut windows = WINDOW.subscribe();
     loop {
         let next = windows.wait_for(|next| *next != window).await.map(|next| *next);
         let Ok(next) = next else { return std::future::pending().await };

@@ -12,9 +12,10 @@ use bytes::{Buf, Bytes};
 use futures_util::future::select_all;
 use isthmus_identity::Peer;
 use isthmus_identity::tls::Guarded;
+use isthmus_identity::tls::race::{SMALL_SEGMENT, Segments};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 
@@ -23,9 +24,20 @@ use tokio_rustls::server::TlsStream;
 /// # Errors
 /// The system's error, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(address: SocketAddr, within: Duration) -> io::Result<TcpStream> {
-    let stream = timeout(within, TcpStream::connect(address)).await??;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+    timeout(within, connect_with(address, Segments::Full)).await?
+}
+
+/// Connects without a timeout and without Nagle's delay.
+///
+/// # Errors
+/// The system's error.
+pub async fn connect_with(address: SocketAddr, segments: Segments) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_nodelay(true)?;
+    if segments == Segments::Small {
+        SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
+    }
+    socket.connect(address).await
 }
 
 /// The time after which [`connect_balanced`] tries further connections, as in RFC 8305 §5.
@@ -38,10 +50,8 @@ const ROUNDS: [usize; 3] = [1, 3, 6];
 ///
 /// # Errors
 /// The system's error.
-pub async fn connect_balanced(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = race(|| TcpStream::connect(address)).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+pub async fn connect_balanced(address: SocketAddr, segments: Segments) -> io::Result<TcpStream> {
+    race(|| connect_with(address, segments)).await
 }
 
 async fn race<T, F: Future<Output = io::Result<T>>>(attempt: impl Fn() -> F) -> io::Result<T> {

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
@@ -21,6 +21,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 use crate::metrics::Metrics;
 use crate::net::copy::{IDLE_MAX, Progress};
+use crate::net::send_queue::{self, Refill};
 
 /// Bytes that one direction copies before it creates a pipe.
 const COPIED_FIRST: u64 = 64 * 1024;
@@ -116,6 +117,7 @@ impl OneWay<'_> {
         let (copied, mut is_over) = self.copy(COPIED_FIRST).await?;
         let mut total = copied;
         if !is_over {
+            send_queue::tune(self.to.as_ref());
             match new_pipe() {
                 Ok(pipe) => total += self.splice(&pipe).await?,
                 Err(_) => {
@@ -201,7 +203,7 @@ impl OneWay<'_> {
     async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
         let (from, to): (&TcpStream, &TcpStream) = (self.from.as_ref(), self.to.as_ref());
-        let mut total = 0;
+        let (mut total, mut refill) = (0, Refill::default());
         loop {
             let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
             let filled = from.async_io(Interest::READABLE, fill).await?;
@@ -211,8 +213,13 @@ impl OneWay<'_> {
             let mut left = filled;
             self.lags.store(true, Ordering::Relaxed);
             while left > 0 {
-                let drain = || retry_interrupted(|| splice(&pipe.out, None, to, None, left, FLAGS));
-                left -= to.async_io(Interest::WRITABLE, drain).await?;
+                let drain = move || retry_interrupted(|| splice(&pipe.out, None, to, None, left, FLAGS));
+                let mut usual = pin!(to.async_io(Interest::WRITABLE, drain));
+                let drained = poll_fn(|cx| {
+                    let drained = usual.as_mut().poll(cx);
+                    refill.poll(cx, drained, drain)
+                });
+                left -= drained.await?;
                 self.moved.note();
             }
             self.lags.store(false, Ordering::Relaxed);

@@ -26,6 +26,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::data_plane::DataPlane;
 use crate::http::Body;
+use crate::upstream::session::Callee;
+use crate::upstream::suspicion::Suspicion;
 
 /// How long requests for a service are served after the workload left it. Its callers know within a fraction of that.
 const SERVED_FOR: Duration = Duration::from_secs(2);
@@ -219,7 +221,8 @@ impl DataPlane {
         let Some((endpoint, service)) = endpoint else { return };
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
         let notifying = async {
-            let lease = self.sessions().lease_stream(&destination, &key, &service, &view.site).await;
+            let callee = Callee { destination: &destination, key: &key, service: &service, site: &view.site };
+            let lease = self.sessions().lease_stream(callee, &Suspicion::default()).await;
             let lease = lease.map_err(|error| error.to_string())?;
             let mut request = Request::new(Body::empty());
             *request.method_mut() = Method::OPTIONS;

@@ -4,22 +4,24 @@
 //! | --- | --- |
 //! | not delivered (no connection, refused stream, the landing side says so) | always, if the body is still whole |
 //! | delivered, and no response came (reset) | once, and only for idempotent methods |
-//! | delivered, and the peer is unresponsive | as after a reset, if there is a destination elsewhere; otherwise the request waits |
+//! | delivered, and the peer is unresponsive | for idempotent methods, once another way is open; the first attempt goes on, and the first response counts |
 //! | a response came | if the route's `retry` lists its status |
 //!
 //! A `retry` that lists 502 or 504 also repeats requests of other methods that got no response, or took too long.
 
 mod attempt;
+mod hedge;
 mod mirror;
 mod outgoing;
 mod own_request;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use attempt::{Attempt, AttemptError};
+use attempt::{Attempt, AttemptError, Ended};
+use hedge::Hedge;
 use http::{Response, StatusCode, uri};
 use http_body::Body as _;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
@@ -31,7 +33,6 @@ use isthmus_model::view::{Service, Site};
 use mirror::Origin;
 use outgoing::{Outgoing, speaks_http2};
 pub(super) use own_request::OwnRequest;
-use tokio::sync::Notify;
 
 use super::authorize::{client_of, unread};
 use super::observe::{OtherEnd, Record};
@@ -49,15 +50,18 @@ use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
 use crate::upstream::application::{AppError, Pool};
-use crate::upstream::balance::PortBalancer;
 use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
+use crate::upstream::balance::{Pick, PortBalancer};
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
+use crate::upstream::suspicion::Suspicion;
 
 /// How many sessions one attempt tries, since all of the usual ones may be closing: those, and a new one.
 pub(super) const SESSIONS_PER_ATTEMPT: usize = SESSIONS_USUAL + 1;
+/// The reason for an attempt that another one overtook.
+const OVERDUE: &str = "the peer stopped responding";
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -136,20 +140,34 @@ async fn send_with_retries(
     attempts.apply_retry_policy(outgoing.retry);
     attempts.set_affinity(outgoing.client);
     attempts.use_open(plane.sessions());
-    let mut last: Option<(Delivery, StatusCode, String)> = None;
-    let is_dry_run = dry_run::is_dry_run(outgoing.head);
+    if dry_run::is_dry_run(outgoing.head) {
+        attempts.ignore_failures();
+    }
+    let mut last: Option<Failed> = None;
     // A retriable response, which is returned if no further attempt begins.
     let mut answered = None;
-    while let Some(mut pick) = attempts.next().await {
-        if last.is_some() || answered.take().is_some() {
-            outgoing.begin_next(plane, destination, other);
-        }
-        other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
-        let (pair, silence) = (Mutex::default(), Notify::new());
-        let attempt = Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, silence };
-        let ended = attempt.run_or_leave(&mut pick, &mut attempts).await;
-        other.pair = attempt.pair.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let (delivery, status, fault, reason) = match ended {
+    let suspicions: [Suspicion; 2] = Default::default();
+    let mut hedge = Hedge::new(&suspicions, outgoing, &site);
+    loop {
+        let start = |pick: Pick, suspicion| {
+            if last.is_some() || answered.take().is_some() {
+                outgoing.begin_next(plane, destination, other);
+            }
+            other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
+            let pair = Mutex::default();
+            Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, suspicion }.run(pick)
+        };
+        let Some(ended) = hedge.next(&mut attempts, start).await else { break };
+        let Ended { pick, pair, result } = match ended {
+            Ok(ended) => ended,
+            Err(delivery) => {
+                outgoing.note_failure(0, OVERDUE);
+                last = worse(last, (delivery, StatusCode::BAD_GATEWAY, OVERDUE.to_owned()));
+                continue;
+            }
+        };
+        other.record_end(cluster_of(&pick.destination, &site), pick.key(), pair);
+        match result {
             Ok(response) => {
                 let status = response.status();
                 attempts.record_status(&pick, status);
@@ -160,36 +178,8 @@ async fn send_with_retries(
                 attempts.record_failure(&pick, Delivery::Delivered, None);
                 outgoing.note_failure(status.as_u16(), "");
                 (last, answered) = (None, Some(Box::new((response, pick.into_load()))));
-                continue;
             }
-            Err(AttemptError::Refused(error)) => {
-                pick.record_success(Instant::now());
-                return Err(error);
-            }
-            Err(AttemptError::Failed { delivery, status, fault, reason, cause }) => {
-                other.failed_at = cause;
-                // A dry run does not count for outlier detection.
-                (delivery, status, fault.filter(|_| !is_dry_run), reason)
-            }
-        };
-        let is_clients_fault = outgoing.body.broke();
-        attempts.record_failure(&pick, delivery, fault.filter(|_| !is_clients_fault));
-        tracing::debug!(service = %service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
-        outgoing.note_failure(0, &reason);
-        if is_clients_fault {
-            return Err(Error::bad_request(format!("the request broke off: {reason}")));
-        }
-        if outgoing.is_overdue() {
-            return Err(Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{} did not answer in time", service.name)));
-        }
-        let may_repeat = outgoing.body.is_intact()
-            && (delivery != Delivery::Delivered
-                || ((outgoing.is_idempotent() || outgoing.is_retried_after(status)) && attempts.take_retry()));
-        // The client must learn that an upstream saw the request.
-        let seen = if delivery == Delivery::Abandoned { Delivery::Delivered } else { delivery };
-        last = last.filter(|(delivery, ..)| *delivery == Delivery::Delivered).or(Some((seen, status, reason)));
-        if !may_repeat {
-            break;
+            Err(error) => last = worse(last, record_error(error, &pick, &mut attempts, outgoing, service, other)?),
         }
     }
     let Some(answered) = answered else { return Err(no_response_error(plane, service, last)) };
@@ -197,8 +187,57 @@ async fn send_with_retries(
     Ok(response.map(|body| outgoing.body.keep(body, load, permit)))
 }
 
+/// Records an attempt that got no response, and ends the attempts if the request may not be repeated.
+///
+/// # Errors
+/// The response for the client, if no other attempt could change it.
+fn record_error(
+    error: AttemptError,
+    pick: &Pick,
+    attempts: &mut Attempts<'_>,
+    outgoing: &Outgoing<'_>,
+    service: &Service,
+    other: &mut OtherEnd,
+) -> Result<Failed, Error> {
+    let (delivery, status, fault, reason) = match error {
+        AttemptError::Refused(error) => {
+            pick.record_success(Instant::now());
+            return Err(error);
+        }
+        AttemptError::Failed { delivery, status, fault, reason, cause } => {
+            other.failed_at = cause;
+            (delivery, status, fault, reason)
+        }
+    };
+    let is_clients_fault = outgoing.body.broke();
+    attempts.record_failure(pick, delivery, fault.filter(|_| !is_clients_fault));
+    tracing::debug!(service = %service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
+    outgoing.note_failure(0, &reason);
+    if is_clients_fault {
+        return Err(Error::bad_request(format!("the request broke off: {reason}")));
+    }
+    if outgoing.is_overdue() {
+        return Err(Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{} did not answer in time", service.name)));
+    }
+    let may_repeat = outgoing.body.is_intact()
+        && (delivery != Delivery::Delivered
+            || ((outgoing.is_idempotent() || outgoing.is_retried_after(status)) && attempts.take_retry()));
+    if !may_repeat {
+        attempts.end();
+    }
+    Ok((delivery, status, reason))
+}
+
+/// An attempt's failure, as the client learns of it.
+type Failed = (Delivery, StatusCode, String);
+
+/// Returns the failure to report. The client must learn that an upstream saw the request.
+fn worse(before: Option<Failed>, latest: Failed) -> Option<Failed> {
+    before.filter(|(delivery, ..)| *delivery == Delivery::Delivered).or(Some(latest))
+}
+
 /// The error response when no attempt got a response.
-fn no_response_error(plane: &DataPlane, service: &Service, last: Option<(Delivery, StatusCode, String)>) -> Error {
+fn no_response_error(plane: &DataPlane, service: &Service, last: Option<Failed>) -> Error {
     let name = &service.name;
     match last {
         None => Error::no_instance(plane.no_instance(service)),

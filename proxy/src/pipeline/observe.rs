@@ -112,6 +112,14 @@ impl OtherEnd {
         (self.cluster, self.pair, self.upstream) = (Some(cluster.clone()), None, Some(upstream.address()));
         self.attempts = self.attempts.saturating_add(1);
     }
+
+    /// Notes the end of an attempt, which need not be the one that began last.
+    pub(super) fn record_end(&mut self, cluster: &ClusterName, upstream: &UpstreamKey, pair: Option<Arc<Pair>>) {
+        if self.cluster.as_ref() != Some(cluster) {
+            self.cluster = Some(cluster.clone());
+        }
+        (self.pair, self.upstream) = (pair, Some(upstream.address()));
+    }
 }
 
 impl Connection {

@@ -26,7 +26,7 @@ use super::streams;
 use crate::http::for_others::is_tunnel;
 use crate::http::grpc_web::{self, Translation};
 use crate::http::h1::client::{Connection, NoResponse};
-use crate::http::h2::client::Sender;
+use crate::http::h2::client::{Sender, Server};
 use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
 use crate::http::server::Protocol as Content;
@@ -319,7 +319,7 @@ impl Pool {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         let stream = self.connect(address, Content::Http2).await?;
         let streams_max = self.0.streams_max(address);
-        let opened = Sender::open(stream, None, |builder| {
+        let opened = Sender::open(stream, Server::Application, |builder| {
             builder.initial_max_send_streams(streams_max);
         });
         let (sender, connection) = opened.await.map_err(|error| AppError::Connect(address, io::Error::other(error)))?;

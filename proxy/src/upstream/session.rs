@@ -1,36 +1,34 @@
 //! Pooled sessions to other data planes: mutual TLS, HTTP/2 inside.
 //!
 //! Sessions are pooled per destination *and* service: the SNI names the service, and the peer has proved that it may answer for it. A call
-//! on an open session needs no handshake. Pings detect a silent peer within a second, and requests avoid it from then on.
+//! on an open session needs no handshake. Pings find a silent peer, and requests avoid it until it answers again.
 
 mod lease;
+mod open;
+mod pulse;
 mod slots;
 
 use std::collections::VecDeque;
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use isthmus_identity::Peer;
+use futures_util::future::OptionFuture;
 use isthmus_identity::tls::LiveIdentity;
+use isthmus_identity::tls::race::OPEN_WITHIN;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
-use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
 pub use lease::{Lease, SendError};
-use slots::Slots;
+use open::{SESSION_IDLE, Session};
+use slots::{Choice, Slots};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::dial::{self, Dial, DialError, Liveness, Word};
-use super::streams::Streams;
-use crate::http::h2::client::{Connection, Sender};
-use crate::http::server::STREAMS_MAX;
-use crate::metrics::{Metrics, Reason};
-use crate::observe::peer::SessionPair;
-use crate::on_wake::OnWake;
+use super::dial::{self, Dial, DialError};
+use super::suspicion::{Doubt, Suspicion};
+use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
 
@@ -38,10 +36,9 @@ use crate::upstream::private::PrivateUpstream;
 pub const SESSIONS_USUAL: usize = 2;
 /// The number of streams on a session at which the second one is opened.
 pub const STREAMS_BUSY: usize = 64;
-/// The maximum of sessions to one destination for one service, used when all are nearly full of long-lived TCP tunnels.
+/// The maximum of sessions to one destination for one service: for long streams to another cluster, which get one each,
+/// and when all are nearly full of long-lived TCP tunnels.
 pub const SESSIONS_MAX: usize = 32;
-/// The stream limit assumed until the peer's settings arrive: that of earlier versions.
-const STREAMS_ASSUMED: usize = 256;
 /// The maximum number of destinations with sessions; a service's sidecars behind one gateway count as one. Each session
 /// costs a socket and some 50 kB.
 pub const DESTINATIONS_MAX: usize = 4_096;
@@ -50,9 +47,35 @@ const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
 /// The maximum number of refusals remembered by `note_refusal`. Each lasts until the next dial, which mostly follows at
 /// once.
 const REFUSALS_MAX: usize = 256;
+/// How long a request waits for an overdue session of its own before it shares one with a long stream: a lost SYN is
+/// repeated after a second.
+const OWN_SESSION_WITHIN: Duration = Duration::from_secs(2);
+/// How often a request that wants to use a session looks whether its peer has answered.
+const ANSWERED_EVERY: Duration = Duration::from_millis(20);
 
 type Key = (UpstreamKey, ServiceName);
-type Dialed = Result<Arc<Session>, DialError>;
+
+/// The state of a dial.
+#[derive(Clone)]
+enum Dialing {
+    Running(Option<Doubt>),
+    Ended(Result<Arc<Session>, DialError>),
+}
+
+/// A data plane, and the service that it is called for.
+#[derive(Clone, Copy)]
+pub(crate) struct Callee<'a> {
+    pub(crate) destination: &'a Upstream,
+    pub(crate) key: &'a UpstreamKey,
+    pub(crate) service: &'a ServiceName,
+    pub(crate) site: &'a Arc<Site>,
+}
+
+impl Callee<'_> {
+    fn slot_key(&self) -> Key {
+        (self.key.clone(), self.service.clone())
+    }
+}
 
 /// The sessions of one process. Clones share them.
 #[derive(Clone)]
@@ -83,13 +106,13 @@ pub(crate) enum Readiness {
 }
 
 /// A session that is being opened while no request waits for it.
-pub(crate) struct Opening(watch::Receiver<Option<Dialed>>);
+pub(crate) struct Opening(watch::Receiver<Dialing>);
 
 impl Opening {
     /// Waits for the dial to end, and returns its error, if any.
     pub(crate) async fn wait_for_error(mut self) -> Option<DialError> {
-        let dialed = self.0.wait_for(Option::is_some).await.ok()?.clone();
-        dialed?.err()
+        let ended = self.0.wait_for(|dialing| matches!(dialing, Dialing::Ended(_))).await.ok()?.clone();
+        if let Dialing::Ended(Err(error)) = ended { Some(error) } else { None }
     }
 }
 
@@ -100,26 +123,89 @@ impl Pool {
         Self(Arc::new(PoolState { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
     }
 
-    /// Reserves a stream on a session to `destination`, which has a sidecar or is remote. Dials if necessary.
+    /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports to
+    /// `suspicion` if that takes long.
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
-    pub async fn lease_stream(
+    pub(crate) async fn lease_stream(&self, callee: Callee<'_>, suspicion: &Suspicion) -> Result<Lease, DialError> {
+        self.lease(callee, true, suspicion).await
+    }
+
+    async fn lease(&self, callee: Callee<'_>, may_spread: bool, suspicion: &Suspicion) -> Result<Lease, DialError> {
+        match self.pooled_or_dialing(callee, may_spread)? {
+            Pooled::Place(lease) => Ok(lease),
+            Pooled::Dialing(wait) => Box::pin(self.wait_for_session(callee, wait, may_spread, suspicion)).await,
+        }
+    }
+
+    /// Waits for a dial, or for a silent session to answer again.
+    async fn wait_for_session(
         &self,
-        destination: &Upstream,
-        key: &UpstreamKey,
-        service: &ServiceName,
-        site: &Arc<Site>,
+        callee: Callee<'_>,
+        mut wait: Wait,
+        mut may_spread: bool,
+        suspicion: &Suspicion,
     ) -> Result<Lease, DialError> {
+        let (mut step, began) = (suspicion.of_step(false), Instant::now());
+        let deadline = began + OPEN_WITHIN;
+        // The timeout of a dial that began before this request, which gets its own time.
+        let mut timed_out = None;
         loop {
-            let mut dialing = match self.pooled_or_dialing(destination, key, service, site)? {
+            let dialing = wait.dialing.borrow_and_update().clone();
+            match dialing {
+                Dialing::Running(doubt) => {
+                    // New connections may hang while the open ones work.
+                    let is_alive = |doubt: &Doubt| self.has_answered_since(callee.key.address(), doubt.since);
+                    let is_unneeded = wait.has_others && doubt.as_ref().is_some_and(is_alive);
+                    if is_unneeded
+                        && let Pooled::Place(lease) = self.pooled_or_dialing(callee, false)?
+                        && !lease.is_congested()
+                    {
+                        return Ok(lease);
+                    }
+                    let silent = wait.silent.as_ref().map(|session| &session.pulse);
+                    step.report(silent.and_then(|pulse| pulse.doubt()).or(doubt).filter(|_| !is_unneeded));
+                    tokio::select! {
+                        changed = wait.dialing.changed() => {
+                            changed.map_err(|_| DialError::Abandoned)?;
+                            continue;
+                        }
+                        Some(()) = OptionFuture::from(silent.map(|pulse| pulse.revived())) => {}
+                        () = sleep_until(began + OWN_SESSION_WITHIN), if wait.has_others && doubt.is_some() => may_spread = false,
+                        () = sleep_until(deadline), if timed_out.is_some() => {
+                            return Err(timed_out.unwrap_or(DialError::Abandoned));
+                        }
+                    }
+                }
+                Dialing::Ended(Ok(session)) => {
+                    // More requests may have waited than the new session allows streams.
+                    let most = if wait.is_own { 1 } else { session.streams_max() };
+                    if let Some(lease) = Lease::within(session, most) {
+                        return Ok(lease);
+                    }
+                }
+                Dialing::Ended(Err(_)) if wait.has_others => may_spread = false,
+                Dialing::Ended(Err(error)) if error.is_timeout() && Instant::now() < deadline => {
+                    timed_out = Some(error);
+                }
+                Dialing::Ended(Err(error)) => return Err(error),
+            }
+            wait = match self.pooled_or_dialing(callee, may_spread)? {
                 Pooled::Place(lease) => return Ok(lease),
-                Pooled::Dialing(dialing) => dialing,
+                Pooled::Dialing(wait) => wait,
             };
-            let dialed = dialing.wait_for(Option::is_some).await.map_err(|_| DialError::Abandoned)?.clone();
-            // More requests may have waited than the new session allows streams.
-            if let Some(lease) = Lease::within_limit(dialed.unwrap_or(Err(DialError::Abandoned))?) {
-                return Ok(lease);
+        }
+    }
+
+    /// Waits for a session to `callee`, and with `since`, until its peer has answered after that time. False if no
+    /// session can be opened.
+    pub(crate) async fn is_alive(&self, callee: Callee<'_>, since: Option<Instant>, suspicion: &Suspicion) -> bool {
+        loop {
+            let has_answered = |lease: Lease| since.is_none_or(|since| lease.has_answered_since(since));
+            match self.lease(callee, false, suspicion).await.map(has_answered) {
+                Ok(false) => sleep(ANSWERED_EVERY).await,
+                ended => return ended.is_ok(),
             }
         }
     }
@@ -131,20 +217,20 @@ impl Pool {
     pub(crate) async fn lease_private(
         &self,
         private: &PrivateUpstream,
-        destination: &Upstream,
-        key: &UpstreamKey,
-        service: &ServiceName,
-        site: &Arc<Site>,
+        callee: Callee<'_>,
+        suspicion: &Suspicion,
     ) -> Result<Lease, DialError> {
-        let key = (key.clone(), service.clone());
+        let key = callee.slot_key();
         let last = private.lock_session().take();
-        let open = last.filter(|last| last.key == key && self.is_usable(&last.session, destination, site));
+        // A silent session is kept, because the client's login belongs to it.
+        let open = last.filter(|last| last.key == key && self.is_usable(&last.session, callee));
         let session = match open {
             Some(open) => open.session,
             None => {
-                let dial = self.0.dial(destination, &key, site);
-                let opened = dial.run(&self.0.identity, self.0.view.clone(), &self.0.metrics).await?;
-                opened.into_session(&self.0, key.clone())
+                let (dial, mut step) = (self.0.dial(callee, &mut self.0.lock_slots()), suspicion.of_step(false));
+                let (identity, view) = (&self.0.identity, self.0.view.clone());
+                let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report(doubt)).await?;
+                Session::start(opened, &self.0, key.clone())
             }
         };
         *private.lock_session() = Some(PrivateSession { key, session: session.clone() });
@@ -169,20 +255,24 @@ impl Pool {
         }
     }
 
-    /// Whether the address of an unresponsive destination still responds on other sessions for `service`.
-    pub(crate) fn answers_others(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
-        self.0.lock_slots().has_answering_beside(destination, service)
+    /// Whether any session to `address` has heard its peer since `since`.
+    pub(crate) fn has_answered_since(&self, address: SocketAddr, since: Instant) -> bool {
+        self.0.lock_slots().known_path(address).is_some_and(|path| path.has_answered_since(since))
+    }
+
+    /// The usual round trip to `address`, while there are sessions to it.
+    pub(crate) fn round_trip(&self, address: SocketAddr) -> Option<Duration> {
+        self.0.lock_slots().known_path(address)?.round_trip().usual()
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
     pub(crate) fn readiness(&self, destination: &Upstream, key: &UpstreamKey, service: &ServiceName) -> Readiness {
         let (site, renewals) = (self.0.view.borrow().site.clone(), self.0.identity.renewals());
-        let key = (key.clone(), service.clone());
+        let callee = Callee { destination, key, service, site: &site };
         let mut slots = self.0.lock_slots();
-        let slot = slots.get_mut(&key);
-        let (is_open, is_dialing) = slot.map_or((false, false), |slot| {
-            let is_open = slot.sessions.iter().any(|session| self.is_usable(session, destination, &site));
-            (is_open, slot.dialing.is_some())
+        let (is_open, is_dialing) = slots.get_mut(&callee.slot_key()).map_or((false, false), |slot| {
+            let answers = |session: &Arc<Session>| !session.pulse.is_silent() && self.is_usable(session, callee);
+            (slot.sessions.iter().any(answers), !slot.dials.is_empty())
         });
         if is_open {
             return Readiness::Ready;
@@ -194,98 +284,79 @@ impl Pool {
         let count = others.len() + 1;
         // Only at this request rate does each session get a request before its idle timeout.
         let is_worth_it = u32::try_from(count).is_ok_and(|count| unused_for * count * 2 <= SESSION_IDLE);
-        let opening = (!is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL)
-            .then(|| {
-                let dial = self.0.dial(destination, &key, &site);
-                slots
-                    .get_or_insert(&key)
-                    .map(|slot| Opening(slot.dialing.insert(self.start(key.clone(), dial)).clone()))
-            })
-            .flatten();
-        Readiness::Others(others, opening)
+        let opens = !is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL;
+        Readiness::Others(others, opens.then(|| self.start_dial(callee, &mut slots).ok().map(Opening)).flatten())
     }
 
     /// Whether a session may carry another request. Its peer may have lost the authorization to serve since it was
     /// opened.
-    fn is_usable(&self, session: &Session, destination: &Upstream, site: &Site) -> bool {
+    fn is_usable(&self, session: &Session, callee: Callee<'_>) -> bool {
         session.is_open()
             && session.has_current_certificate(self.0.identity.renewals())
-            && dial::may_answer(destination, site, session.peer())
+            && dial::may_answer(callee.destination, callee.site, session.peer())
     }
 
-    fn pooled_or_dialing(
-        &self,
-        destination: &Upstream,
-        key: &UpstreamKey,
-        service: &ServiceName,
-        site: &Arc<Site>,
-    ) -> Result<Pooled, DialError> {
-        let key = (key.clone(), service.clone());
+    /// `may_spread` allows a session for this request alone.
+    fn pooled_or_dialing(&self, callee: Callee<'_>, may_spread: bool) -> Result<Pooled, DialError> {
         let mut slots = self.0.lock_slots();
-        let slot = slots.get_or_insert(&key).ok_or(DialError::PoolFull)?;
-        slot.sessions.retain(|session| self.is_usable(session, destination, site));
-        let least = slot.sessions.iter().min_by_key(|session| session.streams()).cloned();
-        let streams = least.as_ref().map(|session| (session.streams(), session.streams_max()));
-        let dialing = match &slot.dialing {
-            Some(dialing) => Some(dialing.clone()),
-            None if wants_another(slot.sessions.len(), streams) => {
-                let dial = self.0.dial(destination, &key, site);
-                Some(slot.dialing.insert(self.start(key, dial)).clone())
-            }
-            None => None,
+        let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
+        slot.sessions.retain(|session| self.is_usable(session, callee));
+        let Choice { session, dials, is_own } = slot.choose(may_spread);
+        let (has_others, is_first) = (session.is_some(), slot.dials.is_empty());
+        let silent = if has_others { None } else { slot.sessions.last().cloned() };
+        let dialing = if is_own || (dials && is_first) {
+            Some(self.start_dial(callee, &mut slots)?)
+        } else {
+            slot.dials.first().cloned()
         };
-        match (least, dialing) {
+        let lease = match (session, dialing.is_some()) {
+            _ if is_own => None,
             // On a full session, a request would wait for another to end, which may be never.
-            (Some(session), Some(dialing)) => {
-                Ok(Lease::within_limit(session).map_or(Pooled::Dialing(dialing), Pooled::Place))
+            (Some(session), true) => {
+                let most = session.streams_max();
+                Lease::within(session, most)
             }
-            (Some(session), None) => Ok(Pooled::Place(Lease::new(session))),
-            (None, Some(dialing)) => Ok(Pooled::Dialing(dialing)),
-            (None, None) => Err(DialError::Abandoned),
-        }
+            (session, _) => session.map(Lease::new),
+        };
+        let wait = |dialing| Pooled::Dialing(Wait { dialing, silent, is_own, has_others: is_own && has_others });
+        lease.map(Pooled::Place).or_else(|| dialing.map(wait)).ok_or(DialError::Abandoned)
     }
 
     /// Dials in its own task: a client that disconnects must not end the dial for the others.
-    fn start(&self, key: Key, dial: Dial) -> watch::Receiver<Option<Dialed>> {
-        let (done, dialing) = watch::channel(None);
-        let shared = self.0.clone();
+    fn start_dial(&self, callee: Callee<'_>, slots: &mut Slots) -> Result<watch::Receiver<Dialing>, DialError> {
+        let (key, dial) = (callee.slot_key(), self.0.dial(callee, slots));
+        let (state, dialing) = watch::channel(Dialing::Running(None));
+        slots.get_or_insert(&key).ok_or(DialError::PoolFull)?.dials.push(dialing.clone());
+        let (shared, own) = (self.0.clone(), dialing.clone());
         tokio::spawn(async move {
-            let dialed = dial.run(&shared.identity, shared.view.clone(), &shared.metrics).await;
-            let dialed = dialed.map(|opened| opened.into_session(&shared, key.clone()));
+            let on_doubt = |doubt| drop(state.send_replace(Dialing::Running(doubt)));
+            let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_doubt).await;
+            let ended = opened.map(|opened| Session::start(opened, &shared, key.clone()));
             let mut slots = shared.lock_slots();
-            let dialed = match dialed {
-                // Other sidecars behind the gateway respond, so the gateway is not at fault.
-                Err(DialError::Silent(address)) if slots.has_answering_beside(&key.0, &key.1) => {
-                    Err(DialError::SilentInstance(address))
-                }
-                dialed => dialed,
-            };
             if let Some(slot) = slots.get_mut(&key) {
-                slot.dialing = None;
-                slot.sessions.extend(dialed.iter().cloned());
+                slot.end_dial(&own, ended.as_ref().ok());
                 slots.remove_if_empty(&key);
             }
             drop(slots);
-            // Without receivers, the session simply stays in the pool.
-            let _ = done.send(Some(dialed));
+            state.send_replace(Dialing::Ended(ended));
         });
-        dialing
-    }
-}
-
-/// Whether to open another session, given their number, and the streams on the least busy one with its peer's limit.
-fn wants_another(sessions: usize, streams: Option<(usize, usize)>) -> bool {
-    match streams {
-        None => true,
-        Some((streams, _)) if sessions < SESSIONS_USUAL => streams >= STREAMS_BUSY,
-        // Three quarters of the limit.
-        Some((streams, most)) => streams >= most - most / 4 && sessions < SESSIONS_MAX,
+        Ok(dialing)
     }
 }
 
 enum Pooled {
     Place(Lease),
-    Dialing(watch::Receiver<Option<Dialed>>),
+    Dialing(Wait),
+}
+
+/// A request's wait for a session.
+struct Wait {
+    dialing: watch::Receiver<Dialing>,
+    /// The session that it takes instead if that one's peer answers again.
+    silent: Option<Arc<Session>>,
+    /// Whether the dial is for this request alone, and whether it could then share another session instead.
+    is_own: bool,
+    has_others: bool,
 }
 
 impl PoolState {
@@ -306,11 +377,13 @@ impl PoolState {
         is_named
     }
 
-    fn dial(&self, destination: &Upstream, key: &Key, site: &Arc<Site>) -> Dial {
+    fn dial(&self, callee: Callee<'_>, slots: &mut Slots) -> Dial {
+        let Callee { destination, key, service, site } = callee;
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        let refused = refusals.iter().position(|refused| refused == key).and_then(|at| refusals.remove(at));
-        let unnamed = refused.and_then(|(sidecar, _)| sidecar.gateway_key());
-        Dial::new(destination.clone(), unnamed.as_ref().unwrap_or(&key.0), &key.1, site.clone())
+        let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
+        let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
+        let (path, last_long) = (slots.path(key), slots.last_long(service));
+        Dial::new(destination.clone(), unnamed.as_ref().unwrap_or(key), service, site.clone(), path, last_long)
     }
 
     /// Whether requests should avoid this destination: its gateway, or the sidecar, is gone.
@@ -328,154 +401,5 @@ impl PoolState {
             slot.sessions.retain(|other| !Arc::ptr_eq(other, session));
             slots.remove_if_empty(key);
         }
-    }
-}
-
-/// The idle timeout of a session: long enough for a service that is called about every minute to stay warm.
-pub const SESSION_IDLE: Duration = Duration::from_secs(60);
-/// How often a session checks whether it is still needed. A stopping gateway waits that long for idle sessions: it
-/// passes them through encrypted, and cannot see that they are idle.
-const NEED_CHECK: Duration = Duration::from_secs(1);
-
-/// A new session whose connection is not driven yet.
-pub(super) struct Opened {
-    pub(super) sender: Sender,
-    pub(super) connection: Connection,
-    pub(super) peer: Arc<Peer>,
-    pub(super) renewals: u64,
-    /// The peer's first message.
-    pub(super) heard: watch::Receiver<Word>,
-    pub(super) pulse: Arc<Liveness>,
-}
-
-/// An open session.
-pub(super) struct Session {
-    sender: Mutex<Sender>,
-    peer: Arc<Peer>,
-    /// [`LiveIdentity::renewals`](isthmus_identity::LiveIdentity::renewals) when it was opened.
-    renewals: u64,
-    /// The peer's first message: whether it accepted the session.
-    heard: watch::Receiver<Word>,
-    pulse: Arc<Liveness>,
-    streams: Arc<Streams>,
-    /// The peer's stream limit, once its settings have arrived.
-    streams_max: OnceLock<usize>,
-    /// Whether the peer accepts no more requests on the session.
-    over: AtomicBool,
-    opened_at: Instant,
-    /// Milliseconds after `opened_at` at which the last stream ended.
-    idle_since: AtomicU64,
-    last_pair: SessionPair,
-}
-
-impl Opened {
-    /// Starts driving the connection.
-    fn into_session(self, pool: &Arc<PoolState>, key: Key) -> Arc<Session> {
-        let session = Arc::new(Session {
-            sender: Mutex::new(self.sender),
-            peer: self.peer,
-            renewals: self.renewals,
-            heard: self.heard.clone(),
-            pulse: self.pulse,
-            streams: Arc::default(),
-            streams_max: OnceLock::new(),
-            over: AtomicBool::new(false),
-            opened_at: Instant::now(),
-            idle_since: AtomicU64::new(0),
-            last_pair: SessionPair::default(),
-        });
-        let weak = Arc::downgrade(&session);
-        tokio::spawn(drive_connection(self.connection, self.heard, weak, Arc::downgrade(pool), key));
-        session
-    }
-}
-
-impl Session {
-    pub(super) fn is_open(&self) -> bool {
-        !self.over.load(Ordering::Relaxed)
-            && !self.pulse.is_silent()
-            && self.peer.verified().is_some()
-            && self.lock_sender().is_open()
-    }
-
-    /// Whether the session is open and has received bytes within the last tick.
-    pub(super) fn is_responsive(&self) -> bool {
-        self.is_open() && self.pulse.is_fresh()
-    }
-
-    fn lock_sender(&self) -> MutexGuard<'_, Sender> {
-        self.sender.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether the session uses the current certificate, given the number of renewals. Sessions with an older one get
-    /// no new requests: its root may be about to be retired, and the peer would then refuse them.
-    pub(super) fn has_current_certificate(&self, renewals: u64) -> bool {
-        self.renewals == renewals
-    }
-
-    pub(super) fn peer(&self) -> &SpiffeId {
-        self.peer.id()
-    }
-
-    pub(super) fn streams(&self) -> usize {
-        self.streams.count()
-    }
-
-    fn streams_max(&self) -> usize {
-        if let Some(known) = self.streams_max.get() {
-            return *known;
-        }
-        if *self.heard.borrow() != Word::Settings {
-            return STREAMS_ASSUMED;
-        }
-        *self.streams_max.get_or_init(|| self.lock_sender().streams_max().clamp(1, STREAMS_MAX as usize))
-    }
-
-    fn idle_for(&self) -> Duration {
-        let since = Duration::from_millis(self.idle_since.load(Ordering::Relaxed));
-        if self.streams() > 0 { Duration::ZERO } else { self.opened_at.elapsed().saturating_sub(since) }
-    }
-}
-
-/// Drives the connection to its end; removes it from the pool when it ended or is not needed.
-async fn drive_connection(
-    connection: Connection,
-    heard: watch::Receiver<Word>,
-    session: Weak<Session>,
-    pool: Weak<PoolState>,
-    key: Key,
-) {
-    let Some(metrics) = pool.upgrade().map(|pool| pool.metrics.clone()) else { return };
-    metrics.tunnels.inc();
-    let mut connection = pin!(connection.run());
-    let mut check = OnWake::new(sleep(NEED_CHECK));
-    let ended = loop {
-        tokio::select! {
-            biased;
-            ended = connection.as_mut() => break ended,
-            () = &mut check => {
-                check = OnWake::new(sleep(NEED_CHECK));
-                if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
-                    && (session.idle_for() >= SESSION_IDLE || pool.is_gateway_down(&key))
-                {
-                    pool.remove_session(&key, &session);
-                }
-            }
-        }
-    };
-    metrics.tunnels.dec();
-    if *heard.borrow() != Word::Settings {
-        // Without SETTINGS, the peer never accepted our certificate: that counts as a failed handshake.
-        metrics.handshake_failed(Reason::Tls);
-    }
-    if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
-        if *heard.borrow() == Word::Refusal {
-            pool.note_refusal(&key);
-        }
-        pool.remove_session(&key, &session);
-    }
-    match ended {
-        Ok(()) => tracing::debug!(destination = ?key.0, service = %key.1, "session closed"),
-        Err(error) => tracing::debug!(destination = ?key.0, service = %key.1, %error, "session broke"),
     }
 }

@@ -100,26 +100,25 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
-        let mut held = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
             // As data planes do. A reset discards the bytes that Nagle's algorithm still holds back.
             stream.set_nodelay(true).expect("set");
-            let Ok(mut session) = acceptor.accept(stream).await else { continue };
-            if let Turn::Away = turn {
-                session.shutdown().await.expect("written");
-                continue;
-            }
-            // Anything sent earlier would keep the request from going out.
-            let mut read = Vec::new();
-            while read.len() < REQUEST_LEN_MIN && matches!(session.read_buf(&mut read).await, Ok(1..)) {}
-            match turn {
-                Turn::Unknown | Turn::Away | Turn::Silent => {}
-                Turn::Mute => held.push(session),
-                Turn::Saying(words) => {
-                    session.write_all(words).await.expect("written");
-                    held.push(session);
+            let handshake = acceptor.accept(stream);
+            tokio::spawn(async move {
+                let Ok(mut session) = handshake.await else { return };
+                if let Turn::Away = turn {
+                    return session.shutdown().await.expect("written");
                 }
-            }
+                // Anything sent earlier would keep the request from going out.
+                let mut read = Vec::new();
+                while read.len() < REQUEST_LEN_MIN && matches!(session.read_buf(&mut read).await, Ok(1..)) {}
+                match turn {
+                    Turn::Unknown | Turn::Away | Turn::Silent => return,
+                    Turn::Mute => {}
+                    Turn::Saying(words) => session.write_all(words).await.expect("written"),
+                }
+                std::future::pending().await
+            });
         }
         drop(identity);
     });

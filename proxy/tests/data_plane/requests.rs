@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use isthmus_identity::tls::race::OPEN_WITHIN;
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::view::{Coverage, Service};
@@ -11,7 +12,6 @@ use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics;
 use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_proxy::net::limits::Limits;
-use isthmus_proxy::upstream::dial;
 use isthmus_tests::harness::wait_until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -130,7 +130,7 @@ async fn a_dead_sidecar_and_a_frozen_one_are_replaced() {
         let start = Instant::now();
         let response = request(east.address, "POST", "/", "", "body").await;
         assert!(response.contains("\r\n\r\nwest|"), "{response}");
-        assert!(start.elapsed() < dial::HANDSHAKE_WITHIN + Duration::from_secs(1), "{:?}", start.elapsed());
+        assert!(start.elapsed() < OPEN_WITHIN / 3, "{:?}", start.elapsed());
     }
 }
 
@@ -203,7 +203,7 @@ async fn a_quiet_session_is_not_taken_for_a_silent_one() {
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
     assert_eq!(status(&get(east.address, "/").await), "200");
     // Nothing to wait for but time: this is about what happens when nothing does.
-    tokio::time::sleep(dial::SILENCE_TICK * dial::SILENCE_TICKS * 2).await;
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
     assert_eq!(east.plane.metrics().tunnels.get(), 1);
     assert_eq!(status(&get(east.address, "/").await), "200");
     let inbound = metrics::DirectionLabels { direction: metrics::Direction::Inbound };

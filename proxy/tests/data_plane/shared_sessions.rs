@@ -20,7 +20,6 @@ use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::STREAMS_MAX;
-use isthmus_proxy::upstream::dial::{SILENCE_TICK, SILENCE_TICKS};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -241,7 +240,7 @@ async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
     let mut uploading = call.client().await;
     let upload = uploading.send_request(request(Method::POST, "/", Messages::at_once(9)));
     let waiting = tokio::spawn(async move { get(&mut client, "/").await });
-    sleep(3 * SILENCE_TICK * SILENCE_TICKS).await;
+    sleep(Duration::from_millis(2_250)).await;
     call.freeze.send_replace(false);
     call.app.read.notify_one();
     let upload = timeout(SOON, upload).await.expect("in time").expect("an answer");

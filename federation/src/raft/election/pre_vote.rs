@@ -78,14 +78,17 @@ impl Election {
     }
 
     async fn request_pre_vote(&self, own: NodeId, voter: NodeId, peer: &Peer, last: Option<LogId>) -> Option<Opinion> {
-        let mut client = ElectionClient::new(self.dialer.channel(peer.0.as_ref()?));
+        let address = peer.0.as_ref()?;
+        let mut client = ElectionClient::new(self.dialer.channel(address));
         let asked = Instant::now();
-        let answer =
-            timeout(self.timing.heartbeat, client.canvass(Request::new(self.candidacy(own, last)))).await.ok()?;
+        let answer = timeout(self.pace.timing().heartbeat, client.canvass(Request::new(self.candidacy(own, last))))
+            .await
+            .ok()?;
         match answer {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
-                self.note_round_trip(voter, asked.elapsed());
+                // A leader's appends would not do, because they wait for disks.
+                self.dialer.path(address).record(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
                     self.note_distance(voter, Duration::from_micros(micros));
@@ -105,15 +108,6 @@ impl Election {
         while answers.next().await.is_some() {}
     }
 
-    /// Records the round trip of a pre-vote. A leader's appends would not do, because they wait for disks.
-    fn note_round_trip(&self, voter: NodeId, round_trip: Duration) {
-        let mut measured = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
-        if measured.len() >= NODES_MAX {
-            measured.clear();
-        }
-        measured.insert(voter, round_trip);
-    }
-
     fn note_distance(&self, voter: NodeId, distance: Duration) {
         let mut distances = self.shared.distances.lock().unwrap_or_else(PoisonError::into_inner);
         distances.retain(|_, (_, at)| at.elapsed() <= DISTANCE_FRESH);
@@ -124,9 +118,7 @@ impl Election {
 
     /// The median of the round trips to the other voters, once all are known.
     pub(super) fn own_distance(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Option<Duration> {
-        let others = voters.iter().filter(|voter| **voter != own);
-        let measured = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
-        median(others.map(|voter| measured.get(voter).copied()).collect::<Option<Vec<_>>>()?)
+        median(self.round_trips(own, voters).into_iter().collect::<Option<_>>()?)
     }
 }
 

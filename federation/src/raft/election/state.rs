@@ -1,4 +1,4 @@
-//! State shared by the election modules: when a leader was last heard, the voters' round trips, and whether heartbeats
+//! State shared by the election modules: when a leader was last heard, the voters' distances, and whether heartbeats
 //! are enabled.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +12,10 @@ use openraft::storage::RaftLogStorage;
 use tokio::time::Instant;
 
 use crate::raft::clocks::Clocks;
-use crate::raft::config::Timing;
+use crate::raft::config::heartbeat_interval;
 use crate::raft::lineage::LineageCheck;
 use crate::raft::network::Network;
+use crate::raft::pace::Pace;
 use crate::raft::status::QuorumAck;
 use crate::raft::store::LogStore;
 use crate::raft::types::{LogId, Raft};
@@ -39,15 +40,13 @@ pub(crate) struct Election {
     pub(super) writer: Writer,
     /// While it is set, no entries are sent.
     rest: Suspension,
-    pub(super) timing: Timing,
+    pub(super) pace: Pace,
     pub(super) shared: Arc<ElectionState>,
 }
 
 pub(super) struct ElectionState {
     /// The time at which a leader was last heard, or a vote granted.
     heard: Mutex<Instant>,
-    /// The round-trip times to other voters.
-    pub(super) round_trips: Mutex<BTreeMap<NodeId, Duration>>,
     /// The distance that each voter reported: its median round trip to the others.
     pub(super) distances: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
     pub(super) handing_over: AtomicBool,
@@ -59,15 +58,14 @@ pub(super) fn voters(metrics: &RaftMetrics<NodeId, Peer>) -> BTreeSet<NodeId> {
 
 impl Election {
     /// Elections use the same connections and checks as the replica's `network`.
-    pub(crate) fn new(raft: Raft, writer: Writer, network: Network, timing: Timing) -> Self {
-        let Network { log, dialer, lineage, clocks, quorum, rest, .. } = network;
+    pub(crate) fn new(raft: Raft, writer: Writer, network: Network) -> Self {
+        let Network { log, dialer, lineage, clocks, quorum, rest, pace, .. } = network;
         let shared = ElectionState {
             heard: Mutex::new(Instant::now()),
-            round_trips: Mutex::default(),
             distances: Mutex::default(),
             handing_over: AtomicBool::default(),
         };
-        Self { raft, log, dialer, lineage, clocks, quorum, writer, rest, timing, shared: Arc::new(shared) }
+        Self { raft, log, dialer, lineage, clocks, quorum, writer, rest, pace, shared: Arc::new(shared) }
     }
 
     /// Notes that a leader was heard just now, or a vote given.
@@ -81,7 +79,7 @@ impl Election {
 
     /// Whether this replica has been without a leader for long enough to vote for another.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.last_heard().elapsed() >= self.timing.election_min
+        self.last_heard().elapsed() >= self.pace.timing().election_min
     }
 
     pub(super) async fn last_entry(&self) -> Option<LogId> {
@@ -94,9 +92,27 @@ impl Election {
         if sends_heartbeats && self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
-        self.raft.runtime_config().heartbeat(sends_heartbeats);
         self.rest.set_suspended(!sends_heartbeats);
         self.writer.close(!sends_heartbeats);
+    }
+
+    /// Sends heartbeats while this replica leads, unless they are suspended.
+    pub(super) async fn send_heartbeats(&self) {
+        loop {
+            tokio::time::sleep(heartbeat_interval(self.pace.configured())).await;
+            let leads = self.raft.metrics().borrow().state.is_leader();
+            if leads && !self.rest.is_set() {
+                // Fails only when the replica has stopped, which its status reports.
+                let _ = self.raft.trigger().heartbeat().await;
+            }
+        }
+    }
+
+    /// The usual round trip to each other voter; `None` where none is measured.
+    pub(super) fn round_trips(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Option<Duration>> {
+        let members = self.raft.metrics().borrow().membership_config.clone();
+        let usual = |voter| self.dialer.path(members.membership().get_node(voter)?.0.as_ref()?).round_trip().usual();
+        voters.iter().filter(|voter| **voter != own).map(usual).collect()
     }
 
     pub(super) async fn start_election(&self) {

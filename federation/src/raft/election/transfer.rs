@@ -62,7 +62,7 @@ impl Election {
         let distances = self.shared.distances.lock().unwrap_or_else(PoisonError::into_inner);
         let in_step = |voter: &NodeId| {
             let matched = metrics.replication.as_ref()?.get(voter)?.as_ref()?;
-            let lately = self.clocks.last_heard(*voter)? <= self.timing.election_min;
+            let lately = self.clocks.last_heard(*voter)? <= self.pace.timing().election_min;
             (lately && Some(matched.index) >= metrics.last_log_index).then_some(*voter)
         };
         let others = voters.iter().filter(|voter| **voter != own).filter_map(in_step);
@@ -104,7 +104,7 @@ impl Election {
         }
         let _handing_over = HandingOver::begin(self).ok_or(NotHandedOver::UnderWay)?;
         self.writer.close(true);
-        let chosen = timeout(self.timing.heartbeat, async {
+        let chosen = timeout(self.pace.timing().heartbeat, async {
             loop {
                 if let Some(successor) = choose(&self.transfer_candidates(own, &voters)) {
                     return successor;
@@ -115,8 +115,8 @@ impl Election {
         let successor = chosen.await.map_err(|_| NotHandedOver::NoSuccessor)?;
         self.set_heartbeats(false);
         // Wait for the leader lease, during which the library's voters refuse other candidates.
-        tokio::time::sleep(leader_lease(self.timing) + LOOK_INTERVAL).await;
-        let elected = timeout(self.timing.heartbeat * 3, self.have_stand(own, successor)).await;
+        tokio::time::sleep(leader_lease(self.pace.configured()) + LOOK_INTERVAL).await;
+        let elected = timeout(self.pace.timing().heartbeat * 3, self.have_stand(own, successor)).await;
         elected.unwrap_or(Err(NotHandedOver::NotElected)).map(|()| successor)
     }
 

@@ -22,6 +22,7 @@ pub(crate) fn table(clusters: &Clusters) -> String {
         "HEARD",
         "EXPORTS",
         "ROLE",
+        "ROUND-TRIP",
     ]);
     for cluster in &clusters.clusters {
         for gateway in &cluster.gateways {
@@ -36,6 +37,7 @@ pub(crate) fn table(clusters: &Clusters) -> String {
                 gateway.heard_ago_ms.map(|ago| format!("{} ago", time::span(ago))).unwrap_or_default(),
                 cluster.exports.to_string(),
                 cluster.role.map(|role| role.to_string()).unwrap_or_default(),
+                gateway.round_trip_us.map(time::round_trip).unwrap_or_default(),
             ]);
         }
     }

@@ -48,6 +48,7 @@ impl GatewaySnapshot {
     fn gateway(&self, id: NodeId, node: &Node) -> api::Gateway {
         let heard = self.peers.get(&id);
         let heard_at = heard.and_then(|heard| heard.heard_at);
+        let round_trip = heard.filter(|heard| heard.reach == Reach::Up).and_then(|heard| heard.round_trip);
         api::Gateway {
             node: id,
             name: node.gateway.clone(),
@@ -56,6 +57,7 @@ impl GatewaySnapshot {
             role: self.role(id),
             heard_at,
             heard_ago_ms: self.ago(heard_at),
+            round_trip_us: round_trip.map(|usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Reads and sends the bodies of HTTP/2 streams.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use super::data::Data;
-use super::ping::Heard;
+use super::flow::{Flow, Meter};
 use crate::http::Body;
 use crate::http::body::BodyError;
 use crate::http::unsent::{Progress, Supply};
@@ -31,11 +32,11 @@ pub struct BodyReader {
 }
 
 impl BodyReader {
-    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, heard: Option<Heard>) -> Self {
+    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, flow: Option<&Arc<Flow>>) -> Self {
         // `h2` checks the length against the data received.
         let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         let remaining = if stream.is_end_stream() { Some(0) } else { declared() };
-        Self { data: Data::new(stream, heard), remaining }
+        Self { data: Data::new(stream, flow.map(|flow| Meter::new(flow, remaining))), remaining }
     }
 
     /// Buffers small frames that arrive while the body is not being read.
@@ -81,6 +82,7 @@ pub(super) struct Sending {
     /// Data that waits for flow-control capacity, and whether it is the last.
     data: Option<(Bytes, bool)>,
     broken: Option<Box<Broken>>,
+    meter: Option<Meter>,
 }
 
 struct Broken {
@@ -89,8 +91,9 @@ struct Broken {
 }
 
 impl Sending {
-    pub(super) fn new(body: Body, stream: SendStream<Bytes>) -> Self {
-        Self { supply: Supply::new(body), stream, data: None, broken: None }
+    pub(super) fn new(body: Body, stream: SendStream<Bytes>, flow: Option<&Arc<Flow>>) -> Self {
+        let meter = flow.map(|flow| Meter::new(flow, body.size_hint().exact()));
+        Self { supply: Supply::new(body), stream, data: None, broken: None, meter }
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -128,6 +131,7 @@ impl Sending {
             match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
+                        self.meter.iter_mut().for_each(|meter| meter.count(data.len()));
                         let is_last = self.supply.is_end_stream();
                         if data.is_empty() || (is_last && data.len() <= SMALL_MAX) {
                             self.stream.send_data(data, is_last)?;

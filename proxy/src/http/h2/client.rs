@@ -2,8 +2,8 @@
 
 use std::mem::replace;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::{Builder, ResponseFuture, SendRequest};
@@ -13,7 +13,9 @@ use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 
 use super::body::{BodyReader, SendError, Sending};
-use super::ping;
+use super::flow::Flow;
+use super::ping::Pinger;
+use super::transport::{Signs, Transport};
 use super::tunnel::Tunnel;
 use crate::http::body::{BodyError, Incoming};
 use crate::http::interim::Hold;
@@ -24,7 +26,7 @@ use crate::http::server::{
 use crate::http::unsent::{Progress, Rest, send_on};
 use crate::http::upgrade::Switch;
 use crate::http::{Body, Interims};
-use crate::net::flow_control;
+use crate::net::flow_control::Window;
 use crate::net::socket::Stream;
 use crate::on_wake::OnWake;
 
@@ -56,48 +58,60 @@ impl NoResponse {
 
 /// A connection, which its task has to drive.
 pub(crate) struct Connection {
-    connection: h2::client::Connection<Stream, Bytes>,
-    ping_every: Option<Duration>,
-    /// The window of its streams.
-    window: u32,
+    connection: h2::client::Connection<Transport, Bytes>,
+    window: Window,
+    signs: Arc<Signs>,
+    flow: Option<Arc<Flow>>,
 }
 
 impl Connection {
+    /// Takes the connection's pings. Without them, its windows do not grow.
+    pub(crate) fn pinger(&mut self) -> Pinger {
+        Pinger::new(self.connection.ping_pong(), self.signs.clone(), self.flow.take(), &mut self.window)
+    }
+
     /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
     pub(crate) async fn run(self) -> Result<(), h2::Error> {
-        let Self { mut connection, ping_every, mut window } = self;
-        let pings = ping_every.and_then(|_| connection.ping_pong());
-        let mut pinging = OnWake::new(ping::keep_alive(pings, ping_every.unwrap_or_default()));
-        let mut resizing = OnWake::new(flow_control::next_window(window, false));
+        let Self { mut connection, window, .. } = self;
+        let mut resizing = OnWake::new(window.next(true));
         loop {
-            let next = tokio::select! {
+            let window = tokio::select! {
                 biased;
                 ended = &mut connection => return ended,
-                () = &mut pinging => return Ok(()),
-                next = &mut resizing => next,
+                window = &mut resizing => window,
             };
-            let is_changed = connection.set_initial_window_size(next).is_ok();
-            window = if is_changed { next } else { window };
-            resizing = OnWake::new(flow_control::next_window(window, !is_changed));
+            let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
+            resizing = OnWake::new(window.next(is_set));
         }
     }
 }
 
+/// The other end of a connection.
+pub(crate) enum Server {
+    Application,
+    /// A data plane of this cluster.
+    Near,
+    /// A data plane of another cluster.
+    Distant(Arc<Flow>),
+}
+
 /// Sends requests. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Sender(SendRequest<Bytes>);
+pub(crate) struct Sender(SendRequest<Bytes>, Option<Arc<Flow>>);
 
 impl Sender {
     /// Opens a connection. `set` applies the settings that differ between callers.
     pub(crate) async fn open(
         io: Stream,
-        ping_every: Option<Duration>,
+        server: Server,
         set: impl FnOnce(&mut Builder),
     ) -> Result<(Self, Connection), h2::Error> {
-        let (mut builder, window) = (Builder::new(), flow_control::current());
+        let (io, signs) = Transport::new(io, !matches!(server, Server::Application));
+        let flow = if let Server::Distant(flow) = server { Some(flow) } else { None };
+        let (mut builder, window) = (Builder::new(), Window::current());
         builder
             .enable_push(false)
-            .initial_window_size(window)
+            .initial_window_size(window.bytes())
             .initial_connection_window_size(SHARED_WINDOW)
             .max_header_list_size(SHARED_HEADER_LIST_BYTES_MAX)
             .max_concurrent_reset_streams(RESETS_REMEMBERED_MAX)
@@ -106,7 +120,7 @@ impl Sender {
             .max_send_buffer_size(SHARED_SEND_BUFFER);
         set(&mut builder);
         let (sender, connection) = builder.handshake(io).await?;
-        Ok((Self(sender), Connection { connection, ping_every, window }))
+        Ok((Self(sender, flow.clone()), Connection { connection, window, signs, flow }))
     }
 
     /// Whether the connection takes further requests.
@@ -135,10 +149,10 @@ impl Sender {
         let outgoing = match is_over {
             _ if is_connect => Outgoing::Tunnel(stream),
             true => Outgoing::Nothing,
-            false => Outgoing::Body(Box::new(Sending::new(body, stream))),
+            false => Outgoing::Body(Box::new(Sending::new(body, stream, self.1.as_ref()))),
         };
         let is_queued = self.0.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
-        Ok(Exchange { response, outgoing, queued: is_queued.then_some(self.0), hold, interims })
+        Ok(Exchange { response, outgoing, queued: is_queued.then_some(self.0), hold, interims, flow: self.1 })
     }
 }
 
@@ -157,13 +171,14 @@ pub(crate) struct Exchange {
     queued: Option<SendRequest<Bytes>>,
     hold: Hold,
     interims: Option<Interims>,
+    flow: Option<Arc<Flow>>,
 }
 
 impl Future for Exchange {
     type Output = Result<Response<Body>, NoResponse>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { response, outgoing, queued, hold, interims } = &mut *self;
+        let Self { response, outgoing, queued, hold, interims, flow } = &mut *self;
         // If the connection takes no more requests, this one may be on it nevertheless.
         queued.take_if(|sender| sender.poll_ready(cx).is_ready());
         let has_come = loop {
@@ -194,13 +209,18 @@ impl Future for Exchange {
         let (mut parts, incoming) = response.into_parts();
         let answering = match replace(outgoing, Outgoing::Nothing) {
             Outgoing::Tunnel(stream) if parts.status.is_success() => {
-                Switch::new(&mut parts.extensions).complete(Box::new(Tunnel::new(stream, incoming, None)));
+                Switch::new(&mut parts.extensions).complete(Box::new(Tunnel::new(
+                    stream,
+                    incoming,
+                    flow.as_ref(),
+                    None,
+                )));
                 return Poll::Ready(Ok(Response::from_parts(parts, Body::empty())));
             }
             Outgoing::Body(sending) if !hold.is_on() => Some(send_on(sending)),
             Outgoing::Body(_) | Outgoing::Tunnel(_) | Outgoing::Nothing => None,
         };
-        let body = Body::streamed(Incoming::Http2(BodyReader::new(incoming, &parts.headers, None)));
+        let body = Body::streamed(Incoming::Http2(BodyReader::new(incoming, &parts.headers, flow.as_ref())));
         let body = if let Some(answering) = answering { body.holding(answering) } else { body };
         Poll::Ready(Ok(Response::from_parts(parts, body)))
     }

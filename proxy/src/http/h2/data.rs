@@ -1,13 +1,14 @@
 //! The incoming data of an HTTP/2 stream.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
 use http::HeaderMap;
 
-use super::ping::Heard;
+use super::flow::Meter;
 use crate::net::flow_control::{self, WINDOW_MIN};
 use crate::on_wake::OnWake;
 
@@ -23,30 +24,25 @@ pub(super) struct Data {
     has_messages: bool,
     /// The end of the data or its error, until it is returned to the reader.
     end: Option<Result<(), h2::Error>>,
-    /// Counts received frames for the keepalive.
-    heard: Option<Heard>,
+    /// Set on sessions between clusters.
+    meter: Option<Meter>,
     /// Bytes that were released.
     released: usize,
     small_windows: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl Data {
-    pub(super) fn new(stream: RecvStream, heard: Option<Heard>) -> Self {
-        Self {
-            stream,
-            joined: BytesMut::new(),
-            has_messages: false,
-            end: None,
-            heard,
-            released: 0,
-            small_windows: None,
-        }
+    pub(super) fn new(stream: RecvStream, mut meter: Option<Meter>) -> Self {
+        meter.iter_mut().for_each(|meter| meter.set_holding(true));
+        let (joined, small_windows) = (BytesMut::new(), None);
+        Self { stream, joined, has_messages: false, end: None, meter, released: 0, small_windows }
     }
 
     /// Joins small frames that arrive while the stream is not being read: `h2` closes a connection on which too many
     /// are queued. Their flow-control capacity is released only when they are read.
     pub(super) fn join(&mut self, cx: &mut Context<'_>) {
         while self.has_messages && self.end.is_none() {
+            self.meter.iter_mut().for_each(|meter| meter.set_holding(true));
             let Poll::Ready(data) = self.poll_stream(cx) else { return };
             match data {
                 Some(Ok(data)) => self.joined.extend_from_slice(&data),
@@ -63,6 +59,7 @@ impl Data {
         }
         if self.end.is_none() {
             let data = self.poll_stream(cx);
+            self.meter.iter_mut().for_each(|meter| meter.set_holding(matches!(data, Poll::Ready(Some(Ok(_))))));
             if data.is_pending() && self.released >= WINDOW_MIN as usize {
                 self.keep_window_open(cx);
             }
@@ -76,22 +73,32 @@ impl Data {
     /// `h2` sends a `WINDOW_UPDATE` only when the released bytes reach a third of the window, and checks that only on a
     /// release. If the window shrinks below them, the peer could send nothing, and nothing would be released again.
     fn keep_window_open(&mut self, cx: &mut Context<'_>) {
-        while self
-            .small_windows
-            .get_or_insert_with(|| Box::pin(OnWake::new(flow_control::are_small())))
-            .as_mut()
-            .poll(cx)
-            .is_ready()
-        {
+        loop {
+            if self.small_windows.is_none() {
+                // Also the first time: the window may have shrunk while the reader was busy.
+                self.release(0);
+            }
+            let waiting = self.small_windows.get_or_insert_with(|| {
+                let flow = self.meter.as_ref().map(|meter| meter.flow().clone());
+                Box::pin(OnWake::new(async move {
+                    let Some(flow) = flow else { return flow_control::are_small().await };
+                    tokio::select! {
+                        () = flow_control::are_small() => {}
+                        () = flow.shrunk.notified() => {}
+                    }
+                }))
+            });
+            if waiting.as_mut().poll(cx).is_pending() {
+                return;
+            }
             self.small_windows = None;
-            self.release(0);
         }
     }
 
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let data = ready!(self.stream.poll_data(cx));
         if let Some(Ok(data)) = &data {
-            self.heard.iter().for_each(Heard::note);
+            self.meter.iter_mut().for_each(|meter| meter.count(data.len()));
             self.has_messages |= data.len() <= MESSAGE_MAX;
         }
         Poll::Ready(data)
@@ -100,6 +107,9 @@ impl Data {
     /// Releases `count` bytes of flow-control capacity.
     pub(super) fn release(&mut self, count: usize) {
         self.released = self.released.saturating_add(count);
+        if let Some(meter) = &self.meter {
+            meter.flow().consumed.fetch_add(count as u64, Ordering::Relaxed);
+        }
         // Fails when the stream has ended, which the next read reports.
         let _ = self.stream.flow_control().release_capacity(count);
     }
@@ -111,6 +121,14 @@ impl Data {
 
     pub(super) fn is_end_stream(&self) -> bool {
         self.joined.is_empty() && !matches!(self.end, Some(Err(_))) && self.stream.is_end_stream()
+    }
+}
+
+impl Drop for Data {
+    fn drop(&mut self) {
+        if let Some(meter) = self.meter.as_ref().filter(|_| self.end.is_none() && !self.stream.is_end_stream()) {
+            meter.abandon();
+        }
     }
 }
 

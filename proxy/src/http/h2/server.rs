@@ -14,20 +14,22 @@ use http_body::Body as _;
 use tokio::time::sleep;
 
 use super::body::{BodyReader, Sending};
-use super::ping::{self, Heard};
+use super::flow::Flow;
+use super::ping::Pinger;
+use super::transport::Transport;
 use super::tunnel::Tunnel;
 use crate::http::body::Incoming;
 use crate::http::idle::watched;
 use crate::http::interim::expects;
 use crate::http::server::{
-    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, PeerKind, RESETS_PENDING_MAX,
-    RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER, SHARED_FRAME_MAX,
-    SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX, SHARED_SEND_BUFFER,
-    SHARED_WINDOW, SMALL_FRAMES_BUDGET, STREAMS_MAX, Waiting,
+    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, PING_EVERY, PeerKind,
+    RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
+    SHARED_FRAME_MAX, SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX,
+    SHARED_SEND_BUFFER, SHARED_WINDOW, SMALL_FRAMES_BUDGET, STREAMS_MAX, Waiting,
 };
 use crate::http::upgrade::Switch;
 use crate::http::{Interims, Received, date};
-use crate::net::flow_control;
+use crate::net::flow_control::Window;
 use crate::net::socket::Stream;
 use crate::on_wake::OnWake;
 
@@ -36,18 +38,12 @@ struct Streams {
     open: AtomicUsize,
     /// The time since the last stream ended.
     waiting: Waiting,
-    heard: Heard,
+    /// Set for a data plane of another cluster.
+    flow: Option<Arc<Flow>>,
 }
 
 /// Counts a stream.
 pub(super) struct Open(Arc<Streams>);
-
-impl Open {
-    /// The connection's counter of received frames.
-    pub(super) fn heard(&self) -> Heard {
-        self.0.heard.clone()
-    }
-}
 
 impl Drop for Open {
     fn drop(&mut self) {
@@ -65,7 +61,7 @@ impl Streams {
 
     /// Resolves when the client has had no stream for too long.
     async fn idle(self: Arc<Self>, carries: PeerKind) {
-        if carries == PeerKind::Many {
+        if carries.is_session() {
             // Data planes end their sessions themselves.
             return pending().await;
         }
@@ -80,7 +76,7 @@ impl Streams {
 }
 
 fn builder(carries: PeerKind, window: u32) -> Builder {
-    let is_shared = carries == PeerKind::Many;
+    let is_shared = carries.is_session();
     let choose = |shared, own| if is_shared { shared } else { own };
     let choose_size = |shared: usize, own: usize| if is_shared { shared } else { own };
     let mut builder = Builder::new();
@@ -105,20 +101,22 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
 
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests are answered.
 pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
-    let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), heard: Heard::default() });
+    let flow = (carries == PeerKind::Distant).then(Arc::default);
+    let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), flow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
-    let mut window = flow_control::current();
+    let ((io, signs), mut window) = (Transport::new(io, carries.is_session()), Window::current());
     let opened = tokio::select! {
-        opened = builder(carries, window).handshake::<_, Bytes>(io) => opened,
+        opened = builder(carries, window.bytes()).handshake::<_, Bytes>(io) => opened,
         () = &mut idle => return,
     };
     let mut connection = match opened {
         Ok(connection) => connection,
         Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
     };
-    let mut silent = OnWake::new(ping::until_silent(connection.ping_pong(), streams.heard.clone()));
+    let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
+    let mut silent = OnWake::new(pinger.until_silent(PING_EVERY, carries.silence_max()));
     let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
-    let mut resizing = OnWake::new(flow_control::next_window(window, false));
+    let mut resizing = OnWake::new(window.next(true));
     loop {
         let accepted = tokio::select! {
             biased;
@@ -141,21 +139,20 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
                 continue;
             }
             () = &mut silent => return tracing::debug!("an HTTP/2 client answers no pings"),
-            next = &mut resizing => {
-                let is_changed = connection.set_initial_window_size(next).is_ok();
-                window = if is_changed { next } else { window };
-                resizing = OnWake::new(flow_control::next_window(window, !is_changed));
+            window = &mut resizing => {
+                let is_set = connection.set_initial_window_size(window.bytes()).is_ok();
+                resizing = OnWake::new(window.next(is_set));
                 continue;
             }
         };
         match accepted {
             Some(Ok((request, respond))) => {
-                let (request, exchange) = Exchange::new(request, respond, &streams.heard);
+                let (request, exchange) = Exchange::new(request, respond, streams.flow.as_ref());
                 let answering = handle(request);
                 let answered = exchange.answer(answering, streams.add_stream());
                 match carries {
                     PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
-                    PeerKind::One | PeerKind::Many => drop(tokio::spawn(answered)),
+                    PeerKind::One | PeerKind::Near | PeerKind::Distant => drop(tokio::spawn(answered)),
                 }
             }
             Some(Err(error)) => return tracing::debug!(%error, "an HTTP/2 connection ended"),
@@ -174,7 +171,11 @@ struct Exchange {
 }
 
 impl Exchange {
-    fn new(request: Request<RecvStream>, respond: SendResponse<Bytes>, heard: &Heard) -> (Request<Received>, Self) {
+    fn new(
+        request: Request<RecvStream>,
+        respond: SendResponse<Bytes>,
+        flow: Option<&Arc<Flow>>,
+    ) -> (Request<Received>, Self) {
         let (mut parts, incoming) = request.into_parts();
         let (is_head, expects, interims) = (parts.method == Method::HEAD, expects(&parts.headers), Interims::default());
         let (body, tunnel) = if parts.method == Method::CONNECT {
@@ -182,7 +183,7 @@ impl Exchange {
         } else if incoming.is_end_stream() {
             (Received::ended(), None)
         } else {
-            (Received::new(Incoming::Http2(BodyReader::new(incoming, &parts.headers, Some(heard.clone())))), None)
+            (Received::new(Incoming::Http2(BodyReader::new(incoming, &parts.headers, flow))), None)
         };
         let body = body.reporting(interims.clone(), expects);
         (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
@@ -209,7 +210,10 @@ impl Exchange {
         let opens = parts.status.is_success();
         if let Some((switch, incoming)) = self.tunnel.take_if(|_| opens) {
             match self.respond.send_response(Response::from_parts(parts, ()), false) {
-                Ok(stream) => switch.complete(Box::new(Tunnel::new(stream, incoming, Some(open)))),
+                Ok(stream) => {
+                    let flow = open.0.flow.clone();
+                    switch.complete(Box::new(Tunnel::new(stream, incoming, flow.as_ref(), Some(open))));
+                }
                 Err(error) => tracing::debug!(%error, "a CONNECT was not answered"),
             }
             return;
@@ -220,7 +224,7 @@ impl Exchange {
         }
         let sent = match self.respond.send_response(Response::from_parts(parts, ()), is_over) {
             Ok(stream) if !is_over => {
-                let mut sending = Sending::new(body, stream);
+                let mut sending = Sending::new(body, stream, None);
                 poll_fn(|cx| sending.poll(cx)).await.map_err(|error| error.to_string())
             }
             Ok(_) => Ok(()),

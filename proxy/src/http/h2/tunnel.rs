@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -10,12 +11,14 @@ use h2::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::data::Data;
+use super::flow::{Flow, Meter};
 use super::server::Open;
 use crate::net::socket::ByteStream;
 
 /// Both directions of the stream. Dropping it before they have ended resets the stream.
 pub(super) struct Tunnel {
     outgoing: SendStream<Bytes>,
+    sent: Option<Meter>,
     incoming: Data,
     /// Data received but not yet read.
     unread: Bytes,
@@ -24,9 +27,14 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    pub(super) fn new(outgoing: SendStream<Bytes>, incoming: RecvStream, open: Option<Open>) -> Self {
-        let incoming = Data::new(incoming, open.as_ref().map(Open::heard));
-        Self { outgoing, incoming, unread: Bytes::new(), _open: open }
+    pub(super) fn new(
+        outgoing: SendStream<Bytes>,
+        incoming: RecvStream,
+        flow: Option<&Arc<Flow>>,
+        open: Option<Open>,
+    ) -> Self {
+        let meter = || flow.map(|flow| Meter::new(flow, None));
+        Self { outgoing, sent: meter(), incoming: Data::new(incoming, meter()), unread: Bytes::new(), _open: open }
     }
 
     /// Why nothing more can be written.
@@ -85,6 +93,7 @@ impl AsyncWrite for Tunnel {
             }
         }
         let count = self.outgoing.capacity().min(bytes.len());
+        self.sent.iter_mut().for_each(|meter| meter.count(count));
         match self.outgoing.send_data(Bytes::copy_from_slice(&bytes[..count]), false) {
             Ok(()) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),

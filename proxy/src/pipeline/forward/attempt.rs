@@ -9,7 +9,6 @@ use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::service::Endpoint;
 use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
-use tokio::sync::Notify;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::{Outgoing, SESSIONS_PER_ATTEMPT};
@@ -26,11 +25,12 @@ use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{Attempts, Delivery};
+use crate::upstream::balance::attempts::Delivery;
 use crate::upstream::balance::circuit_breaker::{Kind, Overflow};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::dial::DialError;
-use crate::upstream::session::SendError;
+use crate::upstream::session::{Callee, SendError};
+use crate::upstream::suspicion::Suspicion;
 
 /// One attempt at one upstream.
 pub(super) struct Attempt<'a> {
@@ -43,33 +43,24 @@ pub(super) struct Attempt<'a> {
     pub(super) protocol: Option<Protocol>,
     /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
-    /// Notified if the peer becomes unresponsive after it got the request, and the request may be repeated.
-    pub(super) silence: Notify,
+    /// Gets the doubt while the attempt waits for a session, or for the response to a request that may be repeated.
+    pub(super) suspicion: &'a Suspicion,
+}
+
+/// An attempt that has ended.
+pub(super) struct Ended {
+    pub(super) pick: Pick,
+    pub(super) pair: Option<Arc<Pair>>,
+    pub(super) result: Result<Response<Body>, AttemptError>,
 }
 
 impl Attempt<'_> {
-    /// Runs the attempt to its end, or until the peer is unresponsive and another destination is available.
-    pub(super) async fn run_or_leave(
-        &self,
-        pick: &mut Pick,
-        attempts: &mut Attempts<'_>,
-    ) -> Result<Response<Body>, AttemptError> {
-        let to = pick.key().clone();
-        let mut running = Box::pin(self.run(pick));
-        tokio::select! {
-            biased;
-            ended = &mut running => return ended,
-            () = self.silence.notified() => {}
-        }
-        let fault = tokio::select! {
-            biased;
-            ended = &mut running => return ended,
-            fault = Box::pin(attempts.wait_for_failover(self.plane.sessions(), &to, self.site)) => fault,
-        };
-        if self.outgoing.body.is_intact() { Err(AttemptError::unresponsive(fault)) } else { running.await }
+    pub(super) async fn run(self, mut pick: Pick) -> Ended {
+        let result = self.send_in_time(&mut pick).await;
+        Ended { pick, pair: self.pair.into_inner().unwrap_or_else(PoisonError::into_inner), result }
     }
 
-    async fn run(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
+    async fn send_in_time(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
         let Outgoing { deadline, attempt_timeout, is_sent, .. } = self.outgoing;
         is_sent.store(false, Ordering::Relaxed);
         let own = attempt_timeout.map(|timeout| Deadline::now() + timeout);
@@ -139,15 +130,14 @@ impl Attempt<'_> {
 
     /// Sends the request through a session. An error comes with whether to try another session to the same upstream.
     async fn through_session(&self, pick: &mut Pick) -> Result<Response<Body>, (AttemptError, bool)> {
-        let Self { plane, destination, authority, site, outgoing, protocol, pair, .. } = self;
+        let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
         let body = &outgoing.body;
         let (sessions, service) = (plane.sessions(), &destination.service.name);
         let pending = pick.try_acquire(Kind::Pending).map_err(|overflow| (overflow.into(), false))?;
+        let callee = Callee { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {
-            Some(private) => {
-                Box::pin(sessions.lease_private(private, &pick.destination, pick.key(), service, site)).await
-            }
-            None => sessions.lease_stream(&pick.destination, pick.key(), service, site).await,
+            Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await,
+            None => sessions.lease_stream(callee, suspicion).await,
         };
         let lease = lease.map_err(|error| (error.into(), false))?;
         let failed = |error: SendError, pick: &Pick| {
@@ -155,14 +145,17 @@ impl Attempt<'_> {
             (error.into(), has_another)
         };
         if outgoing.needs_settings() {
-            lease.wait_for_settings().await.map_err(|error| failed(error, pick))?;
+            Box::pin(lease.wait_for_settings(suspicion)).await.map_err(|error| failed(error, pick))?;
+            if lease.may_have_grown() {
+                body.expect_grown_window();
+            }
         }
         drop(pending);
         pick.restart_timer(Instant::now());
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
         let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
-        let sent = lease.send(request, may_be_repeated.then_some(&self.silence)).await;
+        let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
         let mut response = sent.map_err(|error| failed(error, pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
@@ -215,13 +208,6 @@ impl AttemptError {
         Self::Failed { delivery, status, fault: Some(Failure::Reset), reason, cause: Cause::Instance }
     }
 
-    /// The attempt is abandoned because the peer is unresponsive.
-    pub(super) fn unresponsive(fault: Option<Failure>) -> Self {
-        let (delivery, status) = (Delivery::Abandoned, StatusCode::BAD_GATEWAY);
-        let reason = "the peer stopped responding".to_owned();
-        Self::Failed { delivery, status, fault, reason, cause: Cause::Connection }
-    }
-
     /// Converts the delivery status that the landing side reports with its own response.
     pub(super) fn from_delivery_status(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
         match delivery {
@@ -245,8 +231,8 @@ impl From<DialError> for AttemptError {
         match error {
             DialError::PoolFull | DialError::Abandoned => Self::no_capacity(error.to_string()),
             DialError::Tls(..) | DialError::Identity(_) => Self::not_delivered(Cause::Identity, error.to_string()),
-            DialError::Connect(..) | DialError::Silent(_) | DialError::SilentInstance(_) => {
-                let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
+            DialError::Connect(..) | DialError::Silent(..) | DialError::SilentInstance(_) => {
+                let (delivery, status) = (Delivery::from(&error), StatusCode::SERVICE_UNAVAILABLE);
                 let (fault, reason) = (error.outlier_failure(), error.to_string());
                 Self::Failed { delivery, status, fault, reason, cause: Cause::Connection }
             }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,7 +12,6 @@ use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::Site;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
 
 use crate::data_plane::DataPlane;
 use crate::http::Body;
@@ -31,12 +31,12 @@ use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::CONNECT_WITHIN;
-use crate::upstream::balance::attempts::{Attempts, Delivery};
+use crate::upstream::balance::attempts::{Attempts, Delivery, Leaving};
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Load, Pick};
-use crate::upstream::dial::DialError;
-use crate::upstream::session::Lease;
+use crate::upstream::session::{Callee, Lease};
+use crate::upstream::suspicion::Suspicion;
 
 /// A byte stream to an instance of a service.
 pub(super) struct Opened {
@@ -146,17 +146,13 @@ pub(super) async fn open_with(
     let mut last = None;
     while let Some(mut pick) = attempts.next().await {
         let pending = take(Kind::Pending)?;
-        let (to, silence) = (pick.key().clone(), Notify::new());
-        let leaving = async {
-            silence.notified().await;
-            Box::pin(attempts.wait_for_failover(plane.sessions(), &to, &site)).await
-        };
-        let opened = tokio::select! {
-            biased;
-            opened = open_at(plane, destination, fields, &site, &mut pick, &silence) => opened,
-            fault = leaving => Err(NotOpened::Failed(Delivery::NotDelivered, fault, "the peer stopped responding".to_owned())),
+        let (to, suspicion) = (pick.key().clone(), Suspicion::default());
+        let opened = {
+            let opening = pin!(open_at(plane, destination, fields, &site, &mut pick, &suspicion));
+            attempts.run_or_leave(opening, &suspicion, &to, &site, || Leaving::Free).await
         };
         drop(pending);
+        let Ok(opened) = opened else { continue };
         match opened {
             Ok((transport, pair)) => {
                 pick.record_success(Instant::now());
@@ -185,14 +181,14 @@ pub(super) async fn open_with(
     }))
 }
 
-/// Opens the stream at one upstream. `silence` is notified if the upstream is unresponsive after the CONNECT.
+/// Opens the stream at one upstream. An overdue answer is reported to `suspicion`.
 async fn open_at(
     plane: &DataPlane,
     destination: &ServiceDestination,
     fields: &PeerFields,
     site: &Arc<Site>,
     pick: &mut Pick,
-    silence: &Notify,
+    suspicion: &Suspicion,
 ) -> Result<(Transport, Arc<Pair>), NotOpened> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
@@ -206,18 +202,17 @@ async fn open_at(
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
     let mut last_error = String::new();
     for _ in 0..SESSIONS_PER_ATTEMPT {
-        let lease = plane.sessions().lease_stream(&pick.destination, pick.key(), &destination.service.name, site);
-        let lease = lease.await.map_err(|error: DialError| {
-            let delivery = if error.is_ours() { Delivery::NoCapacity } else { Delivery::NotDelivered };
-            NotOpened::Failed(delivery, error.outlier_failure(), error.to_string())
-        })?;
+        let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
+        let lease = plane.sessions().lease_stream(callee, suspicion).await;
+        let lease = lease
+            .map_err(|error| NotOpened::Failed(Delivery::from(&error), error.outlier_failure(), error.to_string()))?;
         pick.restart_timer(Instant::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());
         PeerFields { peer: lease.describe_own(observer), ..fields.clone() }.write(request.headers_mut());
         // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
-        let mut response = match lease.send(request, Some(silence)).await {
+        let mut response = match lease.send(request, Some(suspicion)).await {
             Ok(response) => response,
             // The session was just closing: the next is tried.
             Err(error) if plane.sessions().may_try_another(&lease, &error, pick.key(), name) => {

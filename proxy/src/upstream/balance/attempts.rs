@@ -5,8 +5,10 @@
 //! | not delivered | another upstream, at once; if none is left, one that failed within 500 ms, after a backoff and within the budget |
 //! | delivered, without a response | the same choice, after a backoff, and only if `take_retry` allows it |
 //! | no capacity | as for "not delivered", but this failure never counts as prompt |
+//! | none yet, but the upstream is overdue | the first other way that opens ([`other_way`]) |
 
-use std::future::pending;
+mod other_way;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +18,14 @@ use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::http::Retry;
 use isthmus_model::rules::traffic::RetryBudget;
-use isthmus_model::view::{Service, Site};
+use isthmus_model::view::Service;
+pub(crate) use other_way::Leaving;
 use tokio::time::{Instant, sleep_until};
 
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::outliers::Failure;
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
+use crate::upstream::dial::DialError;
 use crate::upstream::session::{Pool, Readiness};
 
 /// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
@@ -33,11 +37,13 @@ pub const TRIES_PER_LEVEL: usize = 2;
 pub const TRIES_PER_GATEWAY: usize = 3;
 
 /// Destinations that failed one request.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Tried {
     destinations: Vec<Destination>,
     /// The addresses that did not respond, with one entry per failed attempt.
     silent: Vec<SocketAddr>,
+    /// Destinations that have not failed, but are being tried already.
+    racing: Vec<(UpstreamKey, Proximity)>,
 }
 
 #[derive(Clone, Debug)]
@@ -79,6 +85,7 @@ impl Tried {
     #[must_use]
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
+            || self.racing.iter().any(|(racing, _)| racing == key)
             || self.silent.iter().filter(|address| **address == key.address()).count() >= TRIES_PER_GATEWAY
     }
 
@@ -88,9 +95,11 @@ impl Tried {
         matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
     }
 
-    /// Whether [`TRIES_PER_LEVEL`] attempts have failed at this level.
+    /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
     pub(crate) fn has_enough_of(&self, level: Proximity) -> bool {
-        self.destinations.iter().filter(|tried| tried.proximity == level).count() >= TRIES_PER_LEVEL
+        let failed = self.destinations.iter().map(|tried| tried.proximity);
+        let all = failed.chain(self.racing.iter().map(|(_, proximity)| *proximity));
+        all.filter(|proximity| *proximity == level).count() >= TRIES_PER_LEVEL
     }
 }
 
@@ -101,21 +110,33 @@ const ATTEMPTS_MAX: usize = 6;
 /// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
 /// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: usize = 2;
-/// The time within which a failure counts as prompt: two round trips of the slowest WAN. Destinations that took longer
-/// to fail are not retried, because the client would wait as long again.
+/// The time within which a failure counts as prompt, besides [`PROMPT_ROUND_TRIPS`]. Destinations that took longer to
+/// fail are not retried, because the client would wait as long again.
 const PROMPT: Duration = Duration::from_millis(500);
+/// The round trips of a first request: TCP, TLS and HTTP.
+const PROMPT_ROUND_TRIPS: u32 = 3;
 
 /// Whether a failed attempt reached an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
     /// The upstream may have seen the request. A retry needs [`take_retry`](Attempts::take_retry).
     Delivered,
-    /// The request was delivered, but the upstream stopped responding and [`Attempts::wait_for_failover`] found another.
-    Abandoned,
     /// No upstream saw the request.
     NotDelivered,
     /// No upstream saw the request. This one has no capacity, and is unlikely to have any soon.
     NoCapacity,
+    /// No upstream saw the request. Neither this one nor any other opened a session in time, so none is left.
+    TimedOut,
+}
+
+impl From<&DialError> for Delivery {
+    fn from(error: &DialError) -> Self {
+        match error {
+            DialError::PoolFull | DialError::Abandoned => Self::NoCapacity,
+            DialError::Silent(..) | DialError::SilentInstance(_) => Self::TimedOut,
+            DialError::Connect(..) | DialError::Tls(..) | DialError::Identity(_) => Self::NotDelivered,
+        }
+    }
 }
 
 /// The attempts of one request or connection.
@@ -132,6 +153,12 @@ pub(crate) struct Attempts<'a> {
     affinity: Option<u64>,
     /// The destination for the next attempt, if the service has it.
     preferred: Option<UpstreamKey>,
+    /// The other way that the next attempt takes.
+    found: Option<Box<Pick>>,
+    /// Whether no further attempt may begin.
+    is_over: bool,
+    /// Whether failures count for outlier detection.
+    counts_failures: bool,
     tried: Tried,
     /// The delivery state of the last failed attempt.
     delivery: Option<Delivery>,
@@ -174,6 +201,9 @@ impl<'a> Attempts<'a> {
             client,
             affinity: None,
             preferred,
+            found: None,
+            is_over: false,
+            counts_failures: true,
             tried,
             delivery,
             at,
@@ -197,6 +227,11 @@ impl<'a> Attempts<'a> {
         self.sessions = Some(sessions);
     }
 
+    /// Keeps this request's failures from outlier detection.
+    pub(crate) fn ignore_failures(&mut self) {
+        self.counts_failures = false;
+    }
+
     /// Sets the affinity key: the first attempt goes to the same destination as other requests with this key.
     pub(crate) fn set_affinity(&mut self, affinity: Option<u64>) {
         self.affinity = affinity;
@@ -212,6 +247,10 @@ impl<'a> Attempts<'a> {
     pub(crate) async fn next(&mut self) -> Option<Pick> {
         if self.is_enough() {
             return None;
+        }
+        if let Some(found) = self.found.take() {
+            (self.at, self.begun) = (Instant::now(), self.begun + 1);
+            return Some(*found);
         }
         let is_paid = self.delivery == Some(Delivery::Delivered);
         if is_paid {
@@ -263,7 +302,11 @@ impl<'a> Attempts<'a> {
     /// it is on trial.
     fn record_outlier(&self, pick: &Pick, failure: Failure) {
         let now = Instant::now().into_std();
-        if self.revisits == 0 { pick.record_failure(failure, now) } else { pick.failed_again(failure, now) }
+        match self.revisits {
+            _ if !self.counts_failures => {}
+            0 => pick.record_failure(failure, now),
+            _ => pick.failed_again(failure, now),
+        }
     }
 
     /// Records a failed attempt. `failure` is set if the destination is at fault.
@@ -275,86 +318,40 @@ impl<'a> Attempts<'a> {
         self.tried.silent.extend((failure == Some(Failure::Address)).then(|| pick.key().address()));
         self.delivery = Some(delivery);
         // A route with its own retry policy accepts the time that retries take.
-        let promptly = self.retry.is_some() || now - self.at <= PROMPT;
+        let round_trip = self.sessions.and_then(|sessions| sessions.round_trip(pick.key().address()));
+        let promptly =
+            self.retry.is_some() || now - self.at <= PROMPT + round_trip.unwrap_or_default() * PROMPT_ROUND_TRIPS;
+        self.is_over |= delivery == Delivery::TimedOut;
         self.tried.record_failed(pick, delivery != Delivery::NoCapacity && promptly);
+    }
+
+    /// Begins no further attempt.
+    pub(crate) fn end(&mut self) {
+        self.is_over = true;
     }
 
     fn is_enough(&self) -> bool {
         let revisits_max = self.retry.map_or(REVISITS_MAX, |retry| retry.attempts as usize);
-        self.begun == ATTEMPTS_MAX || self.revisits >= revisits_max.max(REVISITS_MAX)
+        self.is_over || self.begun == ATTEMPTS_MAX || self.revisits >= revisits_max.max(REVISITS_MAX)
     }
 
     /// Takes a retry for a delivered request, if the circuit breaker and the retry budget allow it. Each request gets
     /// only one, unless its route says otherwise, because a request that crashes its application must not take down all
     /// instances.
     pub(crate) fn take_retry(&mut self) -> bool {
-        let retries_max = self.retry.map_or(1, |retry| retry.attempts);
-        let is_permitted = !self.is_enough() && self.repeated < retries_max && self.take_place() && {
-            self.traffic
-                .lock_budget()
-                .try_withdraw(&self.service.traffic_policy(self.port).retries, Instant::now().into_std())
-        };
+        let is_permitted =
+            !self.is_enough() && self.repeated < self.retries_max() && self.take_place() && self.withdraw();
         self.repeated += 1;
         is_permitted
     }
 
-    /// Resolves when a repeatable request should fail over from the unresponsive destination `silent`, with the failure
-    /// to charge to it, if any. A request fails over once, and only if there is another way; otherwise this never
-    /// resolves. A failover costs no retry budget, because the circuit breaker bounds the requests in flight.
-    pub(crate) async fn wait_for_failover(
-        &mut self,
-        sessions: &Pool,
-        silent: &UpstreamKey,
-        site: &Arc<Site>,
-    ) -> Option<Failure> {
-        if self.repeated > 0 || self.is_enough() {
-            return pending().await;
-        }
-        let fault = tokio::select! {
-            biased;
-            Some(fault) = self.find_other(sessions, silent, site) => Some(fault),
-            true = self.reconnects(sessions, silent, site) => None,
-            else => pending().await,
-        };
-        self.preferred = fault.is_none().then(|| silent.clone());
-        self.repeated += 1;
-        fault
+    fn retries_max(&self) -> u32 {
+        self.retry.map_or(1, |retry| retry.attempts)
     }
 
-    /// Whether a new session reaches `silent` through another gateway behind the same load balancer.
-    async fn reconnects(&self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> bool {
-        let same = self.traffic.pick_at(self.service, self.port, silent, Instant::now().into_std());
-        let Some(same) = same.filter(|same| same.destination.is_behind_load_balancer()) else { return false };
-        for _ in 0..TRIES_PER_GATEWAY {
-            if self.answers(sessions, &same, site).await {
-                return true;
-            }
-        }
-        false
-    }
-
-    async fn answers(&self, sessions: &Pool, pick: &Pick, site: &Arc<Site>) -> bool {
-        let Ok(lease) = sessions.lease_stream(&pick.destination, pick.key(), &self.service.name, site).await else {
-            return false;
-        };
-        lease.wait_for_settings().await.is_ok()
-    }
-
-    /// The failure to charge to `silent`, if there is another destination.
-    async fn find_other(&self, sessions: &Pool, silent: &UpstreamKey, site: &Arc<Site>) -> Option<Failure> {
-        let (service, now) = (self.service, Instant::now().into_std());
-        let has = |is_wanted: &dyn Fn(&UpstreamKey) -> bool| {
-            self.traffic.has_usable(service, self.port, |key| is_wanted(key) && !self.tried.contains(key), now)
-        };
-        if sessions.answers_others(silent, &service.name) {
-            has(&|other| other != silent).then_some(Failure::Connect)
-        } else if has(&|other| other.address() != silent.address()) {
-            Some(Failure::Address)
-        } else {
-            // A session to another instance shows whether the gateway is silent, or one instance behind it.
-            let other = self.traffic.pick_beside(service, self.port, silent, now)?;
-            self.answers(sessions, &other, site).await.then_some(Failure::Connect)
-        }
+    fn withdraw(&self) -> bool {
+        let retries = &self.service.traffic_policy(self.port).retries;
+        self.traffic.lock_budget().try_withdraw(retries, Instant::now().into_std())
     }
 
     /// Takes a retry for an undelivered request, if half of the budget then remains for delivered ones.

@@ -299,35 +299,6 @@ impl PortBalancer {
         chosen.admits(now).then(|| self.to_pick(service, port, pick.proximity, chosen, now))
     }
 
-    /// Whether any planned destination matches `is_wanted` and is not ejected.
-    #[must_use]
-    pub(super) fn has_usable(
-        &self,
-        service: &Arc<Service>,
-        port: u16,
-        is_wanted: impl Fn(&UpstreamKey) -> bool,
-        now: Instant,
-    ) -> bool {
-        let planned = self.current_plan(service, port, now);
-        let mut members = planned.levels.iter().flat_map(|level| &level.members);
-        members.any(|member| is_wanted(&member.target.key) && member.target.is_usable(now))
-    }
-
-    /// Chooses a destination other than `key` that has the same address and is not ejected.
-    #[must_use]
-    pub(super) fn pick_beside(
-        self: &Arc<Self>,
-        service: &Service,
-        port: u16,
-        key: &UpstreamKey,
-        now: Instant,
-    ) -> Option<Pick> {
-        let is_beside = |other: &UpstreamKey| other != key && other.address() == key.address();
-        self.pick_any(service, port, now, |other| {
-            is_beside(other) && self.target_state(other.clone(), now, false).is_usable(now)
-        })
-    }
-
     /// Chooses the destination `key`, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {

@@ -2,15 +2,15 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
-use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::super::dial::Word;
 use super::super::streams::Stream;
+use super::super::suspicion::Suspicion;
 use super::Session;
 use crate::http::Body;
 use crate::http::h2::client::NoResponse;
@@ -27,10 +27,23 @@ impl Lease {
         Self(session, stream)
     }
 
-    /// Takes a slot within the peer's limit.
-    pub(super) fn within_limit(session: Arc<Session>) -> Option<Self> {
-        let stream = session.streams.try_add_stream(session.streams_max())?;
+    /// Takes a slot if the session has fewer than `most` streams.
+    pub(super) fn within(session: Arc<Session>, most: usize) -> Option<Self> {
+        let stream = session.streams.try_add_stream(most)?;
         Some(Self(session, stream))
+    }
+
+    pub(super) fn has_answered_since(&self, since: Instant) -> bool {
+        self.0.pulse.has_answered_since(since)
+    }
+
+    pub(super) fn is_congested(&self) -> bool {
+        self.0.is_congested()
+    }
+
+    /// Whether the peer's windows may be larger than usual.
+    pub(crate) fn may_have_grown(&self) -> bool {
+        self.0.flow.as_ref().is_some_and(|flow| flow.was_long())
     }
 
     /// The peer's identity.
@@ -61,7 +74,7 @@ impl Lease {
 
     /// Keeps new requests off the session, because its peer announced that it will close it.
     pub fn retire(&self) {
-        self.0.over.store(true, Ordering::Relaxed);
+        self.0.retire();
     }
 
     /// Waits for the peer's SETTINGS, which show that it accepted the session. That costs the first requests of a
@@ -69,33 +82,39 @@ impl Lease {
     ///
     /// # Errors
     /// [`SendError::Refused`], if the session ends first.
-    pub async fn wait_for_settings(&self) -> Result<(), SendError> {
+    pub(crate) async fn wait_for_settings(&self, suspicion: &Suspicion) -> Result<(), SendError> {
         let mut heard = self.0.heard.clone();
-        heard.wait_for(|heard| *heard == Word::Settings).await.map(drop).map_err(|_| SendError::Refused)
+        let settled = async { heard.wait_for(|heard| *heard == Word::Settings).await.map(drop) };
+        tokio::select! {
+            biased;
+            settled = settled => settled.map_err(|_| SendError::Refused),
+            never = self.0.pulse.report(suspicion.of_step(false)) => match never {},
+        }
     }
 
-    /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings) has succeeded. `silence`
-    /// is notified if the peer sends nothing for a while before it responds.
+    /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings) has
+    /// succeeded. A silence of the peer before its response is reported to `suspicion`.
     ///
     /// # Errors
     /// A [`SendError`], which says whether the peer may have seen the request.
-    pub fn send(
+    pub(crate) fn send(
         &self,
         request: Request<Body>,
-        silence: Option<&Notify>,
+        suspicion: Option<&Suspicion>,
     ) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
         let sender = self.0.lock_sender().clone();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {
+            let _waiting = self.0.pulse.count_waiting();
             let answered = match sent {
-                Ok(ref mut exchange) => tokio::select! {
-                    biased;
-                    answered = &mut *exchange => answered,
-                    () = self.0.pulse.fell_silent(), if silence.is_some() => {
-                        silence.into_iter().for_each(Notify::notify_one);
-                        exchange.await
-                    }
+                Ok(ref mut exchange) => match suspicion {
+                    Some(suspicion) => tokio::select! {
+                        biased;
+                        answered = exchange => answered,
+                        never = self.0.pulse.report(suspicion.of_step(true)) => match never {},
+                    },
+                    None => exchange.await,
                 },
                 Err(error) => Err(error),
             };
@@ -108,8 +127,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let millis = u64::try_from(self.0.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.0.idle_since.store(millis, Ordering::Relaxed);
+        self.0.end_stream();
     }
 }
 

@@ -1,36 +1,81 @@
 //! The session pool's table: the sessions to each destination, by service.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 
-use super::{DESTINATIONS_MAX, Dialed, Key, Session};
+use super::{DESTINATIONS_MAX, Dialing, Key, SESSIONS_MAX, SESSIONS_USUAL, STREAMS_BUSY, Session};
+use crate::http::h2::flow::LastLong;
+use crate::upstream::suspicion::Path;
 
 /// The sessions to one destination for one service.
 #[derive(Default)]
 pub(super) struct Slot {
     pub(super) sessions: Vec<Arc<Session>>,
-    /// The current dial, shared by all requests that need the destination.
-    pub(super) dialing: Option<watch::Receiver<Option<Dialed>>>,
+    /// The dials in progress. Requests share the first, unless each gets a session of its own.
+    pub(super) dials: Vec<watch::Receiver<Dialing>>,
+    /// Set for a destination in another cluster.
+    last_long: Option<Arc<LastLong>>,
+}
+
+/// The sessions for one more request.
+pub(super) struct Choice {
+    /// The best of those whose peers answer.
+    pub(super) session: Option<Arc<Session>>,
+    /// Whether a further session is needed.
+    pub(super) dials: bool,
+    /// Whether the request should wait for a new session of its own.
+    pub(super) is_own: bool,
 }
 
 impl Slot {
+    /// While a service's streams have lately been long, each gets a TCP connection of its own if `may_spread`. On a
+    /// shared one they would have a single congestion window, and each lost packet would stop them all.
+    pub(super) fn choose(&self, may_spread: bool) -> Choice {
+        let answering = || self.sessions.iter().filter(|session| !session.pulse.is_silent());
+        let session = answering().min_by_key(|session| (session.is_congested(), session.streams())).cloned();
+        let streams = session.as_ref().map(|session| (session.streams(), session.streams_max()));
+        let is_own = may_spread
+            && !matches!(streams, Some((0, _)))
+            && self.sessions.len() + self.dials.len() < SESSIONS_MAX
+            && self.last_long.as_ref().is_some_and(|last| last.is_recent());
+        let dials = match streams {
+            None => true,
+            Some((streams, _)) if answering().count() < SESSIONS_USUAL => streams >= STREAMS_BUSY,
+            // Three quarters of the limit.
+            Some((streams, most)) => streams >= most - most / 4 && answering().count() < SESSIONS_MAX,
+        };
+        Choice { session, dials, is_own }
+    }
+
+    /// Removes a dial, and adds its session. At the limit, silent sessions make room.
+    pub(super) fn end_dial(&mut self, dial: &watch::Receiver<Dialing>, opened: Option<&Arc<Session>>) {
+        self.dials.retain(|other| !other.same_channel(dial));
+        if let Some(session) = opened {
+            if self.sessions.len() >= SESSIONS_MAX {
+                self.sessions.retain(|session| !session.pulse.is_silent());
+            }
+            self.sessions.push(session.clone());
+        }
+    }
+
     fn is_busy(&self) -> bool {
-        self.dialing.is_some() || self.sessions.iter().any(|session| session.is_open() && session.streams() > 0)
+        !self.dials.is_empty() || self.sessions.iter().any(|session| session.is_open() && session.streams() > 0)
     }
 
     fn is_empty(&self) -> bool {
-        self.dialing.is_none() && self.sessions.is_empty()
+        self.dials.is_empty() && self.sessions.is_empty()
     }
 
     /// Returns the shortest idle time of the usable sessions, or `None` if there are none.
     fn unused_for(&self, renewals: u64) -> Option<Duration> {
-        let usable =
-            self.sessions.iter().filter(|session| session.is_open() && session.has_current_certificate(renewals));
+        let answering = self.sessions.iter().filter(|session| session.is_open() && !session.pulse.is_silent());
+        let usable = answering.filter(|session| session.has_current_certificate(renewals));
         usable.map(|session| session.idle_for()).min()
     }
 }
@@ -41,6 +86,10 @@ pub(super) struct Slots {
     services: HashMap<ServiceName, HashMap<UpstreamKey, Slot>>,
     /// The number of destinations, as counted against [`DESTINATIONS_MAX`].
     places: usize,
+    /// The paths that sessions or dials use.
+    paths: HashMap<SocketAddr, Weak<Path>>,
+    /// The services that have sessions, or have lately had long streams: that outlasts the sessions.
+    long_streams: HashMap<ServiceName, Arc<LastLong>>,
 }
 
 impl Slots {
@@ -61,8 +110,33 @@ impl Slots {
             }
             self.places += 1;
         }
+        let last_long = (!is_known && matches!(destination, UpstreamKey::Remote(..))).then(|| self.last_long(service));
         let slots = self.services.entry(service.clone()).or_default();
-        Some(slots.entry(destination.clone()).or_default())
+        Some(slots.entry(destination.clone()).or_insert_with(|| Slot { last_long, ..Slot::default() }))
+    }
+
+    /// The path to `address`, if it is in use.
+    pub(super) fn known_path(&self, address: SocketAddr) -> Option<Arc<Path>> {
+        self.paths.get(&address)?.upgrade()
+    }
+
+    pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<Path> {
+        self.known_path(destination.address()).unwrap_or_else(|| {
+            // Only before the table would grow, so that the cost is constant on average.
+            if self.paths.len() == self.paths.capacity() {
+                self.paths.retain(|_, path| path.strong_count() > 0);
+            }
+            let path = Arc::new(Path::new(matches!(destination, UpstreamKey::Remote(..))));
+            self.paths.insert(destination.address(), Arc::downgrade(&path));
+            path
+        })
+    }
+
+    pub(super) fn last_long(&mut self, service: &ServiceName) -> Arc<LastLong> {
+        if self.long_streams.len() == self.long_streams.capacity() {
+            self.long_streams.retain(|_, last| Arc::strong_count(last) > 1 || last.is_recent());
+        }
+        self.long_streams.entry(service.clone()).or_default().clone()
     }
 
     /// Removes the slot if it has neither sessions nor a dial.
@@ -85,13 +159,6 @@ impl Slots {
         let open = remote.filter_map(|(destination, slot)| Some((destination.clone(), slot.unused_for(renewals)?)));
         let (open, unused): (Vec<_>, Vec<_>) = open.unzip();
         (open, unused.into_iter().min().unwrap_or_default())
-    }
-
-    /// Whether another destination at the same address has a session whose peer answers.
-    pub(super) fn has_answering_beside(&self, destination: &UpstreamKey, service: &ServiceName) -> bool {
-        let others = self.services.get(service).into_iter().flatten();
-        let mut others = others.filter(|(other, _)| *other != destination && other.address() == destination.address());
-        others.any(|(_, slot)| slot.sessions.iter().any(|session| session.is_responsive()))
     }
 
     /// Whether a new destination counts against the limit: a service's sidecars behind one gateway count as one.
@@ -128,7 +195,7 @@ mod tests {
     use super::*;
 
     fn busy() -> Slot {
-        Slot { dialing: Some(watch::channel(None).1), ..Slot::default() }
+        Slot { dials: vec![watch::channel(Dialing::Running(None)).1], ..Slot::default() }
     }
 
     #[test]

@@ -1,0 +1,26 @@
+//! `isthmus cluster test`.
+
+use isthmus_api::{LinkTest, time};
+
+pub(super) const EXAMPLES: &str = "\
+This gateway and one of the other cluster send to each other for four seconds each, over one TCP connection.
+That fills the link, so other calls may be slower meanwhile.
+
+Examples:
+  isthmus cluster test us-west
+  isthmus cluster test us-west -o json | jq .download_bits_per_second";
+
+pub(super) fn report(test: &LinkTest) -> String {
+    let LinkTest { cluster, gateway, round_trip_us, download_bits_per_second, upload_bits_per_second } = test;
+    format!(
+        "link to {cluster}, gateway {gateway}\nround trip  {}\ndownload    {}\nupload      {}\n",
+        time::round_trip(*round_trip_us),
+        rate(*download_bits_per_second),
+        rate(*upload_bits_per_second),
+    )
+}
+
+fn rate(bits_per_second: u64) -> String {
+    let mbit = bits_per_second as f64 / 1e6;
+    format!("{mbit:.*} Mbit/s", if mbit < 10.0 { 2 } else { 0 })
+}

@@ -1,0 +1,151 @@
+//! Measures the link to another gateway: its round trip all the time, and its throughput when an operator asks.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use isthmus_api::LinkTest;
+use isthmus_federation::caller;
+use isthmus_federation::dial::Dialer;
+use isthmus_federation::raft::types::PeerAddress;
+use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_model::value::round_trip::RoundTrip;
+use isthmus_wire::peer::link_client::LinkClient;
+use isthmus_wire::peer::{Filler, Throughput, link_server};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+/// The pause between two measurements of the round trip.
+const PING_PAUSE: Duration = Duration::from_secs(1);
+/// How long a test sends in each direction. Only the second half counts, after TCP's slow start.
+const TRANSFER_FOR: Duration = Duration::from_secs(4);
+/// How long a gateway sends to a peer that does not end the download itself.
+const SEND_FOR_MAX: Duration = Duration::from_secs(10);
+/// The bytes of one message: 0.13 s at 1 Mbit/s.
+const PIECE: usize = 16 * 1024;
+/// The transfers that a gateway serves at once. Each fills the link, and the last of a test may not have ended yet.
+const TRANSFERS_MAX: usize = 4;
+/// The pings of a test, and the time after which it sends no further one.
+const TEST_PINGS: (usize, Duration) = (7, Duration::from_secs(1));
+
+/// Measures the round trip to `peer` for ever. The health stream and Raft derive their timeouts from it.
+pub(super) async fn measure_round_trips(dialer: &Dialer, peer: &PeerAddress) {
+    // The first ping of a connection waits for its handshake.
+    let mut was_open = false;
+    loop {
+        let pinged = timeout(OPEN_WITHIN, ping(dialer.channel(peer))).await.ok().and_then(Result::ok);
+        if let Some(took) = pinged.filter(|_| was_open) {
+            dialer.path(peer).record(took);
+        }
+        if std::mem::replace(&mut was_open, pinged.is_some()) || !was_open {
+            sleep(PING_PAUSE).await;
+        }
+    }
+}
+
+async fn ping(channel: Channel) -> Result<Duration, Status> {
+    let sent = Instant::now();
+    match LinkClient::new(channel).ping(Filler::default()).await {
+        // A gateway of protocol 4 takes as long to say that it knows no pings.
+        Err(status) if status.code() != Code::Unimplemented => Err(status),
+        _ => Ok(sent.elapsed()),
+    }
+}
+
+/// Measures the link to `peer`. Each direction gets a connection of its own, so that Raft does not wait behind it.
+///
+/// # Errors
+/// If the gateway cannot be reached, is busy with other tests, or speaks protocol 4.
+pub(crate) async fn test_link(dialer: &Dialer, peer: &PeerAddress) -> Result<LinkTest, Status> {
+    let channel = dialer.own_channel(peer);
+    ping(channel.clone()).await?;
+    let (began, mut round_trips) = (Instant::now(), RoundTrip::default());
+    for _ in (0..TEST_PINGS.0).take_while(|_| began.elapsed() < TEST_PINGS.1) {
+        round_trips.record(ping(channel.clone()).await?);
+    }
+    let download = measure(LinkClient::new(channel).download(Filler::default()).await?.into_inner()).await?;
+    let upload = LinkClient::new(dialer.own_channel(peer)).upload(filler()).await?.into_inner();
+    Ok(LinkTest {
+        cluster: peer.cluster.clone(),
+        gateway: peer.gateway.clone(),
+        round_trip_us: round_trips.usual().map_or(0, |usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
+        download_bits_per_second: download.bits_per_second,
+        upload_bits_per_second: upload.bits_per_second,
+    })
+}
+
+fn filler() -> impl Stream<Item = Filler> + Send + 'static {
+    stream::repeat_with(|| Filler { data: vec![0; PIECE] }).take_until(sleep(SEND_FOR_MAX))
+}
+
+/// Reads for [`TRANSFER_FOR`], and returns the rate of the second half.
+async fn measure(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
+    let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_FOR);
+    let (half, mut bytes) = (TRANSFER_FOR / 2, 0);
+    while let Ok(Some(piece)) = timeout_at(end, pieces.next()).await {
+        let (len, now) = (piece?.data.len() as u64, Instant::now());
+        if now >= end {
+            break;
+        }
+        bytes += if now + half >= end { len } else { 0 };
+    }
+    Ok(Throughput { bits_per_second: bytes * 8 / half.as_secs() })
+}
+
+/// Answers the measurements of other gateways.
+pub struct LinkService(Arc<Semaphore>);
+
+impl Default for LinkService {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(TRANSFERS_MAX)))
+    }
+}
+
+impl LinkService {
+    fn admit<T>(&self, request: &Request<T>) -> Result<OwnedSemaphorePermit, Status> {
+        caller::calling_gateway(request)?;
+        let busy = |_| Status::resource_exhausted("other tests are running there; try again in ten seconds");
+        self.0.clone().try_acquire_owned().map_err(busy)
+    }
+}
+
+#[tonic::async_trait]
+impl link_server::Link for LinkService {
+    type DownloadStream = Pin<Box<dyn Stream<Item = Result<Filler, Status>> + Send>>;
+
+    async fn ping(&self, request: Request<Filler>) -> Result<Response<Filler>, Status> {
+        caller::calling_gateway(&request)?;
+        Ok(Response::new(Filler::default()))
+    }
+
+    async fn download(&self, request: Request<Filler>) -> Result<Response<Self::DownloadStream>, Status> {
+        let permit = self.admit(&request)?;
+        Ok(Response::new(Box::pin(filler().map(move |piece| {
+            let _held = &permit;
+            Ok(piece)
+        }))))
+    }
+
+    async fn upload(&self, request: Request<Streaming<Filler>>) -> Result<Response<Throughput>, Status> {
+        let _permit = self.admit(&request)?;
+        measure(request.into_inner()).await.map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_slow_start_of_a_transfer_does_not_count() {
+        let start = Instant::now();
+        let pieces = stream::repeat(()).then(|()| async move {
+            sleep(Duration::from_millis(if start.elapsed() < TRANSFER_FOR / 4 { 100 } else { 10 })).await;
+            Ok(Filler { data: vec![0; 1_250] })
+        });
+        assert_eq!(measure(pieces).await.expect("measured").bits_per_second, 1_000_000);
+    }
+}

@@ -1,0 +1,191 @@
+//! The byte stream below an HTTP/2 connection, which notes the peer's signs of life.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::http::server::SHARED_RECORDS_MAX;
+use crate::net::socket::Stream;
+
+/// Bytes that a session reads while its writes are blocked. `h2` stops reading while it cannot write the answer to a
+/// ping, so two ends that both send would wait for each other. This takes all that the other end has to write first: a
+/// frame, its TLS buffer, and its kernel's queue.
+const READ_AHEAD_MAX: usize = 4 * SHARED_RECORDS_MAX;
+/// The bytes of one such read: a TLS record.
+const READ_AHEAD_PIECE: usize = 16 * 1024;
+
+/// The state that a connection's stream shares with its pings.
+#[derive(Default)]
+pub(super) struct Signs {
+    count: AtomicU64,
+    is_given_up: AtomicBool,
+}
+
+impl Signs {
+    /// A number that changes when the peer sends bytes, or takes some after writes were blocked.
+    pub(super) fn count(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Fails the stream's next wait, so that all requests on it learn the cause.
+    pub(super) fn give_up(&self) {
+        self.is_given_up.store(true, Ordering::Relaxed);
+    }
+
+    fn note(&self) {
+        // Only the connection's task writes.
+        self.count.store(self.count().wrapping_add(1), Ordering::Relaxed);
+    }
+
+    fn wait<T>(&self) -> Poll<io::Result<T>> {
+        if self.is_given_up.load(Ordering::Relaxed) {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer stopped responding")));
+        }
+        Poll::Pending
+    }
+}
+
+/// A stream that notes signs of life.
+pub(super) struct Transport {
+    stream: Stream,
+    signs: Arc<Signs>,
+    is_blocked: bool,
+    /// Set for sessions, whose peers are authenticated.
+    ahead: Option<Ahead>,
+}
+
+/// The result of reading ahead.
+#[derive(Default)]
+struct Ahead {
+    bytes: BytesMut,
+    /// The end of the stream or its error, which follows the bytes.
+    end: Option<io::Result<()>>,
+}
+
+impl Transport {
+    pub(super) fn new(stream: Stream, is_session: bool) -> (Self, Arc<Signs>) {
+        let signs = Arc::<Signs>::default();
+        (Self { stream, signs: signs.clone(), is_blocked: false, ahead: is_session.then(Ahead::default) }, signs)
+    }
+
+    fn after_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_pending() {
+            self.is_blocked = true;
+            self.read_ahead(cx);
+            return self.signs.wait();
+        }
+        if std::mem::take(&mut self.is_blocked) {
+            self.signs.note();
+        }
+        written
+    }
+
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        let Some(Ahead { bytes, end }) = &mut self.ahead else { return };
+        let mut space = [MaybeUninit::uninit(); READ_AHEAD_PIECE];
+        while end.is_none() && bytes.len() < READ_AHEAD_MAX {
+            let mut piece = ReadBuf::uninit(&mut space);
+            match Pin::new(&mut self.stream).poll_read(cx, &mut piece) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(())) if !piece.filled().is_empty() => bytes.extend_from_slice(piece.filled()),
+                Poll::Ready(ended) => *end = Some(ended),
+            }
+            self.signs.note();
+            // The socket will not report these bytes again.
+            cx.waker().wake_by_ref();
+        }
+    }
+}
+
+impl AsyncRead for Transport {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(Ahead { bytes, end }) = &mut self.ahead {
+            if !bytes.is_empty() {
+                let count = bytes.len().min(buf.remaining());
+                buf.put_slice(&bytes[..count]);
+                bytes.advance(count);
+                if bytes.is_empty() {
+                    *bytes = BytesMut::new();
+                }
+                return Poll::Ready(Ok(()));
+            }
+            if let Some(end) = end.take() {
+                return Poll::Ready(end);
+            }
+        }
+        let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, buf) else { return self.signs.wait() };
+        self.signs.note();
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for Transport {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.after_write(cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.after_write(cx, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.after_write(cx, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let shut = Pin::new(&mut self.stream).poll_shutdown(cx);
+        if shut.is_pending() { self.signs.wait() } else { shut }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn two_ends_that_write_before_they_read_do_not_wait_for_each_other() {
+        let (near, far) = duplex(1 << 10);
+        let exchange = async |stream, byte: u8| {
+            let (mut transport, _) = Transport::new(Box::new(stream), true);
+            transport.write_all(&vec![byte; 3 * SHARED_RECORDS_MAX]).await.expect("written");
+            transport.shutdown().await.expect("shut");
+            let mut read = Vec::new();
+            transport.read_to_end(&mut read).await.expect("read");
+            read
+        };
+        let (from_far, from_near) = tokio::join!(exchange(near, 1), exchange(far, 2));
+        assert!(from_far == vec![2; 3 * SHARED_RECORDS_MAX] && from_near == vec![1; 3 * SHARED_RECORDS_MAX]);
+    }
+
+    #[tokio::test]
+    async fn writes_into_free_buffers_are_no_sign_of_life() {
+        let (near, mut far) = duplex(16);
+        let (mut transport, signs) = Transport::new(Box::new(near), false);
+        transport.write_all(&[0; 16]).await.expect("written");
+        assert_eq!(signs.count(), 0);
+        let mut taken = [0; 16];
+        tokio::try_join!(transport.write_all(&[0; 8]), far.read_exact(&mut taken)).expect("moved");
+        assert_eq!(signs.count(), 1);
+        signs.give_up();
+        assert_eq!(transport.read_u8().await.expect_err("given up").kind(), io::ErrorKind::TimedOut);
+    }
+}

@@ -1,0 +1,196 @@
+//! Lets the windows of a session between clusters follow its link.
+//!
+//! A stream carries at most one window in a round trip. The session measures how much its readers take in a round trip,
+//! as TCP does for its receive buffer, and adds to the window what that needs. Data that is not read does not count, so
+//! a stalled reader makes nothing grow.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::STREAM_WINDOW;
+
+/// The largest window: 1 Gbit/s at 80 ms. By default, Linux keeps at most 4 MiB of a connection in flight.
+pub(crate) const WINDOW_MAX: u32 = 16 * STREAM_WINDOW;
+/// The part of the process's budget that all sessions together may add to their streams' windows.
+const GROWTH_MAX: u64 = 32 * STREAM_WINDOW as u64;
+/// A window holds this many round trips of data. `h2` reopens it in thirds, and the rest is room for TCP to speed up.
+const ROUND_TRIPS: u128 = 3;
+/// How long a window stays larger than needed: the next transfer often follows at once.
+const KEPT_FOR: Duration = Duration::from_secs(5);
+/// How long the shortest round trip stands for the link, as in BBR. Longer ones include the session's own queue.
+const SHORTEST_FOR: Duration = Duration::from_secs(10);
+/// Below this many bytes between two pings, a session has no queue of its own.
+const QUIET_BYTES: u64 = 64 * 1024;
+
+/// The process's budget.
+pub(crate) static BUDGET: Budget = Budget::new();
+
+/// The bytes that sessions have added to their windows.
+pub(crate) struct Budget(Mutex<Spent>);
+
+struct Spent {
+    bytes: u64,
+    /// The sessions that want more than the usual window. Each is entitled to an equal share.
+    sessions: u64,
+}
+
+impl Budget {
+    const fn new() -> Self {
+        Self(Mutex::new(Spent { bytes: 0, sessions: 0 }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Spent> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A session's measurements between two answers to its pings.
+#[derive(Clone, Copy)]
+pub(crate) struct Sample {
+    /// The bytes that its readers took, and the time in which they did.
+    pub(crate) bytes: u64,
+    pub(crate) elapsed: Duration,
+    pub(crate) round_trip: Duration,
+    /// The streams that may hold unread data.
+    pub(crate) holding: u64,
+}
+
+impl Sample {
+    /// Whether a transfer is under way.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.bytes >= QUIET_BYTES
+    }
+}
+
+/// The addition to the window of each stream of one session. Dropping it returns its bytes to the budget.
+pub(crate) struct Growth<'a> {
+    budget: &'a Budget,
+    shortest: Option<(Duration, Instant)>,
+    /// The addition that the link needs, and when it last did.
+    wanted: Option<(u32, Instant)>,
+    /// The largest addition since the streams last held nothing: a smaller window takes no data back.
+    peak: u32,
+    reserved: u64,
+}
+
+impl<'a> Growth<'a> {
+    pub(crate) fn new(budget: &'a Budget) -> Self {
+        Self { budget, shortest: None, wanted: None, peak: 0, reserved: 0 }
+    }
+
+    /// Whether it has or wants a part of the budget, and so needs further samples.
+    pub(crate) fn is_active(&self) -> bool {
+        self.wanted.is_some() || self.reserved > 0
+    }
+
+    /// Returns the addition after `sample`.
+    pub(crate) fn update(&mut self, sample: Sample, now: Instant) -> u32 {
+        let needed = self.needed(sample, now);
+        let kept = self.wanted.filter(|(wanted, at)| *wanted > needed && now - *at < KEPT_FOR);
+        let wanted = kept.or((needed > 0).then_some((needed, now)));
+        if wanted.is_none() && !self.is_active() {
+            return 0;
+        }
+        let mut spent = self.budget.lock();
+        spent.sessions = spent.sessions + u64::from(wanted.is_some()) - u64::from(self.wanted.is_some());
+        spent.bytes -= self.reserved;
+        self.wanted = wanted;
+        let holders = sample.holding.max(1);
+        let allowed = (GROWTH_MAX / spent.sessions.max(1)).min(GROWTH_MAX.saturating_sub(spent.bytes)) / holders;
+        let granted = wanted.map_or(0, |(wanted, _)| wanted.min(u32::try_from(allowed).unwrap_or(u32::MAX)));
+        // In whole steps, because each change costs a SETTINGS frame.
+        let granted = granted - granted % STREAM_WINDOW;
+        self.peak = if sample.holding == 0 { granted } else { self.peak.max(granted) };
+        self.reserved = u64::from(self.peak) * holders;
+        spent.bytes += self.reserved;
+        granted
+    }
+
+    fn needed(&mut self, sample: Sample, now: Instant) -> u32 {
+        let stands = |(shortest, at): &(Duration, Instant)| *shortest < sample.round_trip && now - *at < SHORTEST_FOR;
+        let shortest = self.shortest.filter(|shortest| sample.is_busy() && stands(shortest));
+        let (round_trip, _) = *self.shortest.insert(shortest.unwrap_or((sample.round_trip, now)));
+        let bytes = ROUND_TRIPS * u128::from(sample.bytes) * round_trip.as_micros() / sample.elapsed.as_micros().max(1);
+        let window = u32::try_from(bytes).unwrap_or(WINDOW_MAX).clamp(STREAM_WINDOW, WINDOW_MAX);
+        window.next_power_of_two() - STREAM_WINDOW
+    }
+}
+
+impl Drop for Growth<'_> {
+    fn drop(&mut self) {
+        if self.is_active() {
+            let mut spent = self.budget.lock();
+            spent.bytes -= self.reserved;
+            spent.sessions -= u64::from(self.wanted.is_some());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u32 = STREAM_WINDOW;
+
+    /// One second at `mbit` Mbit/s.
+    fn second(mbit: u64, millis: u64, holding: u64) -> Sample {
+        let (elapsed, round_trip) = (Duration::from_secs(1), Duration::from_millis(millis));
+        Sample { bytes: mbit * 125_000, elapsed, round_trip, holding }
+    }
+
+    #[test]
+    fn windows_follow_bandwidth_times_delay_up_to_their_limit() {
+        let added = |mbit, millis| Growth::new(&Budget::new()).update(second(mbit, millis, 0), Instant::now()) / MIB;
+        assert_eq!([added(20, 80), added(1_000, 1), added(0, 800)], [0; 3]);
+        assert_eq!([added(72, 80), added(250, 80), added(10_000, 200)], [3, 7, 15]);
+    }
+
+    #[test]
+    fn a_sessions_own_queue_does_not_make_its_window_grow() {
+        let (budget, now) = (Budget::new(), Instant::now());
+        let mut growth = Growth::new(&budget);
+        assert_eq!(growth.update(second(0, 80, 0), now), 0);
+        assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(1)), 0);
+        // A link that has become longer shows while the session is quiet.
+        assert_eq!(growth.update(second(0, 900, 0), now + Duration::from_secs(2)), 0);
+        assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(3)), 7 * MIB);
+    }
+
+    #[test]
+    fn a_window_shrinks_a_while_after_its_transfer() {
+        let (budget, now) = (Budget::new(), Instant::now());
+        let mut growth = Growth::new(&budget);
+        growth.update(second(250, 80, 0), now);
+        assert_eq!(growth.update(second(0, 80, 0), now + KEPT_FOR / 2), 7 * MIB);
+        assert_eq!(growth.update(second(0, 80, 0), now + KEPT_FOR), 0);
+        assert!(!growth.is_active() && budget.lock().bytes == 0);
+    }
+
+    #[test]
+    fn sessions_get_equal_shares_of_the_budget() {
+        let (budget, now) = (Budget::new(), Instant::now());
+        let mut all: Vec<Growth<'_>> = (0..8).map(|_| Growth::new(&budget)).collect();
+        let mut round = || all.iter_mut().map(|one| one.update(second(1_000, 200, 0), now) / MIB).collect::<Vec<_>>();
+        assert_eq!(round(), [15, 15, 2, 0, 0, 0, 0, 0]);
+        assert_eq!(round(), [4; 8]);
+        drop(all);
+        let spent = budget.lock();
+        assert_eq!((spent.bytes, spent.sessions), (0, 0));
+    }
+
+    #[test]
+    fn readers_that_stall_after_a_fast_start_stay_within_the_budget() {
+        let (budget, mut now) = (Budget::new(), Instant::now());
+        let (mut stalled, mut held) = (Vec::new(), 0);
+        for _ in 0..100 {
+            let mut growth = Growth::new(&budget);
+            held += u64::from(growth.update(second(1_000, 200, 0), now));
+            now += KEPT_FOR;
+            assert_eq!(growth.update(second(0, 200, 1), now), 0);
+            stalled.push(growth);
+        }
+        assert_eq!(held, GROWTH_MAX);
+    }
+}

@@ -1,0 +1,163 @@
+//! The kernel's send queue of a connection between clusters: few bytes that wait, and many in flight.
+//!
+//! Streams that begin together share a connection before any is known to be long, so one connection has to carry more than
+//! Linux lets it by default.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::LazyLock;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep};
+
+use super::flow_control::growth::WINDOW_MAX;
+
+/// Unsent bytes that the kernel takes: 3 ms at 300 Mbit/s, in which a busy process gets its next turn. By default it takes
+/// megabytes, behind which pings and small responses would wait on a slow link.
+const UNSENT_MAX: u32 = 128 * 1024;
+/// The pause after which a blocked write is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(2);
+/// The written bytes that pay for one such try, so that slow and stalled connections cause few.
+const RETRY_COST: usize = 32 * 1024;
+/// The bytes that can be saved up: tries for a round trip of half a second.
+const CREDIT_MAX: usize = 256 * RETRY_COST;
+
+/// The `SO_SNDBUF` that gives a larger buffer than Linux would choose by itself, if the machine allows one.
+static SEND_BUFFER: LazyLock<Option<usize>> = LazyLock::new(|| {
+    let last_of = |setting| std::fs::read_to_string(setting).ok()?.split_whitespace().last()?.parse::<usize>().ok();
+    let allowed = last_of("/proc/sys/net/core/wmem_max")?.min(WINDOW_MAX as usize);
+    // The kernel doubles the value (socket(7)).
+    (2 * allowed > last_of("/proc/sys/net/ipv4/tcp_wmem")?).then_some(allowed)
+});
+
+/// Sets `TCP_NOTSENT_LOWAT` (tcp(7)), and the largest send buffer. Only bytes in flight can fill that.
+pub(crate) fn tune(stream: &TcpStream) {
+    let socket = SockRef::from(stream);
+    let enlarge = |()| SEND_BUFFER.map_or(Ok(()), |size| socket.set_send_buffer_size(size));
+    if let Err(error) = socket.set_tcp_notsent_lowat(UNSENT_MAX).and_then(enlarge) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT or SO_SNDBUF");
+    }
+}
+
+/// Repeats blocked writes by a timer. Linux reports a socket as writable only when a third of its buffer is free, so a
+/// writer that waits for that keeps only two thirds in flight.
+#[derive(Default)]
+pub(super) struct Refill {
+    credit: usize,
+    /// Whether the last write was blocked, and the timer of the next try.
+    is_blocked: bool,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Refill {
+    /// Takes the result of a write through the runtime. If that is pending, `write` is tried when it is due.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut written: Poll<io::Result<usize>>,
+        write: impl Fn() -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        while written.is_pending() && self.credit >= RETRY_COST {
+            if self.is_blocked {
+                ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(RETRY_PAUSE))).as_mut().poll(cx));
+                (self.timer, self.credit) = (None, self.credit - RETRY_COST);
+            }
+            match write() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.is_blocked = true,
+                ended => written = Poll::Ready(ended),
+            }
+        }
+        if let Poll::Ready(Ok(count)) = written {
+            *self = Self { credit: (self.credit + count).min(CREDIT_MAX), is_blocked: false, timer: None };
+        }
+        written
+    }
+}
+
+/// A connection that uses its whole send buffer once it is tuned.
+pub struct Refilled {
+    stream: TcpStream,
+    refill: Option<Refill>,
+}
+
+impl Refilled {
+    /// Wraps `stream`, which is written to as usual.
+    #[must_use]
+    pub fn new(stream: TcpStream) -> Self {
+        Self { stream, refill: None }
+    }
+
+    /// Prepares the connection for a link between clusters.
+    pub fn tune(&mut self) {
+        tune(&self.stream);
+        self.refill = Some(Refill::default());
+    }
+}
+
+impl AsyncRead for Refilled {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Refilled {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let Self { stream, refill } = self.get_mut();
+        let written = Pin::new(&mut *stream).poll_write_vectored(cx, bufs);
+        let Some(refill) = refill else { return written };
+        refill.poll(cx, written, || SockRef::from(&*stream).send_vectored(bufs))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::poll_fn;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// After `written` bytes, blocks a write until its try number `succeeds_at`. Returns whether it ended, and the tries.
+    async fn blocked(written: usize, succeeds_at: u32) -> (bool, u32) {
+        let (mut refill, tries) = (Refill::default(), Cell::new(0));
+        let write = || {
+            tries.set(tries.get() + 1);
+            if tries.get() == succeeds_at { Ok(1) } else { Err(io::ErrorKind::WouldBlock.into()) }
+        };
+        poll_fn(|cx| refill.poll(cx, Poll::Ready(Ok(written)), write)).await.expect("written");
+        let ended = timeout(Duration::from_secs(60), poll_fn(|cx| refill.poll(cx, Poll::Pending, write))).await;
+        (ended.is_ok(), tries.get())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_that_has_written_much_tries_again_and_not_for_ever() {
+        assert_eq!(blocked(1_000, 1).await, (false, 0));
+        assert_eq!(blocked(1 << 20, 5).await, (true, 5));
+        assert_eq!(blocked(1 << 30, u32::MAX).await, (false, 257));
+    }
+}

@@ -1,0 +1,129 @@
+//! Tells whether a peer has accepted a session, by its first message after the client's handshake.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
+use tokio_rustls::rustls::{self, AlertDescription};
+
+/// The peer's first message inside TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Word {
+    /// No message yet. If the stream ends now, it is unknown how much the peer has received.
+    None,
+    /// The peer's HTTP/2 settings.
+    Settings,
+    /// A refusal of the session: an alert about a handshake or a certificate, or a clean closure, before any other message. The peer
+    /// has read no request, or it would have sent its settings first.
+    Refusal,
+}
+
+/// A stream that reports its peer's first message.
+pub(super) struct FirstWord<S> {
+    stream: S,
+    /// Whether any bytes were read.
+    spoke: bool,
+    /// Set until the message is known.
+    word: Option<watch::Sender<Word>>,
+}
+
+impl<S: AsyncRead + Unpin> FirstWord<S> {
+    pub(super) fn new(stream: S) -> (Self, watch::Receiver<Word>) {
+        let (word, heard) = watch::channel(Word::None);
+        (Self { stream, spoke: false, word: Some(word) }, heard)
+    }
+
+    fn report(&mut self, heard: Word) {
+        if let Some(word) = self.word.take() {
+            word.send_replace(heard);
+        }
+    }
+
+    fn after_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        // The peer's TLS alert or `close_notify` may arrive a moment after the write error.
+        if matches!(written, Poll::Ready(Err(_))) && !self.spoke && self.hear_refusal(cx).is_pending() {
+            return Poll::Pending;
+        }
+        written
+    }
+
+    /// Reads why the peer closed the connection. After a failed write, no other code does.
+    fn hear_refusal(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut byte = [0];
+        let mut buf = ReadBuf::new(&mut byte);
+        Pin::new(&mut self.stream).poll_read(cx, &mut buf).map(|read| {
+            if buf.filled().is_empty() && is_refusal(&read) {
+                self.report(Word::Refusal);
+            }
+        })
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for FirstWord<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // A further read shows that the first bytes were processed: HTTP/2's settings apply from then on.
+        if self.spoke {
+            self.report(Word::Settings);
+        }
+        let filled = buf.filled().len();
+        let read = std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
+        if buf.filled().len() > filled {
+            self.spoke = true;
+        } else if buf.remaining() > 0 && is_refusal(&read) {
+            self.report(Word::Refusal);
+        }
+        Poll::Ready(read)
+    }
+}
+
+/// Whether TLS ended with `close_notify`, for which tokio-rustls returns `Ok`, or with an alert about the handshake.
+fn is_refusal(read: &io::Result<()>) -> bool {
+    let Err(error) = read else { return true };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    // Other alerts prove no refusal: they may follow SETTINGS in the same read, which TLS then does not return.
+    let about_handshakes = [
+        AlertDescription::HandshakeFailure,
+        AlertDescription::BadCertificate,
+        AlertDescription::UnsupportedCertificate,
+        AlertDescription::CertificateRevoked,
+        AlertDescription::CertificateExpired,
+        AlertDescription::CertificateUnknown,
+        AlertDescription::UnknownCA,
+        AlertDescription::AccessDenied,
+        AlertDescription::DecryptError,
+        AlertDescription::CertificateRequired,
+        AlertDescription::NoApplicationProtocol,
+    ];
+    matches!(cause, Some(rustls::Error::AlertReceived(alert)) if about_handshakes.contains(alert))
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FirstWord<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.after_write(cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.after_write(cx, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.after_write(cx, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,188 @@
+//! An open session, and the task that drives it.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use isthmus_identity::Peer;
+use isthmus_model::name::spiffe::SpiffeId;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::pulse::Pulse;
+use super::{Key, PoolState};
+use crate::http::h2::client::{Connection, Sender};
+use crate::http::h2::flow::Flow;
+use crate::http::server::STREAMS_MAX;
+use crate::metrics::Reason;
+use crate::observe::peer::SessionPair;
+use crate::on_wake::OnWake;
+use crate::upstream::dial::{Opened, Word};
+use crate::upstream::streams::Streams;
+
+/// The stream limit assumed until the peer's settings arrive: that of earlier versions.
+const STREAMS_ASSUMED: usize = 256;
+/// The idle timeout of a session: long enough for a service that is called about every minute to stay warm.
+pub(super) const SESSION_IDLE: Duration = Duration::from_secs(60);
+/// How often a session checks whether it is still needed. A stopping gateway waits that long for idle sessions: it
+/// passes them through encrypted, and cannot see that they are idle.
+const NEED_CHECK: Duration = Duration::from_secs(1);
+
+/// An open session.
+pub(super) struct Session {
+    sender: Mutex<Sender>,
+    peer: Arc<Peer>,
+    /// [`LiveIdentity::renewals`](isthmus_identity::LiveIdentity::renewals) when it was opened.
+    renewals: u64,
+    /// The peer's first message: whether it accepted the session.
+    pub(super) heard: watch::Receiver<Word>,
+    pub(super) pulse: Arc<Pulse>,
+    /// Set for a session to another cluster.
+    pub(super) flow: Option<Arc<Flow>>,
+    pub(super) streams: Arc<Streams>,
+    /// The peer's stream limit, once its settings have arrived.
+    streams_max: OnceLock<usize>,
+    /// Whether the peer accepts no more requests on the session.
+    over: AtomicBool,
+    opened_at: Instant,
+    /// Milliseconds after `opened_at` at which the last stream ended.
+    idle_since: AtomicU64,
+    pub(super) last_pair: SessionPair,
+}
+
+impl Session {
+    /// Starts driving the connection.
+    pub(super) fn start(opened: Opened, pool: &Arc<PoolState>, key: Key) -> Arc<Self> {
+        let Opened { sender, mut connection, peer, renewals, heard, path, round_trip, flow } = opened;
+        let pulse = Arc::new(Pulse::new(path));
+        let session = Arc::new(Self {
+            sender: Mutex::new(sender),
+            peer,
+            renewals,
+            heard: heard.clone(),
+            pulse: pulse.clone(),
+            flow,
+            streams: Arc::default(),
+            streams_max: OnceLock::new(),
+            over: AtomicBool::new(false),
+            opened_at: Instant::now(),
+            idle_since: AtomicU64::new(0),
+            last_pair: SessionPair::default(),
+        });
+        let (pinger, word) = (connection.pinger(), heard.clone());
+        let watching = OnWake::new(async move { pulse.watch(pinger, round_trip, word).await });
+        tokio::spawn(drive_connection(
+            connection,
+            watching,
+            heard,
+            Arc::downgrade(&session),
+            Arc::downgrade(pool),
+            key,
+        ));
+        session
+    }
+
+    /// Whether the session takes requests, as soon as its peer is not silent.
+    pub(super) fn is_open(&self) -> bool {
+        !self.over.load(Ordering::Relaxed) && self.peer.verified().is_some() && self.lock_sender().is_open()
+    }
+
+    /// Keeps new requests off the session.
+    pub(super) fn retire(&self) {
+        self.over.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a long stream is open, behind whose data a request would wait.
+    pub(super) fn is_congested(&self) -> bool {
+        self.flow.as_ref().is_some_and(|flow| flow.is_long())
+    }
+
+    /// Notes that a stream ends. If it was the last one, and a reader has left a long stream, the session is retired:
+    /// only closing it discards the data that is still queued on the way.
+    pub(super) fn end_stream(&self) {
+        let millis = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.idle_since.store(millis, Ordering::Relaxed);
+        if self.flow.as_ref().is_some_and(|flow| flow.take_abandoned()) && self.streams() == 1 {
+            self.retire();
+        }
+    }
+
+    pub(super) fn lock_sender(&self) -> MutexGuard<'_, Sender> {
+        self.sender.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the session uses the current certificate, given the number of renewals. Sessions with an older one get
+    /// no new requests: its root may be about to be retired, and the peer would then refuse them.
+    pub(super) fn has_current_certificate(&self, renewals: u64) -> bool {
+        self.renewals == renewals
+    }
+
+    pub(super) fn peer(&self) -> &SpiffeId {
+        self.peer.id()
+    }
+
+    pub(super) fn streams(&self) -> usize {
+        self.streams.count()
+    }
+
+    pub(super) fn streams_max(&self) -> usize {
+        if let Some(known) = self.streams_max.get() {
+            return *known;
+        }
+        if *self.heard.borrow() != Word::Settings {
+            return STREAMS_ASSUMED;
+        }
+        *self.streams_max.get_or_init(|| self.lock_sender().streams_max().clamp(1, STREAMS_MAX as usize))
+    }
+
+    pub(super) fn idle_for(&self) -> Duration {
+        let since = Duration::from_millis(self.idle_since.load(Ordering::Relaxed));
+        if self.streams() > 0 { Duration::ZERO } else { self.opened_at.elapsed().saturating_sub(since) }
+    }
+}
+
+/// Drives the connection to its end; removes it from the pool when it ended or is not needed.
+async fn drive_connection(
+    connection: Connection,
+    mut watching: impl Future<Output = ()> + Unpin,
+    heard: watch::Receiver<Word>,
+    session: Weak<Session>,
+    pool: Weak<PoolState>,
+    key: Key,
+) {
+    let Some(metrics) = pool.upgrade().map(|pool| pool.metrics.clone()) else { return };
+    metrics.tunnels.inc();
+    let mut connection = pin!(connection.run());
+    let mut check = OnWake::new(sleep(NEED_CHECK));
+    let ended = loop {
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => break ended,
+            () = &mut watching => break connection.await,
+            () = &mut check => {
+                check = OnWake::new(sleep(NEED_CHECK));
+                if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
+                    && (session.idle_for() >= SESSION_IDLE || !session.is_open() || pool.is_gateway_down(&key))
+                {
+                    pool.remove_session(&key, &session);
+                }
+            }
+        }
+    };
+    metrics.tunnels.dec();
+    if *heard.borrow() != Word::Settings {
+        // Without SETTINGS, the peer never accepted our certificate: that counts as a failed handshake.
+        metrics.handshake_failed(Reason::Tls);
+    }
+    if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
+        if *heard.borrow() == Word::Refusal {
+            pool.note_refusal(&key);
+        }
+        pool.remove_session(&key, &session);
+    }
+    match ended {
+        Ok(()) => tracing::debug!(destination = ?key.0, service = %key.1, "session closed"),
+        Err(error) => tracing::debug!(destination = ?key.0, service = %key.1, %error, "session broke"),
+    }
+}

@@ -1,0 +1,188 @@
+//! Suspicion of a peer that is slower than its path explains. It makes requests try another way as well, and ends none.
+//!
+//! | state | since | effect |
+//! | --- | --- | --- |
+//! | doubt | a ping or a dial is unanswered for the path's patience | Unsent requests take the first way that opens. Repeatable ones are also sent there, within the retry budget. |
+//! | grave doubt | three times as long | The destination is ejected once another way is open, and repeating costs no budget. |
+//! | failure | 8 s for a dial, 60 s for a session | Requests that have found no other way fail. |
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use isthmus_model::value::round_trip::RoundTrip;
+use tokio::time::Instant;
+
+/// The multiple of the patience after which a doubt is grave: TCP has repeated a lost packet twice by then.
+const GRAVE_AFTER: u32 = 3;
+/// The least patience within a cluster. A slow peer there is more often busy than gone, and the next way may be far.
+const LOCAL_PATIENCE_MIN: Duration = Duration::from_millis(750);
+
+/// An answer that is overdue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Doubt {
+    /// The beginning of the silence.
+    pub(crate) since: Instant,
+    pub(crate) grave_at: Instant,
+}
+
+impl Doubt {
+    pub(super) fn new(since: Instant, patience: Duration) -> Self {
+        Self { since, grave_at: since + patience * GRAVE_AFTER }
+    }
+
+    pub(crate) fn is_grave(self) -> bool {
+        self.grave_at <= Instant::now()
+    }
+}
+
+/// The knowledge that all sessions and dials to one address share. It tells a frozen gateway from a frozen instance
+/// behind it.
+pub(super) struct Path {
+    pub(super) patience_min: Duration,
+    state: Mutex<PathState>,
+}
+
+#[derive(Default)]
+struct PathState {
+    /// The address has answered at this time or later.
+    heard_at: Option<Instant>,
+    /// The beginning of a silence that nothing has ended.
+    silent_since: Option<Instant>,
+    /// Of TCP connects. Pings may wait behind a session's own data.
+    round_trip: RoundTrip,
+}
+
+impl Path {
+    pub(super) fn new(is_remote: bool) -> Self {
+        Self { patience_min: if is_remote { Duration::ZERO } else { LOCAL_PATIENCE_MIN }, state: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PathState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The patience on this path for answers that took `measured`.
+    pub(super) fn patience(&self, measured: RoundTrip) -> Duration {
+        measured.patience().max(self.patience_min)
+    }
+
+    pub(super) fn round_trip(&self) -> RoundTrip {
+        self.lock().round_trip
+    }
+
+    pub(super) fn record_connect(&self, took: Duration) {
+        self.lock().round_trip.record(took);
+    }
+
+    /// Records that the address has answered at `at` or later.
+    pub(super) fn record_answer(&self, at: Instant) {
+        let mut state = self.lock();
+        state.heard_at = state.heard_at.max(Some(at));
+        state.silent_since.take_if(|since| *since <= at);
+    }
+
+    /// Records that one session or dial has heard nothing since `since`.
+    pub(super) fn record_silence(&self, since: Instant) {
+        let mut state = self.lock();
+        if state.heard_at < Some(since) {
+            state.silent_since.get_or_insert(since);
+        }
+    }
+
+    pub(super) fn silent_since(&self) -> Option<Instant> {
+        self.lock().silent_since
+    }
+
+    pub(super) fn has_answered_since(&self, since: Instant) -> bool {
+        self.lock().heard_at >= Some(since)
+    }
+}
+
+/// The doubt that an attempt waits under.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Suspected {
+    pub(crate) doubt: Doubt,
+    /// Whether the peer may have the request.
+    pub(crate) is_sent: bool,
+}
+
+/// The cell through which an attempt reports its doubt to the task that runs it.
+#[derive(Default)]
+pub(crate) struct Suspicion(Mutex<Option<Suspected>>);
+
+/// The result of [`Suspicion::watch`].
+pub(crate) enum Watched<T> {
+    Ended(T),
+    Changed(Option<Suspected>),
+}
+
+impl Suspicion {
+    fn lock(&self) -> MutexGuard<'_, Option<Suspected>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the handle with which one step of an attempt reports.
+    pub(super) fn of_step(&self, is_sent: bool) -> Step<'_> {
+        Step { suspicion: self, is_sent, doubt: None }
+    }
+
+    /// Runs `attempt` until it ends, or reports something other than `known`. It can only report while it is polled, so
+    /// this needs no waker.
+    pub(crate) fn watch<F: Future>(
+        &self,
+        mut attempt: Pin<&mut F>,
+        known: Option<Suspected>,
+    ) -> impl Future<Output = Watched<F::Output>> {
+        poll_fn(move |cx| match attempt.as_mut().poll(cx) {
+            Poll::Ready(ended) => Poll::Ready(Watched::Ended(ended)),
+            Poll::Pending => {
+                let suspected = *self.lock();
+                if suspected == known { Poll::Pending } else { Poll::Ready(Watched::Changed(suspected)) }
+            }
+        })
+    }
+}
+
+/// One wait of an attempt. Its doubt ends with it.
+pub(super) struct Step<'a> {
+    suspicion: &'a Suspicion,
+    is_sent: bool,
+    doubt: Option<Doubt>,
+}
+
+impl Step<'_> {
+    pub(super) fn report(&mut self, doubt: Option<Doubt>) {
+        if std::mem::replace(&mut self.doubt, doubt) != doubt {
+            *self.suspicion.lock() = doubt.map(|doubt| Suspected { doubt, is_sent: self.is_sent });
+        }
+    }
+}
+
+impl Drop for Step<'_> {
+    fn drop(&mut self) {
+        self.report(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_silent_only_while_no_session_hears_it() {
+        let (path, start) = (Path::new(true), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        path.record_answer(at(100));
+        path.record_silence(at(50));
+        assert_eq!(path.silent_since(), None, "one instance behind it");
+        path.record_silence(at(200));
+        path.record_silence(at(300));
+        path.record_answer(at(150));
+        assert_eq!((path.silent_since(), path.has_answered_since(at(200))), (Some(at(200)), false));
+        path.record_answer(at(250));
+        assert_eq!((path.silent_since(), path.has_answered_since(at(200))), (None, true));
+    }
+}

@@ -1,0 +1,120 @@
+//! Long streams to another cluster get sessions of their own, and small requests do not.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_proxy::upstream::session::SESSIONS_MAX;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+
+use crate::federation::{
+    ANY_PORT, Federation, HOST, HTTP, Outbound, TCP, Workload, app, echo, get, read_head, remote, request, reviews,
+    splicing_gateway, status,
+};
+
+const SOON: Duration = Duration::from_secs(20);
+const MIB: usize = 1 << 20;
+
+/// An application that begins a long response for `/long`, and never ends it.
+async fn downloads() -> SocketAddr {
+    let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+    let address = listener.local_addr().expect("bound");
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let length = if read_head(&mut stream).await.contains("/long") { 100 * MIB } else { 0 };
+                let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
+                stream.write_all(head.as_bytes()).await?;
+                stream.read_u8().await
+            });
+        }
+    });
+    address
+}
+
+struct Call {
+    east: Outbound,
+    _west: Workload,
+    _federation: Federation,
+}
+
+impl Call {
+    async fn to(application: SocketAddr) -> Self {
+        let federation = Federation::found(&["us-east", "us-west"]);
+        let west = federation.workload("us-west", application, echo().await).await;
+        let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
+        let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
+        Self { east, _west: west, _federation: federation }
+    }
+
+    async fn open(&self, request: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(self.east.address).await.expect("connected");
+        stream.write_all(format!("{request} HTTP/1.1\r\nhost: {HOST}:{HTTP}\r\n\r\n").as_bytes()).await.expect("sent");
+        assert_eq!(status(&read_head(&mut stream).await), "200");
+        stream
+    }
+
+    fn sessions(&self) -> usize {
+        usize::try_from(self.east.plane.metrics().tunnels.get()).expect("not negative")
+    }
+
+    /// A stall of the machine may add a session.
+    async fn has_sessions(&self, count: usize) {
+        let reached = async {
+            while !(count..=count + 1).contains(&self.sessions()) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        assert!(timeout(SOON, reached).await.is_ok(), "{} sessions instead of {count}", self.sessions());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn downloads_get_a_session_each_up_to_the_limit_and_small_requests_another() {
+    let call = Call::to(downloads().await).await;
+    let mut streams = vec![call.open("GET /long").await];
+    for _ in 1..8 {
+        streams.push(call.open("GET /long").await);
+    }
+    call.has_sessions(8).await;
+    assert_eq!(status(&get(call.east.address, "/").await), "200");
+    call.has_sessions(9).await;
+
+    // Closing a session discards the rest of an abandoned download.
+    streams.truncate(4);
+    call.has_sessions(5).await;
+    for _ in 0..SESSIONS_MAX {
+        streams.push(call.open("GET /long").await);
+    }
+    call.has_sessions(SESSIONS_MAX).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uploads_and_tunnels_are_long_streams_too() {
+    for is_tunnel in [false, true] {
+        let call = Call::to(app("west").await).await;
+        let connect = format!("CONNECT {HOST}:{TCP}");
+        if is_tunnel {
+            let (mut from, mut to) = call.open(&connect).await.into_split();
+            let (sent, mut echoed) = (vec![0; MIB], vec![0; MIB]);
+            tokio::try_join!(to.write_all(&sent), from.read_exact(&mut echoed)).expect("echoed");
+        } else {
+            assert_eq!(status(&request(call.east.address, "POST", "/", "", &"x".repeat(MIB)).await), "200");
+        }
+        let _tunnels = join_all((0..4).map(|_| call.open(&connect))).await;
+        call.has_sessions(4).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_requests_share_one_session_however_many_bytes_they_are() {
+    let (call, body) = (Call::to(app("west").await).await, "x".repeat(16 << 10));
+    for _ in 0..5 {
+        let responses = join_all((0..32).map(|_| request(call.east.address, "POST", "/", "", &body))).await;
+        assert!(responses.iter().all(|response| status(response) == "200"));
+    }
+    call.has_sessions(1).await;
+}

@@ -1,0 +1,151 @@
+//! Suspicion steers, and only certainty fails: an overdue attempt makes a request try another way as well.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
+use isthmus_model::view::Service;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::federation::{
+    ANY_PORT, Federation, Outbound, SERVICE, Workload, app, counting_app, distant_gateway, echo, endpoint, frozen,
+    gateway, get, read_head, remote, request, reviews, splicing_gateway, status,
+};
+
+const SOON: Duration = Duration::from_secs(20);
+
+/// A near region behind a gateway that can freeze, and a far one whose application reads requests and never answers.
+struct Regions {
+    east: Outbound,
+    freeze: watch::Sender<bool>,
+    /// The requests that the applications have got.
+    near: watch::Receiver<usize>,
+    far: watch::Receiver<usize>,
+    _workloads: [Workload; 2],
+    _federation: Federation,
+}
+
+impl Regions {
+    async fn with(retries: RetryBudget) -> Self {
+        let federation = Federation::found(&["us-east", "us-west", "us-north"]);
+        let (listener, (got, far)) = (TcpListener::bind(ANY_PORT).await.expect("bound"), watch::channel(0));
+        let (answering, near) = counting_app("west").await;
+        let west = federation.workload("us-west", answering, echo().await).await;
+        let north = federation.workload("us-north", listener.local_addr().expect("bound"), echo().await).await;
+        tokio::spawn(async move {
+            let mut open = Vec::new();
+            while let Ok((mut stream, _)) = listener.accept().await {
+                read_head(&mut stream).await;
+                got.send_modify(|count| *count += 1);
+                open.push(stream);
+            }
+        });
+        let (freezing, freeze) = gateway(west.address).await;
+        let offers = vec![
+            remote("us-west", SameRegion, freezing),
+            remote("us-north", OtherRegion, splicing_gateway(north.address).await),
+        ];
+        let service = reviews(vec![], offers);
+        let traffic = Arc::new(TrafficPolicy { retries, ..TrafficPolicy::clone(&service.traffic) });
+        let east = federation.outbound("us-east", Service { traffic, ..service }).await;
+        Self { east, freeze, near, far, _workloads: [west, north], _federation: federation }
+    }
+
+    /// Freezes the near gateway while its application has a request.
+    async fn freeze_under(&mut self, method: &'static str) -> tokio::task::JoinHandle<String> {
+        let address = self.east.address;
+        let response = tokio::spawn(async move { request(address, method, "/slow", "", "").await });
+        timeout(SOON, self.near.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
+        self.freeze.send_replace(true);
+        response
+    }
+
+    async fn far_gets_the_request(&mut self) {
+        timeout(SOON, self.far.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
+    let mut regions = Regions::with(RetryBudget::default()).await;
+    let response = regions.freeze_under("GET").await;
+    regions.far_gets_the_request().await;
+    regions.freeze.send_replace(false);
+    let response = timeout(SOON, response).await.expect("in time").expect("joined");
+    assert!(response.contains("\r\n\r\nwest|"), "{response}");
+    assert_eq!(*regions.near.borrow(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_budget_a_request_is_repeated_only_after_a_long_silence() {
+    let none = RetryBudget { saved_max: 0, per_second: 0, per_request_permille: 0, ..RetryBudget::default() };
+    let mut regions = Regions::with(none).await;
+    let began = Instant::now();
+    let _response = regions.freeze_under("GET").await;
+    regions.far_gets_the_request().await;
+    assert!(began.elapsed() >= Duration::from_millis(800), "{:?}", began.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_may_not_be_repeated_waits() {
+    let mut regions = Regions::with(RetryBudget::default()).await;
+    let response = regions.freeze_under("POST").await;
+    sleep(Duration::from_secs(2)).await;
+    regions.freeze.send_replace(false);
+    assert_eq!(status(&timeout(SOON, response).await.expect("in time").expect("joined")), "200");
+    assert_eq!((*regions.near.borrow(), *regions.far.borrow()), (1, 0));
+}
+
+/// Calls through the gateway that `gateway` starts for a workload.
+async fn call_through(gateway: impl AsyncFnOnce(SocketAddr) -> SocketAddr) -> String {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let west = federation.workload("us-west", app("west").await, echo().await).await;
+    let offer = remote("us-west", OtherRegion, gateway(west.address).await);
+    get(federation.outbound("us-east", reviews(vec![], vec![offer])).await.address, "/").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_handshake_is_waited_for() {
+    let response = call_through(async |workload| distant_gateway(workload, Duration::from_secs(1)).await.0).await;
+    assert_eq!(status(&response), "200", "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_further_connection_gets_past_a_stuck_one() {
+    let response = call_through(async |workload| {
+        let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+        let address = listener.local_addr().expect("bound");
+        tokio::spawn(async move {
+            let _stuck = listener.accept().await?;
+            let (mut client, _) = listener.accept().await?;
+            tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(workload).await?).await
+        });
+        address
+    })
+    .await;
+    assert_eq!(status(&response), "200", "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_fails_when_no_way_has_opened_and_its_error_names_the_mtu() {
+    let (address, _listener) = frozen().await;
+    let response = call_through(async |_| address).await;
+    assert!(status(&response) == "503" && response.contains("check the MTU"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let west = federation.workload("us-west", app("west").await, echo().await).await;
+    let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
+    let sidecars = join_all((0..8).map(|_| frozen())).await;
+    let local = sidecars.iter().map(|(at, _)| endpoint(SERVICE, *at, *at, Some(at.port()))).collect();
+    let east = federation.outbound("us-east", reviews(local, vec![offer])).await;
+    let response = request(east.address, "POST", "/", "", "body").await;
+    assert!(response.contains("\r\n\r\nwest|"), "{response}");
+}
