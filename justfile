@@ -76,7 +76,7 @@ machines: packages
 try-install:
     cargo install --locked --profile dist --root target/installed --git "file://{{justfile_directory()}}" isthmus isthmus-proxy isthmus-wasm
 
-# Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, what it weighs, what trust costs; `just bench ready` runs one
+# Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, how full it keeps a long link, what it weighs, what trust costs; `just bench ready` runs one
 bench *NAMES:
     deploy/packages/sidecar
     cargo bench --profile dist -p isthmus -p isthmus-identity {{prepend('--bench ', NAMES)}}

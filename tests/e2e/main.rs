@@ -10,6 +10,7 @@ mod claims;
 mod clock;
 mod containment;
 mod crashes;
+mod distance;
 mod edge;
 mod exhaustion;
 mod extension;

@@ -9,7 +9,7 @@ use isthmus_tests::harness::{Loopback, http};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-use super::isthmus::host;
+use super::isthmus::{host, tls_sni};
 use super::peer::Peer;
 use super::trust::Trust;
 
@@ -74,7 +74,7 @@ impl Stage {
     /// Takes addresses, and writes certificates for the others.
     pub(crate) fn new() -> io::Result<Self> {
         let (block, directory) = (Loopback::block(), tempfile::tempdir()?);
-        let trust = Trust::new(directory.path())?;
+        let trust = Trust::new(directory.path(), &tls_sni())?;
         Ok(Self { block, directory, trust })
     }
 

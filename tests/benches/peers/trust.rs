@@ -25,8 +25,8 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    /// Writes them into `directory`. All are for the name of the service that does TLS itself, too.
-    pub(crate) fn new(directory: &Path) -> io::Result<Self> {
+    /// Writes them into `directory`. All are for the host name `host`, too.
+    pub(crate) fn new(directory: &Path, host: &str) -> io::Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // By default all names are the same, and a leaf would look like its own issuer.
@@ -38,7 +38,7 @@ impl Trust {
         for (name, id) in [("client", CLIENT), ("server", SERVER)] {
             let mut params = CertificateParams::default();
             let id = SanType::URI(id.try_into().map_err(io::Error::other)?);
-            let dns = SanType::DnsName(super::isthmus::tls_sni().try_into().map_err(io::Error::other)?);
+            let dns = SanType::DnsName(host.try_into().map_err(io::Error::other)?);
             params.subject_alt_names = vec![id, dns];
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
             let key = KeyPair::generate().map_err(io::Error::other)?;

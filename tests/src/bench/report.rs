@@ -43,6 +43,7 @@ enum Target {
     None,
     Below(Quantity),
     AtMost(Quantity),
+    AtLeast(Quantity),
     Exactly(Quantity),
 }
 
@@ -52,6 +53,7 @@ impl fmt::Display for Target {
             Self::None => Ok(()),
             Self::Below(limit) => write!(f, "< {limit}"),
             Self::AtMost(limit) => write!(f, "≤ {limit}"),
+            Self::AtLeast(limit) => write!(f, "≥ {limit}"),
             Self::Exactly(wanted) => write!(f, "= {wanted}"),
         }
     }
@@ -71,6 +73,7 @@ impl Row {
             Target::None => None,
             Target::Below(limit) => Some(self.seen < limit),
             Target::AtMost(limit) => Some(self.seen <= limit),
+            Target::AtLeast(limit) => Some(self.seen >= limit),
             Target::Exactly(wanted) => Some(self.seen == wanted),
         }
     }
@@ -104,6 +107,11 @@ impl Report {
     /// Adds a figure that should not exceed `limit`.
     pub fn at_most(&mut self, what: impl Into<String>, seen: Quantity, limit: Quantity) {
         self.rows.push(Row { what: what.into(), seen, target: Target::AtMost(limit) });
+    }
+
+    /// Adds a figure that should reach `limit`.
+    pub fn at_least(&mut self, what: impl Into<String>, seen: Quantity, limit: Quantity) {
+        self.rows.push(Row { what: what.into(), seen, target: Target::AtLeast(limit) });
     }
 
     /// Adds a figure that should equal `wanted`.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -16,12 +17,13 @@ const NAMED: &str = "/run/netns";
 pub struct Netns(String);
 
 impl Netns {
-    /// Creates a namespace. `name` distinguishes it from the others of this process.
+    /// Creates a namespace, with `name` as a part of its name.
     ///
     /// # Errors
     /// The reason why this machine cannot create one.
     pub fn new(name: &str) -> Result<Self, String> {
-        let netns = Self(format!("isthmus-{}-{name}", std::process::id()));
+        static CREATED: AtomicUsize = AtomicUsize::new(0);
+        let netns = Self(format!("isthmus-{}-{}-{name}", std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed)));
         run("ip", &["netns", "add", &netns.0])?;
         run("ip", &["-n", &netns.0, "link", "set", "lo", "up"])?;
         Ok(netns)
@@ -49,6 +51,15 @@ impl Netns {
     pub fn enter(&self) -> io::Result<()> {
         let namespace = File::open(Path::new(NAMED).join(&self.0))?;
         Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+    }
+
+    /// Runs `work` on a thread in the namespace. Sockets and devices that it creates stay there.
+    ///
+    /// # Errors
+    /// When the process lacks the permission.
+    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let ended = std::thread::scope(|scope| scope.spawn(|| self.enter().map(|()| work())).join());
+        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 

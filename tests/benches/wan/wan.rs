@@ -1,0 +1,161 @@
+//! Throughput and fairness between two clusters, beside plain TCP and a pair of Envoys on the same line. Needs root.
+//!
+//! `--bench wan -- 1 9` measures only these rows.
+
+#[path = "../peers/config.rs"]
+mod config;
+mod envoy;
+#[path = "../peers/installed.rs"]
+#[expect(dead_code, reason = "only Envoy is needed")]
+mod installed;
+#[path = "../peers/trust.rs"]
+#[expect(dead_code, reason = "only Envoy's certificates are needed")]
+mod trust;
+
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use envoy::Envoys;
+use installed::Programs;
+use isthmus_tests::bench::{Quantity, Report, Samples, run};
+use isthmus_tests::wan::{Conditions, Pair, Route, Transfer, Way};
+use tokio::task::{block_in_place, spawn_blocking};
+
+/// The time in which TCP finds the line's rate, and the time that is measured afterwards.
+const WARM_UP: Duration = Duration::from_secs(5);
+const MEASURED: Duration = Duration::from_secs(10);
+/// The interval of small requests.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// The pause in which the line's queues empty.
+const PAUSE: Duration = Duration::from_secs(2);
+
+const FAST: Conditions = Conditions::millis(80).mbit(300);
+const FAR: Conditions = Conditions::millis(200).mbit(300);
+const NARROW: Conditions = Conditions::millis(80).mbit(20);
+const LOSSY: Conditions = Conditions { loss: 0.01, ..FAST };
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Load {
+    Downloads(usize),
+    Upload,
+    Tunnel,
+}
+
+/// A line and its load. Lines with loss use Reno, and others the machine's congestion control.
+struct Row {
+    name: &'static str,
+    line: Conditions,
+    load: Load,
+    /// The least throughput, as a multiple of plain TCP's.
+    throughput_min: f64,
+    /// The most that the p50 of small requests beside the load may be, as such a multiple; `None` if none are sent.
+    p50_max: Option<f64>,
+}
+
+const fn row(name: &'static str, line: Conditions, load: Load, throughput_min: f64, p50_max: Option<f64>) -> Row {
+    Row { name, line, load, throughput_min, p50_max }
+}
+
+const ROWS: [Row; 9] = [
+    row("one download; 300 Mbit/s, 80 ms", FAST, Load::Downloads(1), 0.85, None),
+    row("one upload; 300 Mbit/s, 80 ms", FAST, Load::Upload, 0.85, None),
+    row("one tunnel; 300 Mbit/s, 80 ms", FAST, Load::Tunnel, 0.85, None),
+    row("one download; 300 Mbit/s, 200 ms", FAR, Load::Downloads(1), 0.85, None),
+    row("one upload; 300 Mbit/s, 200 ms", FAR, Load::Upload, 0.85, None),
+    row("one tunnel; 300 Mbit/s, 200 ms", FAR, Load::Tunnel, 0.85, None),
+    row("eight downloads; 300 Mbit/s, 200 ms", FAR, Load::Downloads(8), 0.85, None),
+    row("one download; 20 Mbit/s, 80 ms", NARROW, Load::Downloads(1), 0.85, Some(1.25)),
+    row("eight downloads; 80 ms, 1 % loss", LOSSY, Load::Downloads(8), 0.7, Some(1.5)),
+];
+
+fn main() -> ExitCode {
+    // Before the runtime starts, so that its threads are at the near site too.
+    match Pair::enter(Path::new(env!("CARGO_BIN_EXE_isthmus"))) {
+        Ok(pair) => run("wan", Box::pin(wan(pair))),
+        Err(why) => {
+            println!("wan is left out, because it needs root, ip, iptables and /dev/net/tun: {why}");
+            ExitCode::SUCCESS
+        }
+    }
+}
+
+async fn wan(mut pair: Pair) -> io::Result<Report> {
+    pair.start(Conditions::millis(2), ROWS.len()).await?;
+    let programs = Programs::find();
+    if programs.envoy.found().is_none() {
+        println!("  Envoy is not installed and left out; ENVOY names its binary");
+    }
+    let chosen: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
+    let mut report = Report::default();
+    println!("| line and load | direct | sidecars | gateways | Envoy |\n| --- | ---: | ---: | ---: | ---: |");
+    for (number, row) in ROWS.iter().enumerate().filter(|(at, _)| chosen.is_empty() || chosen.contains(&(at + 1))) {
+        pair.line().set(row.line);
+        if row.line.loss > 0.0 {
+            pair.wan.sysctl("net.ipv4.tcp_congestion_control=reno").map_err(io::Error::other)?;
+        }
+        let port = if row.load == Load::Tunnel { Pair::TCP } else { Pair::HTTP };
+        let mut measured = Vec::new();
+        for way in [Way::Direct, Way::Sidecars, Way::Gateways] {
+            let route = pair.route(way, number, port).await;
+            if row.line.loss > 0.0 {
+                // A service gets a connection for each stream once it has had a long one.
+                block_in_place(|| route.transfer(Transfer::Download, 1, PAUSE, || ()))?;
+            }
+            measured.push(measure(&pair, route, row).await?);
+        }
+        if let Some(program) = programs.envoy.found() {
+            // New ones for each row, because a connection keeps its congestion control.
+            let _envoys = Envoys::start(program, &pair).await?;
+            measured.push(measure(&pair, Envoys::route(&pair, port), row).await?);
+        }
+        judge(&mut report, row, &measured);
+    }
+    Ok(report)
+}
+
+/// The Mbit/s of a row's load, and the p50 of its small requests.
+type Measured = (f64, Duration);
+
+async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Measured> {
+    let (application, host) = (pair.application.clone(), route.host.clone());
+    let measuring = move || {
+        let (transfer, streams) = match row.load {
+            Load::Downloads(streams) => (Transfer::Download, streams),
+            Load::Tunnel => (Transfer::Download, 1),
+            Load::Upload => (Transfer::Upload(&application), 1),
+        };
+        std::thread::sleep(PAUSE);
+        route.transfer(transfer, streams, WARM_UP, || {
+            if row.p50_max.is_none() {
+                std::thread::sleep(MEASURED);
+                return Duration::ZERO;
+            }
+            let times = route.requests("GET", MEASURED.div_duration_f64(INTERVAL) as u32, INTERVAL);
+            times.into_iter().map(|time| time.unwrap_or(Duration::MAX)).collect::<Samples>().percentile(50)
+        })
+    };
+    spawn_blocking(measuring).await?.map_err(|error| io::Error::other(format!("{}, to {host}: {error}", row.name)))
+}
+
+/// Prints a row of the table, and reports its ratios. `measured` is in the order of the columns.
+fn judge(report: &mut Report, row: &Row, measured: &[Measured]) {
+    let cells = |cell: fn(&Measured) -> String| measured.iter().map(cell).collect::<Vec<_>>().join(" | ");
+    println!("| {} | {} |", row.name, cells(|(mbit, _)| format!("{mbit:.1} Mbit/s")));
+    if row.p50_max.is_some() {
+        let cell = |(_, p50): &Measured| match *p50 {
+            Duration::MAX => "most fail".to_owned(),
+            p50 => format!("{} ms", p50.as_millis()),
+        };
+        println!("| p50 of small requests beside that | {} |", cells(cell));
+    }
+    let (direct_mbit, direct_p50) = measured[0];
+    for (way, (mbit, p50)) in ["sidecars", "gateways"].into_iter().zip(&measured[1..]) {
+        let (name, times) = (row.name, Quantity::Times);
+        report.at_least(format!("{name}: {way}"), times(mbit / direct_mbit), times(row.throughput_min));
+        if let Some(most) = row.p50_max {
+            report.at_most(format!("{name}: {way}, p50"), times(p50.div_duration_f64(direct_p50)), times(most));
+        }
+    }
+}

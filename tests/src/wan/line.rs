@@ -1,0 +1,141 @@
+//! A link that carries packets between two network namespaces, so that the kernel's TCP meets its delay, loss and queue.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use tappers::{Interface, Tun};
+
+use crate::harness::Netns;
+
+/// The interval in which packets are moved. Batches cost far less CPU time than a wake-up for each packet.
+const TICK: Duration = Duration::from_micros(500);
+/// The MTU of both ends.
+const PACKET_MAX: usize = 1_500;
+
+/// The properties of a line. Each applies to both directions.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Conditions {
+    /// The round trip of the empty line.
+    pub round_trip: Duration,
+    /// The rate in Mbit/s, if it is limited.
+    pub mbit: Option<u32>,
+    /// The longest that a packet waits for the rate. Later ones are dropped.
+    pub queue: Duration,
+    /// The share of packets that are lost at random.
+    pub loss: f64,
+    /// Longer packets vanish without a message to their sender.
+    pub mtu: usize,
+}
+
+impl Conditions {
+    /// A line that only delays.
+    #[must_use]
+    pub const fn millis(round_trip: u64) -> Self {
+        let (round_trip, queue) = (Duration::from_millis(round_trip), Duration::from_millis(50));
+        Self { round_trip, mbit: None, queue, loss: 0.0, mtu: PACKET_MAX }
+    }
+
+    /// The same line with a limited rate.
+    #[must_use]
+    pub const fn mbit(self, mbit: u32) -> Self {
+        Self { mbit: Some(mbit), ..self }
+    }
+}
+
+/// A line, which ends when it is dropped.
+#[derive(Debug)]
+pub struct Line(Arc<Mutex<Conditions>>);
+
+impl Line {
+    /// Connects two namespaces. Each gets an interface of the given name, which is down and has no address.
+    pub(super) fn start(ends: [(&Netns, &str); 2]) -> io::Result<Self> {
+        let [near, far] = ends.map(|(netns, name)| {
+            netns.within(|| {
+                let mut tun = Tun::new_named(Interface::new(name)?)?;
+                tun.set_nonblocking(true).map(|()| tun)
+            })?
+        });
+        let (ends, conditions) = ([near?, far?], Arc::new(Mutex::new(Conditions::millis(0))));
+        let watched = Arc::downgrade(&conditions);
+        std::thread::spawn(move || carry(&ends, &watched));
+        Ok(Self(conditions))
+    }
+
+    /// Changes the conditions of further packets.
+    pub fn set(&self, conditions: Conditions) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = conditions;
+    }
+}
+
+fn carry([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
+    let mut directions = [(near, far, Packets::new(1)), (far, near, Packets::new(2))];
+    let mut packet = [0; PACKET_MAX];
+    while let Some(conditions) = conditions.upgrade().map(|now| *now.lock().unwrap_or_else(PoisonError::into_inner)) {
+        for (from, to, packets) in &mut directions {
+            let now = Instant::now();
+            while let Ok(len) = from.recv(&mut packet) {
+                packets.enter(&packet[..len], &conditions, now);
+            }
+            while let Some(arrived) = packets.leave(now) {
+                // Fails while the interface is down, which loses the packet.
+                let _ = to.send(&arrived);
+            }
+        }
+        std::thread::sleep(TICK);
+    }
+}
+
+/// The packets of one direction.
+struct Packets {
+    /// Each with the time of its arrival.
+    on_the_way: VecDeque<(Instant, Vec<u8>)>,
+    /// The time at which the queue is empty.
+    free_at: Option<Instant>,
+    /// The state of a linear congruential generator (Knuth's MMIX), so that runs lose the same packets by number.
+    chance: u64,
+}
+
+impl Packets {
+    fn new(seed: u64) -> Self {
+        Self { on_the_way: VecDeque::new(), free_at: None, chance: seed }
+    }
+
+    fn enter(&mut self, packet: &[u8], conditions: &Conditions, now: Instant) {
+        self.chance = self.chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let is_lost = (self.chance as f64) < conditions.loss * u64::MAX as f64;
+        let start = self.free_at.unwrap_or(now).max(now);
+        if is_lost || packet.len() > conditions.mtu || start - now > conditions.queue {
+            return;
+        }
+        let nanos = conditions.mbit.map_or(0, |mbit| packet.len() as u64 * 8_000 / u64::from(mbit));
+        let sent = *self.free_at.insert(start + Duration::from_nanos(nanos));
+        self.on_the_way.push_back((sent + conditions.round_trip / 2, packet.to_vec()));
+    }
+
+    fn leave(&mut self, now: Instant) -> Option<Vec<u8>> {
+        self.on_the_way.pop_front_if(|(due, _)| *due <= now).map(|(_, packet)| packet)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends `count` packets of `len` bytes at once, and returns how many have arrived after `millis`.
+    fn arrived(conditions: Conditions, count: usize, len: usize, millis: u64) -> usize {
+        let (mut packets, start) = (Packets::new(1), Instant::now());
+        (0..count).for_each(|_| packets.enter(&vec![0; len], &conditions, start));
+        std::iter::from_fn(|| packets.leave(start + Duration::from_millis(millis))).count()
+    }
+
+    #[test]
+    fn packets_are_delayed_queued_and_lost() {
+        let far = Conditions::millis(80);
+        assert_eq!([39, 40].map(|millis| arrived(far, 10, 1_250, millis)), [0, 10]);
+        assert_eq!([50, 1_000].map(|millis| arrived(far.mbit(10), 100, 1_250, millis)), [10, 51], "a millisecond each");
+        assert_eq!([1_380, 1_381].map(|len| arrived(Conditions { mtu: 1_380, ..far }, 1, len, 40)), [1, 0]);
+        assert!((9_400..9_600).contains(&arrived(Conditions { loss: 0.05, ..far }, 10_000, 100, 40)));
+    }
+}
