@@ -74,6 +74,8 @@ async fn a_remote_gateway_may_be_killed_or_frozen_and_a_whole_region_with_it() {
     load.leaves("eu-central", SOME).await;
     eu.process().resume().expect("it is stopped");
     load.reaches("eu-central").await;
+    // The clients that waited have to catch up before the rate counts.
+    load.goes_on(4 * SOME).await;
     let report = load.stop().await;
     assert!(report.slowest < FROZEN_COST_MAX, "{report:?}");
     nothing_failed(&report, "remote gateway frozen");
