@@ -68,6 +68,10 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
     for gateway in [&east, &west, &eu] {
         gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
     }
+    // A joint configuration lists the same voters, and still needs the first. It ends before the second write.
+    for _ in 0..2 {
+        east.mint(&east_place, Duration::from_secs(60)).await;
+    }
     // The leader stops; the other two elect a new one and accept writes.
     let east_address = east.address;
     east.stop().await;
