@@ -27,7 +27,7 @@ use crate::rpc::dial::{self, ALPN_H2, Connect};
 
 /// Pause before the contacts are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The time after which the next contact is asked as well.
+/// The delay before a join also tries the next contact.
 const NEXT_CONTACT_AFTER: Duration = Duration::from_secs(2);
 /// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
 /// them by hand.
@@ -132,7 +132,7 @@ async fn ask_contacts(
     }
 }
 
-/// Returns the first answer of a contact. The next one is asked when one fails or is slow. A join can be repeated, so it
+/// Returns the first answer of a contact. Tries the next contact when one fails or is slow. A join is idempotent, so it
 /// does no harm if two contacts get it.
 async fn ask_each(
     token: &BearerToken,

@@ -28,7 +28,7 @@ pub const REPLAYED_WITHIN: Duration = Duration::from_secs(300);
 /// Bytes of a longer body that are buffered for a retry while it is sent: as many as another data plane accepts before
 /// it has found an application for the request.
 const KEPT_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
-/// The same for a session whose windows may have grown. Beyond [`KEPT_MAX`], bodies get only half of [`ALL_KEPT_MAX`].
+/// Bytes of a body that are buffered if its session's windows may have grown. Beyond [`KEPT_MAX`], bodies get only half of [`ALL_KEPT_MAX`].
 const GROWN_KEPT_MAX: usize = WINDOW_MAX as usize;
 /// Limit for all bodies together. Further bodies are not buffered.
 const ALL_KEPT_MAX: usize = 32 * 1024 * 1024;

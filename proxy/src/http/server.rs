@@ -74,7 +74,7 @@ pub const SEND_BUFFER: usize = 64 * 1024;
 pub const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long the client may take to answer a ping. gRPC waits 20 s (its keepalive timeout).
 pub const PONG_WITHIN: Duration = Duration::from_secs(20);
-/// The same for a data plane of another cluster, and how long it may take nothing. Pings wait behind a window of data in
+/// How long a data plane of another cluster may be silent, or leave data unread. Pings wait behind a window of data in
 /// the gateway, and its first WINDOW_UPDATE comes after a third of that: this allows 10 kbit/s. The gateway sees the
 /// link itself, and ends a dead session after [`SESSION_SILENCE_MAX`].
 pub const DISTANT_SILENCE_MAX: Duration = Duration::from_secs(300);
@@ -102,7 +102,7 @@ pub enum PeerKind {
     One,
     /// A data plane of this cluster, with many clients that must not affect each other.
     Near,
-    /// The same of another cluster.
+    /// A data plane of another cluster, with many clients.
     Distant,
 }
 

@@ -37,7 +37,7 @@ impl Conditions {
         Self { round_trip, mbit: None, queue, loss: 0.0, mtu: PACKET_MAX }
     }
 
-    /// The same line with a limited rate.
+    /// Returns these conditions with a limited rate.
     #[must_use]
     pub const fn mbit(self, mbit: u32) -> Self {
         Self { mbit: Some(mbit), ..self }

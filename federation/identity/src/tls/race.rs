@@ -35,7 +35,7 @@ pub enum Segments {
     Small,
 }
 
-/// The progress of a race, for those who wait for it.
+/// The progress of a race, which its caller can watch.
 #[derive(Debug, Default)]
 pub struct Progress(SetOnce<Duration>);
 

@@ -25,7 +25,7 @@ pub(super) struct Slot {
 
 /// The sessions for one more request.
 pub(super) struct Choice {
-    /// The best of those whose peers answer.
+    /// The least loaded session whose peer answers.
     pub(super) session: Option<Arc<Session>>,
     /// Whether a further session is needed.
     pub(super) dials: bool,
