@@ -11,11 +11,22 @@ imagePullSecrets: []
 
 replicas: 2
 
-# How other clusters reach the gateways.
+# How other clusters reach the gateways. They advertise the Service's addresses, or the names and addresses in `config.advertise`.
 eastWest:
+  # Create no Service: the gateways are reached through relays (docs/paths.md).
+  withoutService: false
   # LoadBalancer, or NodePort for clusters without load balancers.
   type: LoadBalancer
+  # The load balancer's port. Many HTTP proxies allow only 443.
+  port: 15443
+  # 0: Kubernetes chooses.
+  nodePort: 0
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
   annotations: {}
+  # A Secret in isthmus-system whose key `credentials` has USER:PASSWORD for `config.east_west.proxy`. Set
+  # `config.east_west.proxy_credentials` to /etc/isthmus-proxy/credentials.
+  proxySecret: ""
 
 # The volume of each gateway.
 storage:

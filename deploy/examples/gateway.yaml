@@ -75,8 +75,17 @@ control_socket:
   workloads:
     1001: shop/reviews      # numeric user id: namespace/service-account
 
-# Where other clusters reach the east-west port. Needed when it listens on every address.
+# Where other clusters reach the east-west port: a name or address, or up to eight in order of preference; [] if they cannot.
+# Needed when it listens on every address.
 advertise: 203.0.113.7:15443
+
+# Paths that are not direct (docs/paths.md). The last three are the default, except in clusters that joined before version 0.3.0.
+east_west:
+  proxy: http://proxy.example.com:3128         # for connections to other clusters
+  proxy_credentials: /etc/isthmus/proxy-login  # USER:PASSWORD
+  relay: true        # pass connections on to members that cannot be dialed
+  relayed: true      # attach to other gateways when a member cannot dial this one
+  sidecars: auto     # auto, direct or gateway: how sidecars reach other clusters
 
 # Load balancers before a listener, by address or network. They have to send the PROXY protocol
 # (version 1 or 2) on every connection, and are believed; from everyone else it is not taken.
@@ -115,6 +124,11 @@ trusted_proxies: [10.0.0.8]
 
 # Clients of the forward proxy (port 15001). Default: all private networks, as for dns.forward_for.
 egress_sources: [10.0.0.0/8]
+
+# Instances of other clusters' headless services that keep their real addresses: all of them, or those in some networks.
+# Default: none, unless the cluster joined before version 0.3.0.
+# flat_network: true
+# pod_networks: {10.65.0.0/17: us-west}
 
 # Services that decide about requests, for access policies with the action CUSTOM. Written as in Istio's MeshConfig.
 extensionProviders:

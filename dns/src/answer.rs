@@ -3,11 +3,13 @@
 //! The names follow the multi-cluster DNS schema 1.0.0 (KEP-1645, specification.md). A name with names below it exists
 //! even when it has no records itself: NODATA, not NXDOMAIN (RFC 8020). This applies to
 //! `<cluster>.<service>.<namespace>.svc.clusterset.local` of a headless service, whose instances are below it; for
-//! other services that name must not exist.
+//! other services that name must not exist. Single clusters have their names outside that schema, below
+//! `cluster.clusterset.local`.
 
 use std::net::IpAddr;
 
 use hickory_proto::rr::{LowerName, RecordType};
+use isthmus_model::name::alias::CLUSTER_LABEL;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::service::headless::{InstanceName, NamedInstance};
 use isthmus_model::view::{Coverage, Service, View};
@@ -121,7 +123,41 @@ pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &Lowe
                 Err(answer) => answer,
             }
         }
+        [Some(first), cluster, namespace, service, None, _] if first == CLUSTER_LABEL.as_bytes() => {
+            answer_cluster(view, has_namespace, [cluster, namespace, service], kind)
+        }
         _ => Answer::NxDomain,
+    }
+}
+
+/// Answers for `<service>.<namespace>.<cluster>`, and the names above it.
+fn answer_cluster(
+    view: &View,
+    has_namespace: impl FnOnce(&str) -> bool,
+    labels: [Option<&[u8]>; 3],
+    kind: RecordType,
+) -> Answer {
+    let [cluster, namespace, service] =
+        labels.map(|label| label.map(|bytes| std::str::from_utf8(bytes).unwrap_or_default()));
+    let Some(cluster) = cluster else { return Answer::NoData };
+    let (Some(namespace), Some(service)) = (namespace, service) else {
+        let exists =
+            cluster.parse().is_ok_and(|cluster| view.is_member(&cluster)) && namespace.is_none_or(has_namespace);
+        return if exists { Answer::NoData } else { Answer::NxDomain };
+    };
+    let service = match federated_service(view, namespace.as_bytes(), service.as_bytes()) {
+        Ok(service) => service,
+        Err(answer) => return answer,
+    };
+    let Some(named) = service.named_cluster(cluster) else { return Answer::NxDomain };
+    match (named.vip, &service.headless) {
+        (Some(vip), _) => answer_addresses(std::iter::once(vip), kind),
+        (None, Some(_)) => {
+            let there = view.distinct_instances(service).filter(|(of, _)| **of == named.cluster);
+            answer_addresses(there.map(|(_, instance)| instance.address), kind)
+        }
+        (None, None) if matches!(kind, RecordType::A | RecordType::AAAA) => Answer::Unavailable,
+        (None, None) => Answer::NoData,
     }
 }
 
@@ -159,10 +195,11 @@ fn answer_service(
         _ => return Answer::NxDomain,
     };
     let targets = match (&service.headless, service.vip) {
-        (_, Some(vip)) => {
+        // Without Kubernetes, a headless service has an address besides.
+        (headless, Some(vip)) if headless.is_none() || kind != RecordType::SRV => {
             vec![Target { host: service.name.host(), address: vip, ports: named_ports(service, wanted).collect() }]
         }
-        (Some(_), None) => {
+        (Some(_), _) => {
             let target = |(cluster, instance): (&ClusterName, &NamedInstance)| Target {
                 host: instance_host(service, cluster, instance),
                 address: instance.address,
@@ -170,7 +207,7 @@ fn answer_service(
             };
             view.distinct_instances(service).map(target).collect()
         }
-        (None, None) => match kind {
+        (None, _) => match kind {
             RecordType::A | RecordType::AAAA if wanted.is_none() => return Answer::Unavailable,
             RecordType::SRV if named_ports(service, wanted).next().is_some() => return Answer::Unavailable,
             _ => return Answer::NoData,

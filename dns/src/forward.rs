@@ -1,4 +1,5 @@
-//! Forwarding to upstream servers: in order, each with its own timeout, all within one deadline.
+//! Forwarding to upstream servers: in order, each with its own timeout, all within one deadline. Servers that did not
+//! respond last time come last.
 //!
 //! Concurrent identical questions share one exchange. This limits upstream load, prevents birthday attacks (many open
 //! questions for one name, RFC 5452 §5), and breaks loops: a question that comes back from the upstream server joins
@@ -17,7 +18,7 @@ use tracing::debug;
 
 use crate::metrics::Metrics;
 use crate::server::Limits;
-use crate::upstream::{Question, UpstreamError, ask};
+use crate::upstream::{Question, Upstream, UpstreamError};
 
 /// The maximum number of tries per upstream server. The second round runs only if no server responded in the first.
 const ROUNDS_MAX: usize = 2;
@@ -36,7 +37,7 @@ type Response = Option<Arc<Message>>;
 /// Forwards questions to the upstream servers, if any are configured.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    upstreams: Vec<SocketAddr>,
+    upstreams: Vec<Arc<Upstream>>,
     clients: Vec<IpNet>,
     limits: Limits,
     waiting: Arc<Semaphore>,
@@ -54,6 +55,7 @@ pub(crate) struct Permit {
 impl Forwarder {
     pub(crate) fn new(upstreams: Vec<SocketAddr>, clients: Vec<IpNet>, limits: Limits, metrics: Arc<Metrics>) -> Self {
         let waiting = Arc::new(Semaphore::new(limits.forwards.min(Semaphore::MAX_PERMITS)));
+        let upstreams = upstreams.into_iter().map(|address| Arc::new(Upstream::new(address))).collect();
         Self { upstreams, clients, limits, waiting, exchanges: Mutex::default(), metrics }
     }
 
@@ -111,19 +113,21 @@ impl Forwarder {
     /// Asks the upstream servers in order until one answers NOERROR or NXDOMAIN. If none does, returns the last other
     /// response, such as SERVFAIL or REFUSED.
     async fn ask_all(&self, question: &Question, deadline: Instant) -> Option<Message> {
+        let (responding, silent): (Vec<_>, Vec<_>) = self.upstreams.iter().partition(|upstream| !upstream.is_silent());
+        if !responding.is_empty() {
+            silent.iter().for_each(|upstream| upstream.probe(question, self.limits.try_timeout));
+        }
         let mut inconclusive = None;
         for _ in 0..ROUNDS_MAX {
-            for upstream in &self.upstreams {
-                let try_deadline = deadline.min(Instant::now() + self.limits.try_timeout);
-                match timeout_at(try_deadline, ask(*upstream, question)).await {
-                    Ok(Ok(message)) if is_conclusive(&message) => return Some(message),
-                    Ok(Ok(message)) => inconclusive = Some(message),
-                    Ok(Err(UpstreamError::Encode(error))) => {
+            for upstream in responding.iter().chain(&silent).take_while(|_| Instant::now() < deadline) {
+                match upstream.ask(question, deadline.min(Instant::now() + self.limits.try_timeout)).await {
+                    Ok(message) if is_conclusive(&message) => return Some(message),
+                    Ok(message) => inconclusive = Some(message),
+                    Err(UpstreamError::Encode(error)) => {
                         debug!(%error, "question cannot be forwarded");
                         return None;
                     }
-                    Ok(Err(error)) => debug!(%upstream, %error, "upstream DNS server failed"),
-                    Err(_) => debug!(%upstream, "upstream DNS server did not answer in time"),
+                    Err(error) => debug!(upstream = %upstream.address, %error, "upstream DNS server failed"),
                 }
             }
             if inconclusive.is_some() || Instant::now() >= deadline {

@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hickory_proto::op::{Edns, LowerQuery, Message, Metadata, ResponseCode};
-use hickory_proto::rr::{DNSClass, Record};
+use hickory_proto::op::{Edns, Message, Metadata, ResponseCode};
+use hickory_proto::rr::{DNSClass, LowerName, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncoder;
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::Request;
@@ -110,34 +110,34 @@ impl Responder {
         if query.query_class() != DNSClass::IN {
             return self.reply(&request, &Response::error(ResponseCode::Refused), Outcome::Refused);
         }
-        let view = self.view.borrow().clone();
-        let has_namespace = |namespace: &str| self.namespaces.contains(&view, namespace);
-        let found = answer(&view, has_namespace, query.name(), query.query_type());
-        if found == Answer::NotOurs {
-            return self.forward(request);
+        match self.own(query.original().name(), query.name(), query.query_type()) {
+            Some((response, outcome)) => self.reply(&request, &response, outcome),
+            None => self.forward(request),
         }
-        // The serial only has to change with the data; its low 32 bits do (RFC 1982).
-        let (response, outcome) = self.own(found, query, view.generation as u32);
-        self.reply(&request, &response, outcome)
     }
 
-    /// Builds the response to a query that the view answers. The records' owner name keeps the letter case of the
-    /// query.
-    fn own(&self, found: Answer, query: &LowerQuery, serial: u32) -> (Response, Outcome) {
+    /// Builds the response to a question, if the view answers it. The records' `owner` is the name in the letter case of
+    /// the query.
+    fn own(&self, owner: &Name, name: &LowerName, kind: RecordType) -> Option<(Response, Outcome)> {
+        let view = self.view.borrow().clone();
+        let has_namespace = |namespace: &str| self.namespaces.contains(&view, namespace);
+        // The serial only has to change with the data; its low 32 bits do (RFC 1982).
+        let serial = view.generation as u32;
         let authoritative = |code, sections| Response { code, authoritative: true, sections };
-        match found {
+        Some(match answer(&view, has_namespace, name, kind) {
+            Answer::NotOurs => return None,
             Answer::Records(content) => {
-                let sections = self.zone.positive(query.original().name(), content, serial);
+                let sections = self.zone.positive(owner, content, serial);
                 (authoritative(ResponseCode::NoError, sections), Outcome::Answered)
             }
             Answer::NoData => (authoritative(ResponseCode::NoError, self.zone.negative(serial)), Outcome::Nodata),
             Answer::NxDomain => (authoritative(ResponseCode::NXDomain, self.zone.negative(serial)), Outcome::Nxdomain),
             Answer::Unavailable => {
-                debug!(name = %query.name(), "no virtual address: check that the cluster's VIP range is set and large enough");
+                debug!(%name, "no virtual address: check that the cluster's VIP range is set and large enough");
                 (Response::error(ResponseCode::ServFail), Outcome::Failed)
             }
-            Answer::Refused | Answer::NotOurs => (Response::error(ResponseCode::Refused), Outcome::Refused),
-        }
+            Answer::Refused => (Response::error(ResponseCode::Refused), Outcome::Refused),
+        })
     }
 
     fn forward(&self, request: Request) -> Step {
@@ -161,7 +161,9 @@ impl Responder {
     pub(crate) async fn finish(&self, pending: Pending) -> Option<Vec<u8>> {
         let Pending { request, question, permit } = pending;
         let (response, outcome) = match self.forwarder.resolve(&question, &permit).await {
-            Some(message) => (self.relayed(&message, question.dnssec_ok), Outcome::Forwarded),
+            Some(message) => {
+                (self.completed(self.relayed(&message, question.dnssec_ok), &question), Outcome::Forwarded)
+            }
             None => (Response::error(ResponseCode::ServFail), Outcome::Failed),
         };
         self.metrics.record(outcome);
@@ -183,6 +185,28 @@ impl Responder {
             Sections { answers, ..Sections::default() }
         };
         Response { code: message.metadata.response_code, authoritative: false, sections }
+    }
+
+    /// Adds our own answer to a chain of aliases that ends in our zone, which the upstream server does not know. The
+    /// last name decides the response code (RFC 6604 §3).
+    fn completed(&self, mut response: Response, Question { query, .. }: &Question) -> Response {
+        let answers = &response.sections.answers;
+        let target = |name: &Name| {
+            answers.iter().find_map(|record| match &record.data {
+                RData::CNAME(target) if record.name == *name => Some(target.0.clone()),
+                _ => None,
+            })
+        };
+        // The limit ends a loop of aliases.
+        let last = std::iter::successors(target(query.name()), target).take(answers.len()).last();
+        let is_followed = !matches!(query.query_type(), RecordType::CNAME | RecordType::ANY);
+        let last = last.filter(|last| is_followed && self.zone.contains(last));
+        let Some((own, _)) = last.and_then(|last| self.own(&last, &LowerName::new(&last), query.query_type())) else {
+            return response;
+        };
+        response.sections.answers.extend(own.sections.answers);
+        let sections = Sections { answers: response.sections.answers, ..own.sections };
+        Response { code: own.code, authoritative: false, sections }
     }
 
     fn reply(&self, request: &Request, response: &Response, outcome: Outcome) -> Step {

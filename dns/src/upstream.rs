@@ -4,11 +4,14 @@
 //! does not match is ignored, and the wait for the real one continues.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, Query};
 use hickory_proto::rr::DNSClass;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout_at};
 
 use crate::responder::UDP_PAYLOAD_MAX;
 
@@ -35,10 +38,55 @@ pub(crate) enum UpstreamError {
     Encode(#[from] hickory_proto::ProtoError),
     #[error("the answer is truncated over TCP too")]
     Truncated,
+    #[error("it did not answer in time")]
+    TimedOut,
 }
 
-/// Asks `upstream`. The caller must apply a timeout.
-pub(crate) async fn ask(upstream: SocketAddr, question: &Question) -> Result<Message, UpstreamError> {
+/// An upstream server, and whether it responded to its last question.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    pub(crate) address: SocketAddr,
+    /// While it is silent: the earliest time for the next probe.
+    probe_at: Mutex<Option<Instant>>,
+}
+
+impl Upstream {
+    pub(crate) fn new(address: SocketAddr) -> Self {
+        Self { address, probe_at: Mutex::default() }
+    }
+
+    fn probe_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.probe_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is_silent(&self) -> bool {
+        self.probe_at().is_some()
+    }
+
+    /// Asks the server, and remembers whether it responds before `deadline`.
+    pub(crate) async fn ask(&self, question: &Question, deadline: Instant) -> Result<Message, UpstreamError> {
+        let asked =
+            timeout_at(deadline, exchange(self.address, question)).await.unwrap_or(Err(UpstreamError::TimedOut));
+        match asked {
+            Err(UpstreamError::Io(_) | UpstreamError::TimedOut) => _ = self.probe_at().get_or_insert_with(Instant::now),
+            Ok(_) | Err(UpstreamError::Truncated) => *self.probe_at() = None,
+            Err(UpstreamError::Encode(_)) => {}
+        }
+        asked
+    }
+
+    /// Asks a silent server in the background, once per `timeout`, so that no client waits to see whether it is back.
+    pub(crate) fn probe(self: &Arc<Self>, question: &Question, timeout: Duration) {
+        let now = Instant::now();
+        if let Some(due) = self.probe_at().as_mut().filter(|due| **due <= now) {
+            *due = now + timeout;
+            let (upstream, question) = (self.clone(), question.clone());
+            tokio::spawn(async move { drop(upstream.ask(&question, now + timeout).await) });
+        }
+    }
+}
+
+async fn exchange(upstream: SocketAddr, question: &Question) -> Result<Message, UpstreamError> {
     let request = request(question);
     let bytes = request.to_vec()?;
     let response = over_udp(upstream, &request, &bytes).await?;

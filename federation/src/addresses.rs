@@ -1,11 +1,12 @@
 //! Releases the virtual addresses of withdrawn services for reuse, after a quarantine.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::vip::VipTable;
+use isthmus_model::value::time::UnixMillis;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -18,6 +19,8 @@ const QUARANTINE: Duration = Duration::from_secs(3600);
 /// Addresses that are assigned before any is released: those of a /24, the smallest useful range. After a release,
 /// earlier versions cannot read the registry.
 const RELEASE_FROM: usize = 200;
+/// How long after a drain no address is released: the cluster goes on using those of the services that it has withdrawn.
+const HELD_FOR_DRAIN: Duration = Duration::from_secs(7 * 24 * 3600);
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of services in one command.
 const RELEASED_AT_ONCE: usize = 500;
@@ -46,8 +49,10 @@ pub async fn keep_free(handle: Handle, shutdown: CancellationToken) {
             quarantine = Quarantine::default();
             continue;
         }
-        let services = quarantine.due(handle.registry().borrow().clone().vips());
-        if services.is_empty() {
+        let registry = handle.registry().borrow().clone();
+        let services = quarantine.due(registry.vips());
+        let is_held = |since: UnixMillis| UnixMillis::from(SystemTime::now()).since(since) < HELD_FOR_DRAIN;
+        if services.is_empty() || registry.latest_drain().is_some_and(is_held) {
             continue;
         }
         let count = services.len();

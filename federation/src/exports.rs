@@ -6,7 +6,7 @@
 //!
 //! One of a cluster's gateways writes for it ([`isthmus_model::decision::speaker`]). If it fails, the next one writes its own
 //! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
-//! service settings, exports omit them.
+//! a setting of a service, exports omit it.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,13 +18,13 @@ use isthmus_model::health::PeerTable;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::exports::Offered;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::service::Export;
+use isthmus_model::service::ServiceSettings;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::Handle;
 use crate::raft::propose::ProposeError;
-use crate::raft::protocol::{self, SETTINGS};
+use crate::raft::protocol::{self, SETTINGS, STEERING};
 
 /// Concurrent writes: enough to fill a WAN round trip, few enough not to crowd out other clusters.
 const WRITES_AT_ONCE: usize = 16;
@@ -45,6 +45,7 @@ pub async fn sync(
     // The catalog and the registry's record when they last matched.
     let mut agreed: Option<(Arc<LocalCatalog>, Offered)> = None;
     let mut draining;
+    let mut names_instances = false;
     loop {
         let commands = {
             let registry = registry.borrow_and_update().clone();
@@ -56,13 +57,22 @@ pub async fn sync(
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
             let offered = if drained { &nothing } else { &catalog };
             let record = registry.exports_of(&cluster);
-            let commands = match &agreed {
+            // Version 0.2.0 cannot read the names. The operator gives that up by choosing roles, not by exporting a service.
+            if std::mem::replace(&mut names_instances, registry.roles().is_some()) != names_instances {
+                agreed = None;
+            }
+            let mut commands = match &agreed {
                 _ if !speaks => Vec::new(),
                 Some((before, known)) => offered.diff_since(before, known, &record),
                 None => offered.diff(&record),
             };
-            let has_settings = commands.is_empty() || protocol::is_spoken(SETTINGS, &registry, own, &known);
-            let plain = |command| if has_settings { Some(command) } else { without_settings(command, &record) };
+            if !names_instances {
+                let unnamed = |command| with_settings(command, &record, |settings| settings.instances.clear());
+                commands = commands.into_iter().filter_map(unnamed).collect();
+            }
+            let is_spoken = |protocol| commands.is_empty() || protocol::is_spoken(protocol, &registry, own, &known);
+            let spoken = [STEERING, SETTINGS].into_iter().find(|protocol| is_spoken(*protocol));
+            let plain = |command| with_settings(command, &record, |settings| keep_spoken(settings, spoken));
             let settled = speaks && commands.is_empty();
             // `isthmus problem list` says which exports are forbidden. They wait until the rule changes.
             let is_allowed = |command: &Command| match command {
@@ -87,10 +97,20 @@ pub async fn sync(
     }
 }
 
-/// Returns the same export without settings, or `None` if the registry already has that.
-fn without_settings(command: Command, record: &Offered) -> Option<Command> {
-    let Command::SetExport { service, export } = command else { return Some(command) };
-    let export = Export { settings: None, ..export };
+/// Removes the settings that the `spoken` protocol lacks.
+fn keep_spoken(settings: &mut ServiceSettings, spoken: Option<u32>) {
+    match spoken {
+        Some(STEERING) => {}
+        Some(_) => (settings.claim, settings.has_cluster_name, settings.instances) = Default::default(),
+        None => *settings = ServiceSettings::default(),
+    }
+}
+
+/// Returns the same export with changed settings, or `None` if the registry already has that.
+fn with_settings(command: Command, record: &Offered, change: impl Fn(&mut ServiceSettings)) -> Option<Command> {
+    let Command::SetExport { service, mut export } = command else { return Some(command) };
+    export.settings.iter_mut().for_each(|settings| change(Arc::make_mut(settings)));
+    export.settings.take_if(|settings| **settings == ServiceSettings::default());
     let is_known = record.get(&service).is_some_and(|known| known.export == export);
     (!is_known).then_some(Command::SetExport { service, export })
 }

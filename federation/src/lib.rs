@@ -33,9 +33,9 @@ mod tests;
 
 pub use member::{backup, data_dir};
 pub use node::{Handle, Replica};
-pub use raft::config::{Options, Timing, Voting};
+pub use raft::config::{Addresses, Options, Timing, Voting};
 pub use raft::election::NotHandedOver;
 pub use raft::propose::ProposeError;
 pub use raft::status::RegistryStatus;
 pub use raft::{clocks, protocol, replicas, snapshot, status, store};
-pub use rpc::{caller, dial, serve};
+pub use rpc::{caller, dial, route, serve};

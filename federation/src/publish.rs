@@ -1,11 +1,13 @@
 //! Combines a gateway's inputs into the one view that its data planes read.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::{FailedEndpoints, PeerTable};
+use isthmus_model::health::{DialTargets, FailedEndpoints, PeerTable};
 use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::TrustedForwarders;
 use isthmus_model::service::headless::PodNetworks;
 use isthmus_model::view::{Builder, Site, Sources, View};
@@ -24,6 +26,8 @@ pub struct Inputs {
     pub ingress: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
+    /// Whether all instances of other clusters keep their real addresses.
+    pub has_flat_network: bool,
     /// The callers whose statements about another client are believed.
     pub forwarders: Arc<TrustedForwarders>,
     /// The committed state.
@@ -32,6 +36,8 @@ pub struct Inputs {
     pub catalog: watch::Receiver<Arc<LocalCatalog>>,
     /// The latest reports of peer gateways.
     pub peers: watch::Receiver<Arc<PeerTable>>,
+    /// The addresses that lead to them.
+    pub targets: watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>>,
     /// Local endpoints that do not answer.
     pub failed: watch::Receiver<Arc<FailedEndpoints>>,
     /// The registry's status.
@@ -48,10 +54,12 @@ impl Inputs {
             registry,
             catalog: self.catalog.borrow_and_update().clone(),
             peers: self.peers.borrow_and_update().clone(),
+            targets: self.targets.borrow_and_update().clone(),
             failed: self.failed.borrow_and_update().clone(),
             vip_range: self.vip_range,
             ingress: self.ingress.clone(),
             pod_networks: self.pod_networks.clone(),
+            has_flat_network: self.has_flat_network,
             forwarders: self.forwarders.clone(),
             agreement,
         }
@@ -63,6 +71,7 @@ impl Inputs {
             changed = self.registry.changed() => changed,
             changed = self.catalog.changed() => changed,
             changed = self.peers.changed() => changed,
+            changed = self.targets.changed() => changed,
             changed = self.failed.changed() => changed,
             changed = self.status.changed() => changed,
         };

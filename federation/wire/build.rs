@@ -8,7 +8,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".isthmus.observe.v1", "crate::observe")
         .extern_path(".isthmus.peer.v1", "crate::peer")
         .boxed(".isthmus.control.v1.Update.external_hosts")
-        .boxed(".isthmus.control.v1.Update.forwarders");
+        .boxed(".isthmus.control.v1.Update.forwarders")
+        .boxed(".isthmus.control.v1.Update.unimported");
     control.compile_fds(protox::compile(["proto/control.proto"], ["proto"])?)?;
     // `ext_proc.proto` imports `ext_authz.proto`.
     let processing = tonic_prost_build::configure().extern_path(".envoy.service.auth.v3", "crate::ext_authz");

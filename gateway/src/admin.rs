@@ -7,6 +7,7 @@
 //! Deliberately absent: CORS headers (no other origin is meant to read this), TLS and passwords (neither listener is
 //! reachable from another machine), and metrics, which have their own port that may be exposed.
 
+mod address;
 mod backup;
 mod ca;
 mod ca_requests;

@@ -3,17 +3,21 @@
 //! The order matters: bind the listeners whose addresses others know, establish membership, start the replica, then the
 //! readers of the view, and report readiness last.
 
+mod detours;
 mod inputs;
 
 use std::sync::Arc;
 
 use anyhow::Context;
-use inputs::{bind_east_west, data_plane, enroll, options, places, services, view_inputs};
+use detours::Detours;
+use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, services, view_inputs};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
-use isthmus_federation::{NotHandedOver, Replica, addresses, exports, publish, serve, signing};
+use isthmus_federation::{Handle, NotHandedOver, Replica, addresses, exports, publish, serve, signing};
 use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
+use isthmus_model::registry::node::NodeId;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
@@ -24,6 +28,7 @@ use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
+use isthmus_wire::peer::relay_server::RelayServer;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -31,17 +36,18 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::{AdminServer, invite_sibling};
 use crate::control::{self, ControlListener, ControlService};
-use crate::east_west::{EastWestListener, Named};
+use crate::east_west::{Connector, DialedBack, EastWestListener, Relay, RelayService, Targets};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::own_identity::OwnIdentity;
+use crate::paths::{Outbound, PathState};
 use crate::peers::{
     HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor,
 };
 use crate::plugins::Programs;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
-use crate::sidecars::{PlaintextCalls, RefusedSidecars};
+use crate::sidecars::{PlaintextCalls, RefusedSidecars, SidecarSources};
 use crate::state::AdminState;
 use crate::telemetry::{Exposition, Telemetry};
 use crate::vips::Vips;
@@ -80,9 +86,29 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
     } else {
         wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.peers).await;
     }
+    gateway.outbound.withdraw().await;
     shutdown.cancel();
     gateway.finish().await;
     Ok(())
+}
+
+/// Starts to watch the other gateways, and to keep the registry in step with `catalog`. Returns the quotas and the health that
+/// the others report.
+fn take_part(
+    handle: &Handle,
+    own: NodeId,
+    catalog: &Watched<LocalCatalog>,
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> (Quotas, Watched<PeerTable>) {
+    let quotas = Quotas::new(handle.status());
+    let watcher = PeerWatcher::new(handle.clone(), own, quotas.clone());
+    let peers = watcher.table();
+    tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
+    tasks.spawn(watcher.run(shutdown.clone()));
+    tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
+    tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
+    (quotas, peers)
 }
 
 /// A running gateway.
@@ -90,6 +116,7 @@ struct Gateway {
     replica: Replica,
     context: GatewayContext,
     peers: watch::Receiver<Arc<PeerTable>>,
+    outbound: Outbound,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
     /// The source of services, which watches the manifests or the Kubernetes API until dropped.
@@ -102,6 +129,8 @@ struct GatewayContext {
     view: watch::Receiver<Arc<View>>,
     plane: DataPlane,
     quotas: Quotas,
+    paths: PathState,
+    sources: SidecarSources,
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
@@ -121,38 +150,37 @@ impl Gateway {
             Some(pod) => Some(InPod::watch(pod, &config, &shutdown).await?),
             None => None,
         };
-        let east_west = retry_while_in_use(async || bind_east_west(&config)).await?;
+        let east_west = retry_while_in_use(async || bind_east_west(&config, pod.is_some())).await?;
         let control = retry_while_in_use(async || ControlListener::bind(config.listen.control)).await?;
-        let mut member = enroll(&config, config.advertised(east_west.local_addr()), join, pod.as_ref()).await?;
+        let (connector, paths) = (Connector::new(&config), PathState::default());
+        let mut member = enroll(&config, east_west.local_addr(), join, pod.as_ref(), &connector).await?;
         let admin = retry_while_in_use(async || AdminServer::bind(&config).await).await?;
         let control_socket = config.control_socket.as_ref().map(control::bind).transpose().context("control_socket")?;
 
         let (tasks, identity) = (TaskTracker::new(), LiveIdentity::new());
         let (own_identity, authority) = OwnIdentity::start(&member, identity.clone())?;
-        let options = options(&config, pod.as_ref());
-        let named = Named { gateway: config.gateway.clone(), siblings: options.siblings.clone() };
+        let options = options(&config, pod.as_ref(), &connector, &paths);
         let replica = Replica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
         tasks.spawn(own_identity.run(handle.clone(), shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, failed, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
-        let quotas = Quotas::new(handle.status());
-        let watcher = PeerWatcher::new(handle.clone(), member.node, quotas.clone());
-        let peers = watcher.table();
-        tasks.spawn(exports::sync(handle.clone(), member.node, catalog.clone(), peers.clone(), shutdown.clone()));
-        tasks.spawn(watcher.run(shutdown.clone()));
-        tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
-        tasks.spawn(signing::require(handle.clone(), member.node, peers.clone(), shutdown.clone()));
-        let inputs = view_inputs(&config, &handle, &catalog, &peers, failed);
+        let (quotas, peers) = take_part(&handle, member.node, &catalog, &tasks, &shutdown);
+        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, failed)?;
         let view = publish::start(inputs, shutdown.clone());
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
         let vips = Vips::new(plane.clone(), places(&config, &catalog), config.trusted_proxies.clone());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(quotas.clone().report_own_usage(plane.clone())));
-        let context = GatewayContext { config: config.clone(), view, plane, quotas, tasks, shutdown };
-        let (registry, replicating) = (handle.registry(), handle.clone());
-        let (watchers, unreaching) = Watchers::start(&config.cluster, registry, peers.clone(), &context.shutdown);
+        let sources = SidecarSources::default();
+        let context = GatewayContext { config: config.clone(), view, plane, quotas, paths, sources, tasks, shutdown };
+        context.spawn(context.quotas.clone().report_own_usage(context.plane.clone()));
+        let bound = [east_west.local_addr(), control.local_addr()];
+        let Detours { relay, dialed, outbound } =
+            context.find_paths((&member, &handle), &peers, connector, bound, pod.as_ref())?;
+        let (watchers, unreaching) =
+            Watchers::start(&config.cluster, handle.registry(), peers.clone(), &context.shutdown);
+        let replicating = handle.clone();
         let state = AdminState {
             config: config.clone(),
             snapshots: context.view.clone(),
@@ -172,22 +200,23 @@ impl Gateway {
             fetched,
             plugins: context.plane.plugins().states(),
             unreaching,
+            paths: context.paths.clone(),
             istiod: context.plane.istiod().cloned(),
             proposals: handle.clone().into(),
             opening_key: member.opening_key.clone(),
             pod: pod.clone(),
         };
         own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
-        context.serve_gateways(east_west, named, watchers, &replica, &state);
+        context.serve_gateways(east_west, (relay, dialed), watchers, &replica, &state);
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, source.state(), &leaving).await?;
         }
-        context.serve_sidecars(control, control_socket, rotation, &state);
+        context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
         context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
         context.serve_operators(admin, state, metrics).await?;
         context.announce();
-        Ok(Self { replica, context, peers, leaving, _source: source })
+        Ok(Self { replica, context, peers, outbound, leaving, _source: source })
     }
 
     /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.
@@ -217,17 +246,29 @@ impl Gateway {
 }
 
 impl GatewayContext {
+    /// Runs `task` until shutdown.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(task));
+    }
+
     /// Serves the east-west port: other gateways, joining gateways, and sessions for this cluster's services.
     fn serve_gateways(
         &self,
         listener: EastWestListener,
-        named: Named,
+        (relay, dialed): (Relay, DialedBack),
         watchers: Watchers,
         replica: &Replica,
         state: &AdminState,
     ) {
-        let health = HealthService::new(self.view.clone(), self.quotas.clone(), watchers, self.shutdown.clone());
-        let health = HealthServer::new(health);
+        let health = HealthServer::new(HealthService {
+            view: self.view.clone(),
+            quotas: self.quotas.clone(),
+            paths: self.paths.clone(),
+            sources: self.sources.clone(),
+            watchers,
+            shutdown: self.shutdown.clone(),
+        });
+        let relays = RelayServer::new(RelayService { relay: relay.clone(), shutdown: self.shutdown.clone() });
         let traffic = TrafficServer::new(TrafficService {
             live: state.live.clone(),
             attached: state.attached.clone(),
@@ -236,11 +277,13 @@ impl GatewayContext {
             view: self.view.clone(),
         });
         let routes = replica.gateway_services().add_service(health).add_service(traffic);
-        let routes = routes.add_service(LinkServer::new(LinkService::default()));
-        let gateways = serve::start(routes, serve::Limits::GATEWAYS, &self.tasks, self.shutdown.clone());
-        let newcomers =
+        let routes = routes.add_service(LinkServer::new(LinkService::default())).add_service(relays);
+        let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &self.tasks, self.shutdown.clone());
+        let newcomer_server =
             serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &self.tasks, self.shutdown.clone());
-        self.tasks.spawn(listener.serve(self.plane.clone(), named, gateways, newcomers, self.shutdown.clone()));
+        let (gateway, siblings) = (self.config.gateway.clone(), state.pod.as_ref().map(|pod| pod.siblings.clone()));
+        let targets = Targets { gateway, siblings, gateway_server, newcomer_server, relay };
+        self.tasks.spawn(listener.serve(self.plane.clone(), targets, dialed, self.shutdown.clone()));
     }
 
     /// Starts the Kubernetes tasks: inviting sibling gateways, injecting sidecars and, on the leader, writing objects.
@@ -283,6 +326,7 @@ impl GatewayContext {
         &self,
         listener: ControlListener,
         socket: Option<UnixServer>,
+        outbound: Outbound,
         rotation: OwnRotation,
         state: &AdminState,
     ) {
@@ -295,6 +339,7 @@ impl GatewayContext {
             registry: state.registry.clone(),
             view: self.view.clone(),
             attached: rotation.attached().clone(),
+            sources: self.sources.clone(),
             reviewer: state.pod.as_ref().map(|pod| pod.reviewer(&self.config.site().trust_domain())),
             refused: state.refused.clone(),
             empty_services: state.empty_services.clone(),
@@ -317,7 +362,7 @@ impl GatewayContext {
             &self.tasks,
             self.shutdown.clone(),
         );
-        self.tasks.spawn(listener.serve(self.plane.clone(), server, self.shutdown.clone()));
+        self.tasks.spawn(listener.serve(self.plane.clone(), server, outbound, self.shutdown.clone()));
     }
 
     /// Serves DNS, the forward proxy and the virtual addresses for clients without a sidecar, and the ingress.
@@ -325,7 +370,7 @@ impl GatewayContext {
         let dns_metrics = Arc::new(isthmus_dns::Metrics::default());
         dns_metrics.register(metrics.sub_registry_with_prefix("isthmus"));
         let listen = self.config.listen.dns;
-        let advertised = self.config.advertise.map(|advertised| advertised.ip());
+        let advertised = self.config.advertised_addresses().next().map(|advertised| advertised.ip());
         let dns = DnsConfig {
             listen: vec![listen],
             servers: if listen.ip().is_unspecified() { advertised.into_iter().collect() } else { vec![listen.ip()] },
@@ -344,7 +389,7 @@ impl GatewayContext {
         self.tasks.spawn(egress.with_trusted_proxies(trusted.clone()).serve(self.shutdown.clone()));
         self.tasks.spawn(vips.run(self.shutdown.clone()));
         let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
-        self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(extending));
+        self.spawn(extending);
         if let Some(config) = &self.config.ingress {
             let proxies = ingress::Proxies::from_config(&self.config);
             ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
@@ -360,8 +405,7 @@ impl GatewayContext {
         metrics: MetricsRegistry,
     ) -> anyhow::Result<()> {
         if let Some(schedule) = self.config.backup.clone() {
-            let keeping = backups::keep(state.clone(), schedule);
-            self.tasks.spawn(self.shutdown.clone().run_until_cancelled_owned(keeping));
+            self.spawn(backups::keep(state.clone(), schedule));
         }
         let telemetry = retry_while_in_use(async || Telemetry::bind(&self.config.listen).await).await?;
         let metrics = Exposition::new(state.clone(), metrics, self.plane.metrics().clone());

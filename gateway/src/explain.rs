@@ -1,12 +1,15 @@
 //! Explains step by step whether a workload reaches a service, from the gateway's state and a dry run by the caller's
 //! sidecar. Pure.
 
+mod name;
+
 use std::fmt::Display;
 use std::net::IpAddr;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
 use isthmus_api::{ExplainRequest, Explanation, Proxy, Step, StepState};
 use isthmus_model::decision::membership::Denial::NotHere;
+use isthmus_model::decision::plan::deciding_rule;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, NamespacedName};
@@ -15,6 +18,7 @@ use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::GatewaySnapshot;
+pub(crate) use name::called_instance;
 
 /// The status of a dry run that is refused because it has no JWT.
 const NO_TOKEN: u32 = 401;
@@ -142,59 +146,6 @@ impl Facts<'_> {
         }
     }
 
-    fn name(&self) -> Finding {
-        let (to, own) = (&self.asked.to, self.own_cluster());
-        let export = || {
-            let object = format!(
-                "{{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {{name: {}, namespace: {}}}}}",
-                to.name, to.namespace
-            );
-            match self.is_on_kubernetes {
-                true => format!("in the cluster where {to} runs: `echo '{object}' | kubectl apply -f -`"),
-                false => format!("where {to} runs, add this to the gateway's manifests: {object}"),
-            }
-        };
-        let Some(service) = self.called() else {
-            return Bad(format!("no cluster exports {to}, and {own} does not have it"), export());
-        };
-        if let Some(port) = self.asked.port.filter(|port| service.port(*port).is_none()) {
-            let others = listed(service.ports.iter().map(|port| port.port));
-            let remedy = format!("call port {others}, or add {port} to the Service");
-            return Bad(format!("{to} has no port {port}; it has {others}"), remedy);
-        }
-        if self.asked.local || !service.federated {
-            let text = format!("{} in {own}", to.name);
-            return match (service.cluster_ips.addresses.is_empty(), service.federated) {
-                (false, true) => Good(format!("{text}, by its local name")),
-                (false, false) => Good(format!("{text}, by its local name: no cluster exports it")),
-                (true, _) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
-            };
-        }
-        if let Some(reason) = &self.no_names {
-            let text = format!("pods do not find names of the federation: {reason}");
-            let remedy = "let the cluster's DNS forward clusterset.local: `isthmus check` tells what is missing";
-            return Bad(text, remedy.to_owned());
-        }
-        // A failed lookup is the caller's fault only if the service has a virtual address to resolve to.
-        let dry_run_result = self
-            .dry_run_result
-            .as_ref()
-            .filter(|dry_run_result| service.vip.is_some() && !dry_run_result.unresolved.is_empty());
-        if let Some(DryRunResult { unresolved, .. }) = dry_run_result {
-            let remedy = match self.is_on_kubernetes {
-                true => {
-                    "let its pod ask the cluster's DNS: remove `dnsPolicy` from the manifest, or set it to ClusterFirst"
-                }
-                false => "have the resolver of its machine ask the gateways for clusterset.local: see docs/dns.md",
-            };
-            return Bad(format!("the caller does not find {}: {unresolved}", to.host()), remedy.to_owned());
-        }
-        let here = service.exported_here.then_some(own);
-        let clusters = listed(here.into_iter().chain(service.remotes.iter().map(|remote| &remote.cluster.name)));
-        let address = service.vip.map(|vip| format!("; DNS answers {vip}")).unwrap_or_default();
-        Good(format!("offered by {clusters}{address}"))
-    }
-
     fn catalog(&self) -> Finding {
         let from = &self.asked.from;
         let Some(caller) = self.callers.first() else {
@@ -247,11 +198,24 @@ impl Facts<'_> {
         self.tried(
             Cause::Route,
             |dry_run_result| Bad(dry_run_result.reason.clone(), remedy()),
-            |dry_run_result| match dry_run_result.backend.strip_prefix(&format!("{}:", self.asked.to)) {
-                Some(_) => "to the service itself".to_owned(),
-                None => format!("a rule leads to {}", dry_run_result.backend),
+            |DryRunResult { backend, .. }| {
+                let shares = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}")).unwrap_or_default();
+                match backend.strip_prefix(&format!("{}:", self.asked.to)) {
+                    Some(_) => format!("to the service itself{shares}"),
+                    None => format!("a rule leads to {backend}{shares}"),
+                }
             },
         )
+    }
+
+    /// The rule that divides the calls of `backend` (`namespace/name:port`), if they may go to several clusters.
+    fn deciding_rule(&self, backend: &str) -> Option<String> {
+        let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
+        let own_rules = service.for_clients_in(Some(&self.asked.from.namespace));
+        let service = own_rules.as_ref().unwrap_or(service);
+        let may_leave = !self.asked.local || service.leaves_cluster();
+        let has_choice = may_leave && service.remotes.len() + usize::from(service.exported_here) > 1;
+        has_choice.then(|| deciding_rule(service, port, self.own_cluster()))
     }
 
     fn gateway(&self) -> Finding {
@@ -290,7 +254,10 @@ impl Facts<'_> {
         };
         self.tried(Cause::Connection, refused, |dry_run_result| match self.is_here(dry_run_result) {
             true => direct(),
-            false => format!("{} answers at {}", dry_run_result.cluster, dry_run_result.upstream),
+            false => {
+                let path = self.now.paths_to(&dry_run_result.cluster).map(|path| format!("; path: {path}"));
+                format!("{} answers at {}{}", dry_run_result.cluster, dry_run_result.upstream, path.unwrap_or_default())
+            }
         })
     }
 

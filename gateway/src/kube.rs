@@ -34,6 +34,7 @@ pub use invite::CreateToken;
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_federation::dial::Siblings;
 use isthmus_model::name::TrustDomain;
+use isthmus_model::name::host::HostPort;
 use kube::{Client, Config};
 pub use leader::LeaderInputs;
 use leader::{Backoff, GATHER};
@@ -57,8 +58,8 @@ const READ_WITHIN: Duration = Duration::from_secs(90);
 pub struct InPod {
     pod: Pod,
     client: Client,
-    /// The address at which other clusters reach this gateway, once known.
-    pub outside: watch::Receiver<Option<SocketAddr>>,
+    /// The names and addresses at which other clusters reach this gateway, once known.
+    pub outside: watch::Receiver<Option<Vec<HostPort>>>,
     /// The addresses of this cluster's other gateways.
     pub siblings: Siblings,
     /// The siblings that accept new connections.
@@ -100,7 +101,7 @@ impl InPod {
         // Every caller retries by itself, and reports failures. The client would do so in silence, for minutes.
         access.default_retry = false;
         let client = Client::try_from(access).context("cannot use the Kubernetes API")?;
-        let (publish, outside) = watch::channel(config.advertise);
+        let (publish, outside) = watch::channel(config.advertise.clone().map(|advertise| advertise.0));
         if config.advertise.is_none() {
             let following = outside::follow(client.clone(), pod.node_ip, publish);
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));

@@ -7,7 +7,7 @@ pub mod app;
 mod backups;
 pub mod control;
 mod dashboard;
-pub mod east_west;
+mod east_west;
 mod explain;
 mod fetch;
 #[cfg(test)]
@@ -18,6 +18,7 @@ pub mod kube;
 pub mod live;
 pub mod own_identity;
 mod own_telemetry;
+pub mod paths;
 pub mod peers;
 mod plugins;
 pub mod probe;

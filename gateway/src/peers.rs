@@ -16,13 +16,15 @@ use std::time::Duration;
 pub use link::LinkService;
 pub(crate) use link::test_link;
 pub use reach::Watchers;
-pub use serve::HealthService;
+pub(crate) use serve::HealthService;
 pub use successor::wait_for_successor;
 pub use traffic::{Answers, OtherGateways, TrafficService};
 pub use watch::PeerWatcher;
 
 /// The heartbeat interval of a health stream.
 const HEARTBEAT: Duration = Duration::from_millis(400);
+/// The heartbeat interval on a [quiet](isthmus_federation::dial::Path::is_quiet) path. Changes are sent at once there too.
+const QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
 /// The silence after which a gateway counts as down, besides the patience of its path: three heartbeats may be late. On
 /// a fast link that is 1.4 s in all. Its stream stays open, and requests still go there if no other gateway is up.
 const SILENCE_MIN: Duration = Duration::from_millis(1_100);

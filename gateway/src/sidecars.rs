@@ -1,9 +1,10 @@
-//! The gateway's records about the sidecars of its cluster: attached ones, refused ones, and their plaintext callers.
-//! The control port writes them.
+//! The gateway's records about the sidecars of its cluster: attached ones, refused ones, their source addresses, and
+//! their plaintext callers. The control port writes them.
 
 pub(crate) mod attached;
 mod plaintext;
 mod refused;
+mod sources;
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::observe::PluginState;
 pub use plaintext::PlaintextCalls;
 pub use refused::RefusedSidecars;
+pub use sources::SidecarSources;
 
 /// Lists the sidecars that are attached to this gateway, in the admin API's format.
 pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Proxy> {

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::{InPod, Injector};
 use crate::live::Live;
+use crate::paths::PathState;
 use crate::peers::OtherGateways;
 use crate::plugins::Programs;
 use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
@@ -81,6 +82,8 @@ pub struct AdminState {
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
     /// The clusters that answer this gateway but cannot connect to it.
     pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
+    /// The paths to the other gateways.
+    pub paths: PathState,
     /// This gateway's certificate from istiod, if the cluster also runs Istio.
     pub istiod: Option<Istiod>,
     /// Reads the state of the registry's replicas.

@@ -18,8 +18,9 @@ use std::time::Duration;
 use ipnet::IpNet;
 use isthmus_model::catalog::{Import, LocalCatalog};
 use isthmus_model::name::ServiceName;
+use isthmus_model::name::alias::AliasId;
 use isthmus_model::value::map::{DiffItem, OrdMap};
-use isthmus_model::view::{Service, View};
+use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, Role};
 use isthmus_proxy::metrics::Direction;
@@ -68,8 +69,8 @@ impl Places {
     }
 }
 
-/// The service and port that a listener serves.
-type Target = (ServiceName, u16);
+/// The service, port and instances that a listener serves.
+type Target = (ServiceName, u16, Extent);
 
 /// The listeners, and the channel that publishes their state.
 pub struct Vips {
@@ -121,7 +122,18 @@ impl DesiredListeners {
         let next = catalog.imports.as_ref().map(|imports| imports.services.clone()).unwrap_or_default();
         let before = std::mem::replace(&mut self.imports, next);
         Change::new(before.diff(&self.imports), |name, import| {
-            import.ports.iter().map(move |(port, assigned)| (SocketAddr::new(ip, *assigned), (name.clone(), *port)))
+            let (name, extent) = match &import.alias_of {
+                None => (name, Extent::Clusterset),
+                Some((service, _)) if import.is_instance => {
+                    (service, Extent::Instance(import.addresses.first().copied().unwrap_or(ip)))
+                }
+                Some((service, None)) => (service, Extent::Diverted),
+                Some((service, cluster)) => (service, Extent::Exporter(AliasId::of(service, cluster.as_ref()))),
+            };
+            import
+                .ports
+                .iter()
+                .map(move |(port, assigned)| (SocketAddr::new(ip, *assigned), (name.clone(), *port, extent)))
         })
     }
 }
@@ -150,10 +162,19 @@ impl Change {
 
 /// Returns the addresses to listen on for a service.
 fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
-    let vip = service.vip.filter(|_| service.federated);
-    let target = |port: u16| (service.name.clone(), port);
-    let at = move |vip| service.offered_ports().map(move |port| (SocketAddr::new(vip, port.port), target(port.port)));
-    vip.into_iter().flat_map(at)
+    let whole = service.vip.filter(|_| service.federated).map(|vip| (vip, Extent::Clusterset));
+    let named = service.named_clusters.iter().filter_map(|named| Some((named.vip?, named.extent())));
+    let shared = whole
+        .into_iter()
+        .chain(named)
+        .flat_map(|(vip, extent)| service.offered_ports().map(move |port| (vip, port.port, extent)));
+    let instances = service
+        .aliased
+        .iter()
+        .flat_map(|one| one.ports.iter().filter_map(|port| Some((one.vip?, *port, Extent::Instance(one.vip?)))));
+    shared
+        .chain(instances)
+        .map(|(vip, port, extent)| (SocketAddr::new(vip, port), (service.name.clone(), port, extent)))
 }
 
 /// Returns [`DRAIN_WITHIN`] after an address was withdrawn, which is when its remaining connections are closed. Never
@@ -288,11 +309,11 @@ impl Vips {
             stop.cancel();
             self.has_replaced |= wanted.is_some();
         }
-        let (name, port) = wanted?.clone();
+        let (name, port, extent) = wanted?.clone();
         if !is_within {
             return Some(format!("a gateway listens on {LISTENERS_MAX} virtual addresses and ports at most"));
         }
-        let role = Role::Service { name: name.clone(), port };
+        let role = Role::Service { name: name.clone(), port, extent };
         let listener = match BoundListener::bind(address, self.plane.clone(), role) {
             Ok(listener) => {
                 listener.with_shared_limit(self.gate.clone()).with_trusted_proxies(self.trusted_proxies.clone())
@@ -305,10 +326,11 @@ impl Vips {
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
-                () = withdrawn => {}
+                // An instance has no address while it is not ready, which ends no connection to it.
+                () = withdrawn, if !matches!(extent, Extent::Instance(_)) => {}
             }
         });
-        self.open.insert(address, ((name, port), stop));
+        self.open.insert(address, ((name, port, extent), stop));
         None
     }
 
@@ -393,7 +415,7 @@ mod tests {
         };
         let ip = IpAddr::from([10, 0, 0, 1]);
         let ports = |targets: Vec<(SocketAddr, Target)>| {
-            targets.into_iter().map(|(at, (_, port))| (port, at.port())).collect::<Vec<_>>()
+            targets.into_iter().map(|(at, (_, port, _))| (port, at.port())).collect::<Vec<_>>()
         };
         for (next, withdrawn, added) in [
             (&[(80, 20_001), (81, 20_002)][..], &[][..], &[(80, 20_001), (81, 20_002)][..]),
@@ -412,7 +434,7 @@ mod tests {
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
         let address = Loopback::block().address(1, 20_005);
-        let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80))];
+        let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80, Extent::Clusterset))];
         vips.apply(Change { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
         let served = |vips: &Vips| vips.open[&address].0.0.to_string();
         assert_eq!(served(&vips), "shop/a");
@@ -434,7 +456,7 @@ mod tests {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
         let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
-        let target: Target = ("shop/web".parse().expect("a name"), 80);
+        let target: Target = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
         // These addresses cannot be bound.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)
             .map(|number| SocketAddr::new([10, 11, (number / 250) as u8, (number % 250) as u8].into(), 80))
@@ -460,7 +482,7 @@ mod tests {
         let mut vips = Vips::with_limits(plane, Limits::PUBLIC);
         let wanted = |network: [u8; 3]| {
             let [a, b, c] = network;
-            let target = ("shop/web".parse().expect("a name"), 80);
+            let target = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
             let added = (1..=200).map(|last| (([a, b, c, last], 18_080).into(), target.clone())).collect();
             Change { withdrawn: Vec::new(), added }
         };
@@ -499,7 +521,8 @@ mod tests {
         let mut vips = Vips::with_limits(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });
         let block = Loopback::block();
         let addresses = [1, 2, 3].map(|host| block.address(host, 80));
-        let wanted = addresses.map(|address| (address, ("shop/reviews".parse().expect("valid"), 80)));
+        let wanted =
+            addresses.map(|address| (address, ("shop/reviews".parse().expect("valid"), 80, Extent::Clusterset)));
         vips.apply(Change { withdrawn: Vec::new(), added: wanted.into() }, &CancellationToken::new());
         assert!(vips.served.borrow().unbound.is_empty());
         let [first, second, third] = addresses;

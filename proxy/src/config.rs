@@ -49,6 +49,7 @@ pub use workload_api::WorkloadApiConfig;
 use crate::agent::AgentConfig;
 use crate::app_health::AppHealthCheck;
 use crate::istiod::IstioConfig;
+pub use crate::listeners::INBOUND_PORT;
 use crate::listeners::OutboundPolicy;
 use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use crate::observe::peer::WorkloadNames;
@@ -57,8 +58,6 @@ use crate::pipeline::identify::SETTING as SOURCES;
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
-/// Default port for tunnels.
-pub const INBOUND_PORT: u16 = 15_006;
 /// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
 pub const METRICS_PORT: u16 = 15_022;
 const STRICT: &str = "strict";
@@ -303,7 +302,7 @@ mod tests {
 
     fn token() -> BearerToken {
         let valid = "valid";
-        let contact = ([10, 0, 0, 5], 15012).into();
+        let contact = "10.0.0.5:15012".parse().expect("valid");
         BearerToken::mint(
             "acme.mesh".parse().expect(valid),
             Some("us-east".parse().expect(valid)),
@@ -327,7 +326,7 @@ mod tests {
         let workload = Workload { own_ports: [15001, 15006, 15022], ..Workload::at_address([10, 0, 7, 21].into()) };
         assert_eq!(config.workload(), workload);
         let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
-        assert_eq!(gateways, token.contacts);
+        assert_eq!(gateways, Vec::from_iter(token.addresses()));
         assert_eq!(config.outbound, ([10, 0, 7, 21], 15001).into());
         assert_eq!(config.inbound, ([10, 0, 7, 21], 15006).into());
         assert_eq!((config.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_WITHIN));

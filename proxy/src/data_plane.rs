@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_model::decision::plan::{Lookup, LookupKey};
+use isthmus_model::decision::plan::{Lookup, LookupKey, why_no_instance};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::{Edge, Tally};
-use isthmus_model::service::{Place, Preference};
+use isthmus_model::service::Place;
 use isthmus_model::view::{Service, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
@@ -178,7 +178,9 @@ impl DataPlane {
             limiter: RateLimiter::default(),
             federated_limits,
         };
-        Self(Arc::new(shared))
+        let shared = Arc::new(shared);
+        tokio::spawn(time_changes(shared.view.clone(), Arc::downgrade(&shared)));
+        Self(shared)
     }
 
     /// The reason that the application gets for a failed call: `error`, unless its own sidecar cannot serve traffic.
@@ -204,10 +206,8 @@ impl DataPlane {
     /// Records a call of a service without instances, and returns the error message for it.
     pub(crate) fn no_instance(&self, service: &Service) -> String {
         self.0.empty_services.record_call(service);
-        match service.preference {
-            Preference::OnlyNode => format!("no instance of {} is ready on this node", service.name),
-            _ => format!("no instance of {} is known anywhere", service.name),
-        }
+        let view = self.view();
+        why_no_instance(service, view.services.get(&service.name).map_or(service, |whole| whole))
     }
 
     /// The current view.
@@ -382,5 +382,16 @@ impl DataPlane {
                 return found;
             }
         }
+    }
+}
+
+/// Tells the balancer when services change, so that a failback follows the clock also while nobody calls.
+async fn time_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
+    let mut before = view.borrow_and_update().clone();
+    while view.changed().await.is_ok() {
+        let Some(plane) = plane.upgrade() else { return };
+        let after = view.borrow_and_update().clone();
+        plane.balancer.note_changes(&before, &after, Instant::now());
+        before = after;
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod grpc_web;
 pub mod h1;
 pub mod h2;
 pub mod head;
+pub(crate) mod held;
 pub mod idle;
 mod interim;
 pub mod replay;

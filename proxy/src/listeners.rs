@@ -35,6 +35,9 @@ pub use crate::pipeline::ingress_port::{ChainCertificates, GatewayPorts, Securit
 use crate::pipeline::listener::Listener;
 pub use crate::pipeline::listener::{OutboundPolicy, Role};
 
+/// The default port on which a sidecar accepts sessions.
+pub const INBOUND_PORT: u16 = 15_006;
+
 /// A bound listener.
 pub struct BoundListener {
     accepting: Accepting,

@@ -33,6 +33,8 @@ pub enum Direction {
     Inbound,
     /// Between clusters, at a gateway.
     EastWest,
+    /// From one cluster to another, at a gateway of a third.
+    Relay,
     /// From sidecars, at a gateway's control port.
     Control,
     /// From outside, at a gateway.
@@ -45,6 +47,7 @@ impl EncodeLabelValue for Direction {
             Self::Outbound => "outbound",
             Self::Inbound => "inbound",
             Self::EastWest => "east_west",
+            Self::Relay => "relay",
             Self::Control => "control",
             Self::Ingress => "ingress",
         };
@@ -202,6 +205,8 @@ pub struct Metrics {
     dry_run_denials: Family<PolicyLabels, Counter>,
     /// Open tunnel sessions to other proxies.
     pub tunnels: Gauge,
+    /// Sessions to other clusters that have moved to another gateway.
+    pub sessions_moved: Counter,
     /// Handshakes that failed, in either direction.
     pub handshakes_failed: Family<ReasonLabels, Counter>,
     /// Connections refused before any byte was read.
@@ -244,6 +249,7 @@ impl Metrics {
             ejections: Family::default(),
             dry_run_denials: Family::default(),
             tunnels: Gauge::default(),
+            sessions_moved: Counter::default(),
             handshakes_failed: Family::default(),
             refused: Family::default(),
             connections: Family::default(),
@@ -265,6 +271,8 @@ impl Metrics {
         let help = "Requests and connections that a policy in a dry run would have denied";
         registry.register("dry_run_denials", help, metrics.dry_run_denials.clone());
         registry.register("tunnel_sessions", "Open tunnel sessions", metrics.tunnels.clone());
+        let help = "Sessions to other clusters that have moved to another gateway";
+        registry.register("sessions_moved", help, metrics.sessions_moved.clone());
         let help = "TLS handshakes that failed";
         registry.register("handshakes_failed", help, metrics.handshakes_failed.clone());
         registry.register("connections_refused", "Connections refused", metrics.refused.clone());
@@ -308,6 +316,11 @@ impl Metrics {
     /// Counts a failed handshake.
     pub fn handshake_failed(&self, reason: Reason) {
         self.handshakes_failed.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    /// Counts a connection that a limit has refused.
+    pub fn refuse(&self, reason: Reason) {
+        self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 }
 

@@ -18,6 +18,7 @@ mod changes;
 pub mod classify;
 mod connection;
 mod cors;
+mod departure;
 pub(crate) mod drain;
 pub mod dry_run;
 mod egress;
@@ -32,6 +33,7 @@ mod ingress;
 pub(crate) mod ingress_port;
 mod limit;
 pub(crate) mod listener;
+pub(crate) mod moves;
 mod observe;
 pub(crate) mod passthrough;
 pub(crate) mod plaintext;
@@ -54,6 +56,7 @@ use http::{HeaderMap, Request, Response, Uri};
 use isthmus_model::rules::authorization::Permitted;
 use isthmus_model::rules::http::{self as rules, Rule, Scheme};
 use isthmus_model::rules::plugin::Phase;
+use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::AppProtocol;
 use observe::{Record, Underway};
 use read::{Exchange, is_grpc};
@@ -65,6 +68,7 @@ use crate::http::idle::IdleTimer;
 use crate::http::server::Answering;
 use crate::http::upgrade::is_accepted;
 use crate::http::{Body, Received};
+use crate::net::copy::Until;
 
 /// Answers one request.
 ///
@@ -122,7 +126,9 @@ async fn run_stages(
     let permit = exchange.permit.take();
     if let Some(upgrade) = exchange.upgrade.take() {
         record.is_upgraded = is_accepted(&response);
-        response = upgrade.answer(response, &connection.life, (connection.permit.clone(), permit.clone()));
+        let held = (connection.permit.clone(), permit.clone());
+        let until = Until { idle: connection.listener.bytes_idle_max(), cut: record.departure() };
+        response = upgrade.answer(response, &connection.life, until, held);
     }
     Ok(match permit {
         Some(permit) => response.map(|body| body.holding(permit)),
@@ -299,19 +305,13 @@ async fn serve_inbound(
     if record.is_dry_run {
         return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
-    let LocalEndpoints { addresses, protocol, tls, idle_timeout, istio, permitted } = endpoints;
-    let servers = Servers { addresses: &addresses, protocol, tls: tls.as_ref(), idle_timeout, istio: Some(&istio) };
+    let LocalEndpoints { addresses, protocol, tls, pooling, istio, permitted } = endpoints;
+    let servers = Servers { addresses: &addresses, protocol, tls: tls.as_ref(), pooling, istio: Some(&istio) };
     if exchange.is_connect {
         let istio = |address| servers.istio_pool(&connection.plane, address);
-        return Box::pin(tunnel::connect_to_address(
-            connection,
-            &addresses,
-            protocol,
-            &istio,
-            exchange,
-            record.workload_pair(),
-        ))
-        .await;
+        let tcp = TcpSettings { keepalive: pooling.keepalive, idle_timeout: None };
+        let server = tunnel::Server { addresses: &addresses, protocol, tls: &istio, tcp };
+        return Box::pin(tunnel::connect_to_address(connection, server, exchange, record.workload_pair())).await;
     }
     record.set_application(addresses[0]);
     exchange.write_caller_headers(connection);

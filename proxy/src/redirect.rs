@@ -12,6 +12,7 @@ use clap::Args;
 use ipnet::IpNet;
 
 use crate::config::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, network};
+use crate::net::source::{FIRST_BYTES, STAND_INS};
 
 /// The table's name.
 const TABLE: &str = "inet isthmus";
@@ -80,16 +81,24 @@ fn ports(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 /// # Errors
 /// A missing argument or program, or the error of `nft`.
 pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
-    let rules = match args {
-        RedirectArgs { undo: true, .. } => format!("table {TABLE}\ndelete table {TABLE}\n"),
+    let (rules, sources) = match args {
+        RedirectArgs { undo: true, .. } => (format!("table {TABLE}\ndelete table {TABLE}\n"), String::new()),
         RedirectArgs { all: false, to, port, .. } if to.is_empty() && port.is_empty() => {
             anyhow::bail!("what is to be redirected? Give --to and --port, or --all in a pod")
         }
-        args => rules(args),
+        args => (rules(args), source_rules(&args.uid)),
     };
+    let all = format!("{rules}{sources}");
     if args.dry_run {
-        return Ok(io::stdout().write_all(rules.as_bytes())?);
+        return Ok(io::stdout().write_all(all.as_bytes())?);
     }
+    let Err(error) = install(&all) else { return Ok(()) };
+    // Source NAT is a kernel module of its own, and the redirection works without it.
+    install(&rules)?;
+    Ok(writeln!(io::stderr(), "the application will not see its callers' addresses: {error}")?)
+}
+
+fn install(rules: &str) -> anyhow::Result<()> {
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let nft = nft.as_mut().map_err(|error| anyhow::anyhow!("cannot run nft: {error}; install the package nftables"))?;
     if let Some(mut input) = nft.stdin.take() {
@@ -144,6 +153,20 @@ fn rules(args: &RedirectArgs) -> String {
     chain("prerouting", &into);
     text.push_str("}\n");
     text
+}
+
+/// Returns the rules that give the connections of `users` to the application their caller's address ([`crate::net::source`]).
+fn source_rules(users: &[String]) -> String {
+    let ([first, last], users) = (STAND_INS, users.join(", "));
+    let rule = |byte| {
+        format!(
+            "    oifname \"lo\" meta skuid {{ {users} }} ip saddr {first}-{last} ip daddr != 127.0.0.0/8 ip ttl {byte} \
+             snat ip to ip saddr & 0.255.255.255 | {byte}.0.0.0\n"
+        )
+    };
+    // Before the usual priority, at which container engines masquerade loopback addresses.
+    let chain = "  chain postrouting {\n    type nat hook postrouting priority 90; policy accept;\n";
+    format!("table {TABLE} {{\n{chain}{}  }}\n}}\n", FIRST_BYTES.map(rule).concat())
 }
 
 fn to_networks(networks: &[IpNet], verdict: &str) -> Vec<String> {

@@ -1,5 +1,5 @@
 //! Measures how long a change of one cluster's manifests takes to reach a second cluster's DNS and a third cluster's
-//! sidecars, and how long a changed rule takes to reach all sidecars of its cluster.
+//! sidecars, how long a changed rule takes to reach all sidecars of its cluster, and a changed share those of all clusters.
 //!
 //! A service is exported by renaming a file into us-east's manifests. Until the export arrives, eu-central's DNS
 //! answers NXDOMAIN and the sidecar in us-west answers 404. The time in us-west ends with the complete response from
@@ -30,6 +30,9 @@ const SYNCED_LEN: usize = 4096;
 /// The target for the 99th percentile.
 const TARGET: Duration = Duration::from_millis(100);
 
+/// The service whose share changes.
+const STEERED: &str = "steered";
+
 fn main() -> ExitCode {
     run("propagation", Box::pin(propagation()))
 }
@@ -43,11 +46,12 @@ struct Seen {
     withdrawal_sidecar: Vec<Duration>,
     disk_sync: Vec<Duration>,
     rule: Vec<Duration>,
+    share: Vec<Duration>,
 }
 
 async fn propagation() -> io::Result<Report> {
     let demo = Demo::start(Path::new(env!("CARGO_BIN_EXE_isthmus"))).await?;
-    let exporter = Exporter::of(&demo);
+    let exporter = Exporter::of(&demo, "us-east");
     let dns_server = demo.cluster("eu-central").dns;
     let sidecar = demo.cluster("us-west").workload("productpage").outbound;
     let mut seen = Seen::default();
@@ -55,7 +59,7 @@ async fn propagation() -> io::Result<Report> {
         let service = format!("bench-{number}");
         seen.disk_sync.push(sync(&demo.scratch().join("synced"))?);
         let begun = Instant::now();
-        let file = exporter.export(&service)?;
+        let file = exporter.export(&service, "")?;
         let (by_dns, by_sidecar) = both(begun, dns_server, sidecar, &service, Presence::Shown).await?;
         seen.export_dns.push(by_dns);
         seen.export_sidecar.push(by_sidecar);
@@ -70,6 +74,15 @@ async fn propagation() -> io::Result<Report> {
         exporter.rule(turn)?;
         seen.rule.push(rule_applied(begun, demo.cluster("us-east"), turn).await?);
     }
+    Exporter::of(&demo, "eu-central").export(STEERED, "")?;
+    for turn in 0..=CHANGES {
+        let (share, cluster) = if turn % 2 == 0 { (100, "us-east") } else { (0, "eu-central") };
+        let begun = Instant::now();
+        exporter.export(STEERED, &format!("isthmus.dev/share: \"{share}\""))?;
+        let took = share_applied(begun, &demo, cluster).await?;
+        // The first turn exports the service.
+        seen.share.extend((turn > 0).then_some(took));
+    }
     drop(demo);
     let mut report = Report::default();
     report_on(&mut report, "exported, DNS of eu-central", seen.export_dns);
@@ -77,6 +90,7 @@ async fn propagation() -> io::Result<Report> {
     report_on(&mut report, "withdrawn, DNS of eu-central", seen.withdrawal_dns);
     report_on(&mut report, "withdrawn, refused in us-west", seen.withdrawal_sidecar);
     report_on(&mut report, "a changed rule, at the last sidecar of us-east", seen.rule);
+    report_on(&mut report, "a changed share, at the last sidecar of two clusters", seen.share);
     let disk_sync: Samples = seen.disk_sync.into_iter().collect();
     report.figure("the disk, one sync: p50", Quantity::Time(disk_sync.percentile(50)));
     report.figure("the disk, one sync: p99", Quantity::Time(disk_sync.percentile(99)));
@@ -100,7 +114,7 @@ fn sync(path: &Path) -> io::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Writes manifests of services that a running application of us-east serves.
+/// Writes manifests of services that a running application of one cluster serves.
 struct Exporter {
     manifests: PathBuf,
     scratch: PathBuf,
@@ -108,14 +122,14 @@ struct Exporter {
 }
 
 impl Exporter {
-    fn of(demo: &Demo) -> Self {
-        let east: &ClusterPart = demo.cluster("us-east");
-        let app = east.workload("details").app;
-        Self { manifests: east.manifests.clone(), scratch: demo.scratch().join("pending.yaml"), app }
+    fn of(demo: &Demo, cluster: &str) -> Self {
+        let cluster = demo.cluster(cluster);
+        let app = cluster.workload(if cluster.name == "us-east" { "details" } else { "ratings" }).app;
+        Self { manifests: cluster.manifests.clone(), scratch: demo.scratch().join("pending.yaml"), app }
     }
 
     /// Renames a complete file into place, as editors and `kubectl get -o yaml` with `mv` do. Returns its path.
-    fn export(&self, service: &str) -> io::Result<PathBuf> {
+    fn export(&self, service: &str, annotations: &str) -> io::Result<PathBuf> {
         let (address, port) = (self.app.ip(), self.app.port());
         let manifests = format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: {service}, namespace: shop}}\n\
@@ -124,7 +138,7 @@ impl Exporter {
              namespace: shop\n  labels: {{kubernetes.io/service-name: {service}}}\naddressType: IPv4\n\
              endpoints: [{{addresses: [\"{address}\"]}}]\nports: [{{name: http, port: {port}}}]\n\
              ---\napiVersion: multicluster.x-k8s.io/v1beta1\nkind: ServiceExport\n\
-             metadata: {{name: {service}, namespace: shop}}\n"
+             metadata: {{name: {service}, namespace: shop, annotations: {{{annotations}}}}}\n"
         );
         fs::write(&self.scratch, manifests)?;
         let file = self.manifests.join(format!("{service}.yaml"));
@@ -199,6 +213,20 @@ async fn rule_applied(begun: Instant, cluster: &ClusterPart, turn: usize) -> io:
         begun.elapsed()
     };
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("a rule did not show in {SHOWN_WITHIN:?}"));
+    timeout(SHOWN_WITHIN, each).await.map_err(late)
+}
+
+/// Returns the time from `begun` until the sidecars of us-east and us-west all call [`STEERED`] in `cluster`.
+async fn share_applied(begun: Instant, demo: &Demo, cluster: &str) -> io::Result<Duration> {
+    let url = format!("http://{STEERED}.shop.svc.clusterset.local:9080/");
+    let each = async {
+        for workload in ["us-east", "us-west"].iter().flat_map(|name| &demo.cluster(name).workloads) {
+            let answer = async || http::get_via_proxy(workload.outbound, &url).await.ok()?.json().ok();
+            until(async || answer().await.filter(|story| story["cluster"] == cluster)).await;
+        }
+        begun.elapsed()
+    };
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("a share did not show in {SHOWN_WITHIN:?}"));
     timeout(SHOWN_WITHIN, each).await.map_err(late)
 }
 

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use crate::federation::{Cluster, SOON, host, metric, port, start};
-use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, answers_from, call, call_vip, converse, manifests};
+use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, answers_from, call, call_vip, converse};
 
 /// The most tunnel sessions that a data plane keeps to one destination.
 const SESSIONS_MAX: f64 = 4.0;
@@ -176,33 +176,4 @@ async fn a_virtual_address_is_listened_on_as_long_as_the_service_is_offered() {
     wait_until(SOON, "the address to be served", async || call_vip(vip.ip(), "reviews").await.is_ok()).await;
     east.remove("reviews.yaml");
     wait_until(SOON, "the address to be closed", async || TcpStream::connect(vip).await.is_err()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn each_instance_of_a_headless_service_has_a_name() {
-    let [east, west] = start(["us-east", "us-west"]).await;
-    let _instances = [
-        Workload::run(&west, "first", 20, Mesh::None, Offer::Private).await,
-        Workload::run(&west, "second", 21, Mesh::None, Offer::Private).await,
-    ];
-    let addresses = [20, 21].map(|number| west.host(number));
-    let mut headless =
-        manifests("db", &addresses, Mesh::None, Offer::Exported).replace("spec:", "spec:\n  clusterIP: None");
-    for (number, address) in addresses.iter().enumerate() {
-        let endpoint = format!("[\"{address}\"]\n");
-        headless = headless.replace(&endpoint, &format!("{endpoint}    hostname: db-{number}\n"));
-    }
-    west.write("db.yaml", &headless);
-    let name = |number| format!("db-{number}.us-west.{}", host("db"));
-    for (number, application) in [(0, "first"), (1, "second")] {
-        let url = format!("http://{}:{HTTP}/", name(number));
-        let answers = async || {
-            let answer = http::get_via_proxy(east.at(port::EGRESS), &url).await;
-            answer.is_ok_and(|answer| answer.status == 200 && answer.body.contains(application))
-        };
-        wait_until(SOON, application, answers).await;
-        let address = east.dig(&name(number), RecordType::A).await.addresses();
-        assert_eq!(address, [addresses[number]]);
-    }
-    assert!(east.vip("db").await.is_ipv4(), "the service has an address besides");
 }

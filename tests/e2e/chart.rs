@@ -20,7 +20,7 @@ config:
   {federation: acme.mesh, cluster: us-west, locality: us-west-2/a, found: true, dns: {configure: false}, backup: {recipient: isthmus-recipient1.X6BV4dblyei4IFx21bYfhZ90dxI0IgjdoqATFHB8VxKfuzJs, directory: /backups}}
 image: registry.example/isthmus@sha256:abc
 imagePullSecrets: [{name: registry}]
-eastWest: {type: NodePort}
+eastWest: {type: NodePort, withoutService: true}
 storage: {className: fast, backupClaim: backups}
 inject: {istioLabel: true}
 monitoring: {podMonitor: true, rules: true, grafana: true, labels: {release: prometheus}}
@@ -32,7 +32,12 @@ withoutConfigMaps: true
 "#,
     r#"
 config: {federation: acme.mesh, cluster: us-west, locality: us-west-2, opaque_ports: [9042], istio: {address: "istiod:15012"}}
-eastWest: {annotations: {note: "a<b & \"c\" {{ .Values }}\n# ü"}}
+eastWest:
+  annotations: {note: "a<b & \"c\" {{ .Values }}\n# ü"}
+  port: 443
+  nodePort: 30443
+  loadBalancerClass: service.k8s.aws/nlb
+  loadBalancerSourceRanges: [192.0.2.0/24]
 "#,
 ];
 

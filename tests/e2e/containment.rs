@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::{Connect, tls_channel};
+use isthmus_federation::dial::tls_channel;
+use isthmus_federation::route::Connect;
 use isthmus_identity::{GatewayCredentials, LiveIdentity, OpeningKey, PeerUsage, PrivateKey, TrustBundle, VerifyError};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::command::Command;
@@ -193,7 +194,7 @@ async fn calls(channel: Channel) -> [(&'static str, Code); 7] {
     let propose =
         RegistryClient::new(channel.clone()).propose(ProposeRequest { command, ..ProposeRequest::default() }).await;
     let mut election = ElectionClient::new(channel.clone());
-    let watch = HealthClient::new(channel).watch(HealthRequest {}).await;
+    let watch = HealthClient::new(channel).watch(HealthRequest::default()).await;
     [
         ("vote", code(raft.vote(vote(2)).await.map(drop))),
         ("append", code(raft.append(vote(2)).await.map(drop))),
@@ -277,6 +278,7 @@ async fn redeem(contact: &Cluster, config: Arc<ClientConfig>) -> Refusal {
         authority_request: csr(),
         sealing_key: OpeningKey::generate().expect("a key").public().0.0.to_vec(),
         spoken: spoken(),
+        advertised: Vec::new(),
     };
     let reply = JoinClient::new(channel).redeem(request).await.expect("an answer").into_inner();
     let Some(JoinResult::Refusal(refusal)) = reply.result else { unreachable!("a made-up token was taken") };
@@ -347,6 +349,7 @@ async fn a_gateway_speaks_and_writes_for_its_own_cluster_only() {
         east_west: west.at(port::EAST_WEST),
         control: None,
         locality: "us-east-1/a".parse().expect("valid"),
+        advertised: Vec::new(),
     };
     assert_eq!(propose(&west, &channel, &moved).await, Err(Refusal::NotOwner { origin: origin() }));
     let fence = Command::Fence { cluster: east_name(), why: "because".to_owned() };

@@ -142,7 +142,8 @@ async fn operators_see_the_round_trip_and_measure_the_link() {
     wait_for(SOON, "the metric to follow the line", measured).await;
     let listed = pair.isthmus(0, &["cluster", "list"]).await.expect("listed");
     assert!(
-        listed.contains("ROUND-TRIP") && listed.lines().any(|line| line.starts_with("far") && line.ends_with(" ms")),
+        listed.contains("ROUND-TRIP")
+            && listed.lines().any(|line| line.starts_with("far") && line.contains(" ms  ") && line.ends_with("direct")),
         "{listed}"
     );
 

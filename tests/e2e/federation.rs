@@ -188,6 +188,14 @@ impl Cluster {
         self.gateway = None;
     }
 
+    /// Stops the gateway gracefully, and waits until it is ready again.
+    pub(crate) async fn restart(&mut self) {
+        self.process().terminate().expect("it ran");
+        assert!(self.process().wait(SOON).await.success());
+        self.start(None);
+        self.ready().await;
+    }
+
     /// Sets the stopped gateway's registry aside with `registry discard`.
     pub(crate) async fn discard_registry(&self) {
         let mut discard = self.spawn("discard", ["registry", "discard", "--config", "gateway.yaml"]);

@@ -183,7 +183,7 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
     let token = east.join_token("us-west").await;
     let id = parse(&token).id.to_string();
     let mut slow = parse(&token);
-    slow.contacts = vec![link.address()];
+    slow.contacts = vec![link.address().into()];
 
     // Kill the joiner after the redemption is committed, while the response is in flight.
     let mut west = Cluster::new("us-west", "");
@@ -235,7 +235,7 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     // If no contact ever answers, the joiner exits after its deadline and says what to check.
     let lonely = Cluster::new("us-west", "");
     let mut dead = parse(&token);
-    dead.contacts = vec![lonely.at(port::EAST_WEST + 1)];
+    dead.contacts = vec![lonely.at(port::EAST_WEST + 1).into()];
     let config = lonely.config(DOMAIN, "us-west", "join: {attempt: 500ms, deadline: 1s}");
     let (code, stderr) = refused(&config, &lonely, &dead.to_string()).await;
     assert_eq!(code, Some(1));
@@ -262,7 +262,7 @@ async fn a_workload_token_admits_no_gateway() {
         (port::CONTROL, "takes no joins: is this a workload token?"),
         (port::EAST_WEST, "the token is of the wrong kind"),
     ] {
-        let token = BearerToken { contacts: vec![east.at(contact)], ..token.clone() };
+        let token = BearerToken { contacts: vec![east.at(contact).into()], ..token.clone() };
         let (code, stderr) = refused(&config, &other, &token.to_string()).await;
         assert_eq!(code, Some(1));
         assert!(stderr.contains(reason), "{stderr}");

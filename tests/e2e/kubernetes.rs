@@ -1,6 +1,6 @@
 //! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of one or more pairs, whose pods can be reached from here, and in which
-//! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside` and
-//! `isthmus-system` are made and deleted.
+//! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside`, `hub`,
+//! `laptop`, `plain`, `labeled`, `mixed` and `isthmus-system` are made and deleted.
 //!
 //! The clusters of a pair are joined once. Each test then takes whichever pair is free, in any order.
 
@@ -9,6 +9,7 @@ mod administration;
 mod bookinfo;
 mod clock;
 mod conformance;
+mod databases;
 mod door;
 mod ingress;
 mod joining;
@@ -22,6 +23,7 @@ mod outages;
 mod outbound;
 mod pods;
 mod quotas;
+mod steering;
 mod tenancy;
 
 use std::process::Stdio;
@@ -334,7 +336,21 @@ impl Kubernetes {
     async fn prepare(&self) {
         // An interrupted run leaves its gateways.
         let _ = self.command(env!("CARGO_BIN_EXE_isthmus"), ["uninstall", "--purge", "--force"]).output().await;
-        let namespaces = ["shop", "books", "mcs", "mesh", "bookinfo", "pods", "outside", "isthmus-system"];
+        let namespaces = [
+            "shop",
+            "books",
+            "mcs",
+            "mesh",
+            "bookinfo",
+            "pods",
+            "outside",
+            "hub",
+            "laptop",
+            "plain",
+            "labeled",
+            "mixed",
+            "isthmus-system",
+        ];
         self.kubectl(["delete", "namespace", "--ignore-not-found"].into_iter().chain(namespaces), "").await;
         let kinds = [
             (GATEWAY_API, "GatewayClass", "gatewayclasses", "Cluster"),

@@ -106,6 +106,14 @@ impl Client {
         Self { name, sidecar: sidecar(cluster, name, ip, extra).await, ip }
     }
 
+    /// Starts the sidecar at the place of `pods`, which runs no gateway, for the cluster of `gateways`.
+    pub(crate) async fn apart(pods: &Cluster, gateways: &[&Cluster], name: &'static str, extra: &str) -> Self {
+        let (ip, token) = (pods.host(30), gateways[0].token("--workload", &format!("shop/{name}"), "1h").await);
+        let controls: Vec<String> = gateways.iter().map(|gateway| gateway.at(port::CONTROL).to_string()).collect();
+        configure(pods, name, ip, &format!("token: {}\ngateways: {controls:?}\n{extra}", text(&token["token"])));
+        Self { name, sidecar: start_sidecar(pods, name, ip).await, ip }
+    }
+
     /// Starts the sidecar with that token, without waiting for it.
     pub(crate) fn by_token(cluster: &Cluster, token: &str, name: &'static str, number: u8) -> Self {
         let (ip, control) = (cluster.host(number), cluster.at(port::CONTROL));

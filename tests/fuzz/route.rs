@@ -164,7 +164,15 @@ impl Offer {
             let east_west = gateway_address(index, way);
             (
                 way as u64,
-                Gateway { name, east_west, reach, keeps_clients: way > 0, knows_sidecars: found.knows_sidecars },
+                Gateway {
+                    name,
+                    east_west,
+                    reach,
+                    keeps_clients: way > 0,
+                    knows_sidecars: found.knows_sidecars,
+                    fallbacks: Vec::new(),
+                    is_indirect: false,
+                },
             )
         };
         let cluster = RemoteCluster {
@@ -204,6 +212,7 @@ fn sidecars_are_right(world: &World, plan: &LocalityPlan) {
             }
             Selection::Plain { .. } => assert!(chosen.knows_sidecars, "{destination:?}"),
             Selection::Any { .. } | Selection::Instance(_) => {}
+            Selection::Exactly(_) => unreachable!("only a session that moves asks for {destination:?}"),
         }
     }
 }

@@ -176,7 +176,8 @@ impl Clients {
         };
         for number in 0..tokens {
             let mut token = world.mint(0, &format!("n{number}")).await;
-            token.contacts = (0..=last).map(|_| crate::host::address(world.chance.gen_range(0..=last))).collect();
+            token.contacts =
+                (0..=last).map(|_| crate::host::address(world.chance.gen_range(0..=last)).into()).collect();
             clients.tokens.push(token);
         }
         for number in 0..world.hosts.len() * CLIENTS_PER_HOST {

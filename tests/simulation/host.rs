@@ -1,5 +1,6 @@
 //! A gateway's replica on a simulated machine: it starts, crashes and starts again with what its disk kept.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,9 +8,9 @@ use std::time::Duration;
 
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::{Connect, Wire};
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
 use isthmus_federation::publish::{self, Inputs};
+use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::simulation::SimulatedDisk;
 use isthmus_federation::store::Disk;
@@ -17,7 +18,7 @@ use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Votin
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::{FailedEndpoints, PeerTable};
+use isthmus_model::health::{DialTargets, FailedEndpoints, PeerTable};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
@@ -63,6 +64,7 @@ pub(crate) struct Host {
     /// Peer health, which is exchanged without a quorum. It stays empty, because these runs do not test it.
     peers: watch::Sender<Arc<PeerTable>>,
     failed: watch::Sender<Arc<FailedEndpoints>>,
+    targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
     life: Option<Life>,
 }
 
@@ -100,7 +102,7 @@ fn connect(wan: &VirtualWan, from: MachineId) -> Connect {
     let wan = wan.clone();
     Connect::from_fn(move |to, _| {
         let wan = wan.clone();
-        Box::pin(async move { Ok(Box::new(wan.connect(from, to).await?) as Box<dyn Wire>) })
+        async move { wan.connect(from, to.address().expect("no gateway has a name")).await }
     })
 }
 
@@ -114,6 +116,7 @@ impl Host {
             locality: locality.parse().expect("valid"),
             east_west: address(machine),
             control: None,
+            advertised: Vec::new(),
         };
         let (dir, setting) = (tempfile::tempdir().expect("a directory"), setting.clone());
         Self {
@@ -128,6 +131,7 @@ impl Host {
             catalog: None,
             peers: watch::Sender::default(),
             failed: watch::Sender::default(),
+            targets: watch::Sender::default(),
             seen: Arc::default(),
             life: None,
         }
@@ -147,7 +151,7 @@ impl Host {
     /// Joins with a token, without starting the replica.
     pub(crate) async fn join(&self, token: &BearerToken, patience: Patience) -> Result<Member, EnrollError> {
         self.setting.wan.up(self.machine);
-        member::join(&self.name, &self.data(), token, patience, &connect(&self.setting.wan, self.machine)).await
+        member::join(&self.name, &self.data(), token, patience, &[connect(&self.setting.wan, self.machine)]).await
     }
 
     /// Starts the gateway from the state on its disk.
@@ -237,12 +241,14 @@ impl Host {
                 vip_range: None,
                 ingress: None,
                 pod_networks: Default::default(),
+                has_flat_network: false,
                 forwarders: Arc::default(),
                 registry,
                 catalog,
                 peers,
                 failed,
                 status,
+                targets: self.targets.subscribe(),
             },
             stop.clone(),
         )

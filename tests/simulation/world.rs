@@ -135,7 +135,7 @@ impl World {
         let handle = self.handle(host);
         let root = handle.registry().borrow().trust().expect("founded").issuer().key;
         let cluster_name = cluster.parse().expect("valid");
-        let token = BearerToken::mint(crate::host::federation(), Some(cluster_name), vec![address(host)], root);
+        let token = BearerToken::mint(crate::host::federation(), Some(cluster_name), vec![address(host).into()], root);
         let mint = Command::MintToken {
             id: token.id.clone(),
             secret_hash: token.secret.hash(),

@@ -116,7 +116,7 @@ const FLOORS: [(&str, &[&str]); 5] = [
         &[
             "fetch http_server process quotas sidecars warnings",
             "east_west ingress own_identity probe vips",
-            "live plugins rotation token_keys",
+            "live paths plugins rotation token_keys",
             "control peers",
             "kube",
             "state",

@@ -142,6 +142,10 @@ spec:
   variables:
     - name: slices
       expression: "[object, oldObject].filter(slice, slice != null)"
+    - name: isDivertible
+      expression: >-
+        has(namespaceObject.metadata.labels) && 'isthmus.dev/divert' in namespaceObject.metadata.labels
+        && namespaceObject.metadata.labels['isthmus.dev/divert'] == 'enabled'
   validations:
     - expression: >-
         variables.slices.all(slice, has(slice.metadata.labels)
@@ -151,7 +155,8 @@ spec:
     - expression: >-
         request.namespace == 'isthmus-system' || variables.slices.all(slice, !has(slice.metadata.labels)
         || !('kubernetes.io/service-name' in slice.metadata.labels))
-      message: gateways write EndpointSlices for Services in isthmus-system only
+        || request.operation == 'DELETE' || variables.isDivertible
+      message: gateways write EndpointSlices for Services in isthmus-system only, and in namespaces with the label isthmus.dev/divert=enabled
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -247,9 +252,10 @@ spec:
     - name: others
       expression: >-
         variables.parts.map(parts, parts.size() == 1 ? parts[0] : parts[0] + parts[1].split('# END isthmus\n', 2)[1])
+    # Version 0.2.0 writes the block without a cache.
     - name: block
       expression: >-
-        '^clusterset[.]local(:[0-9]+)? [{]\n    errors\n(    bind [^\n]+\n)?    forward [.] [0-9a-f.:]+\n[}]\n$'
+        '^clusterset[.]local(:[0-9]+)? [{]\n    errors\n(    bind [^\n]+\n)?    forward [.] [0-9a-f.:]+\n(    cache 5 [{]\n        serve_stale 50m\n    [}]\n)?[}]\n$'
     - name: stubs
       expression: >-
         variables.data.map(data, 'stubDomains' in data ? data['stubDomains'].split('"clusterset.local" :["', 2) : ['{}'])

@@ -37,7 +37,13 @@ spec:
         isthmus.dev/config: {{ .Values.config | toJson | toJson }}
     spec:
       serviceAccountName: isthmus
+{{- if not .Values.config.drain }}
       terminationGracePeriodSeconds: 120
+{{- end }}
+{{- if .Values.config.drain }}
+      # Enough for the longest drain. A gateway exits as soon as its connections have ended.
+      terminationGracePeriodSeconds: 700
+{{- end }}
       nodeSelector: {{ .Values.nodeSelector | toJson }}
       tolerations: {{ .Values.tolerations | toJson }}
       topologySpreadConstraints:
@@ -122,6 +128,9 @@ spec:
 {{- if .Values.storage.backupClaim }}
             - {name: backups, mountPath: /backups}
 {{- end }}
+{{- if .Values.eastWest.proxySecret }}
+            - {name: proxy, mountPath: /etc/isthmus-proxy, readOnly: true}
+{{- end }}
 {{- if .Values.config.istio }}
             - {name: istio, mountPath: /var/run/secrets/isthmus-istio, readOnly: true}
 {{- end }}
@@ -131,6 +140,10 @@ spec:
 {{- if .Values.storage.backupClaim }}
         - name: backups
           persistentVolumeClaim: {claimName: {{ .Values.storage.backupClaim | toJson }}}
+{{- end }}
+{{- if .Values.eastWest.proxySecret }}
+        - name: proxy
+          secret: {secretName: {{ .Values.eastWest.proxySecret | toJson }}}
 {{- end }}
 {{- if .Values.config.istio }}
         - name: istio

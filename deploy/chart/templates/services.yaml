@@ -1,3 +1,4 @@
+{{- if not .Values.eastWest.withoutService }}
 # For other clusters.
 apiVersion: v1
 kind: Service
@@ -9,10 +10,28 @@ spec:
   type: {{ .Values.eastWest.type | toJson }}
   # The gateways limit connections by their source.
   externalTrafficPolicy: Local
+{{- if .Values.eastWest.loadBalancerClass }}
+  loadBalancerClass: {{ .Values.eastWest.loadBalancerClass | toJson }}
+{{- end }}
+{{- if .Values.eastWest.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ .Values.eastWest.loadBalancerSourceRanges | toJson }}
+{{- end }}
   selector: {app.kubernetes.io/name: isthmus}
   ports:
-    - {name: tls, port: 15443, targetPort: east-west}
+    - name: tls
+      targetPort: east-west
+{{- if .Values.eastWest.port }}
+      port: {{ .Values.eastWest.port | toJson }}
+{{- end }}
+{{- if not .Values.eastWest.port }}
+      # For `helm upgrade --reuse-values` from version 0.2.0.
+      port: 15443
+{{- end }}
+{{- if .Values.eastWest.nodePort }}
+      nodePort: {{ .Values.eastWest.nodePort | toJson }}
+{{- end }}
 ---
+{{- end }}
 # For names of the federation. The cluster's DNS forwards them here.
 apiVersion: v1
 kind: Service

@@ -6,6 +6,7 @@ use isthmus_api::{Clusters, Grant, Invitation, Services, Status, TokenCreated, T
 use isthmus_cli::client::{AdminAddress, AdminClient};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::registry::token::ClusterRole;
 use serde::de::DeserializeOwned;
 
 use super::layout::{Cluster, NAMESPACE, Workload, service_name};
@@ -51,12 +52,10 @@ impl Admin {
 
     /// Creates a token with which `cluster` may join.
     pub(super) async fn mint_join(&self, cluster: &Cluster) -> anyhow::Result<String> {
-        let cluster = Some(cluster.config.cluster.clone());
-        self.mint(
-            Grant::Join(Invitation { cluster, region: None, from: None, uses: 1, role: None, replaces: false }),
-            JOIN_TTL,
-        )
-        .await
+        // By default, the cluster without an open port would be a guest.
+        let invitation =
+            Invitation { role: Some(ClusterRole::Keeper), ..Invitation::of_cluster(cluster.config.cluster.clone()) };
+        self.mint(Grant::Join(invitation), JOIN_TTL).await
     }
 
     /// Creates a token with which sidecars of `workload` get its identity.

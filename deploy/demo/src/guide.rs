@@ -40,6 +40,8 @@ pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Programs, ready:
     line("How it stands:".to_owned());
     line(format!("  export ISTHMUS_ADMIN={}", quote(&format!("unix:{}", east.config.admin_socket().display()))));
     line(format!("  {isthmus} status; {isthmus} top; {isthmus} service show shop/reviews"));
+    line("The paths between the clusters; eu-central has no open port, as if it were behind NAT:".to_owned());
+    line(format!("  {isthmus} cluster list"));
     line("\nBreak something, then call again. What brings it back is below each:".to_owned());
     breakages(layout, fleet, programs).into_iter().for_each(&mut line);
     line("Withdraw a service:".to_owned());

@@ -81,6 +81,8 @@ pub(super) static SERVICES: [Service; 5] = [
 struct Site {
     name: &'static str,
     region: &'static str,
+    /// Whether its gateway has no open port, as behind NAT.
+    is_hidden: bool,
     workloads: &'static [(&'static str, &'static str)],
 }
 
@@ -89,16 +91,19 @@ static SITES: [Site; 3] = [
     Site {
         name: "us-east",
         region: "us-east-1",
+        is_hidden: false,
         workloads: &[("productpage", "v1"), ("reviews", "v1"), ("details", "v1")],
     },
     Site {
         name: "us-west",
         region: "us-west-2",
+        is_hidden: false,
         workloads: &[("productpage", "v1"), ("reviews", "v2"), ("ratings", "v1"), ("greeter", "v1")],
     },
     Site {
         name: "eu-central",
         region: "eu-central-1",
+        is_hidden: true,
         workloads: &[("reviews", "v3"), ("ratings", "v1"), ("greeter", "v1")],
     },
 ];
@@ -189,9 +194,10 @@ impl Cluster {
         let dir = base.join(site.name);
         let Site { name, region, .. } = site;
         let address = Ipv4Addr::new(127, 0, block, GATEWAY_HOST);
+        let advertise = if site.is_hidden { "advertise: []\n" } else { "" };
         let text = format!(
             "federation: {FEDERATION}\ncluster: {name}\nlocality: {region}/a\nfound: {found}\ndata_dir: data\n\
-             manifests: manifests\naddress: {address}\nvip_range: 127.{block}.0.0/16\ndrain: 2s\n"
+             manifests: manifests\naddress: {address}\nvip_range: 127.{block}.0.0/16\ndrain: 2s\n{advertise}"
         );
         let config = GatewayConfig::parse(&text, &dir).expect("the demo's own configuration is valid");
         let workloads = site.workloads.iter().map(|(service, version)| {

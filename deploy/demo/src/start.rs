@@ -186,6 +186,8 @@ mod tests {
             heard_at: None,
             heard_ago_ms: None,
             round_trip_us: None,
+            advertised: None,
+            path: None,
         };
         api::Cluster {
             name: name.parse().expect("valid"),
@@ -195,6 +197,7 @@ mod tests {
             administrator: false,
             role: None,
             draining_since: None,
+            evacuated_percent: 0,
             exports: 0,
             gateways: vec![gateway],
         }

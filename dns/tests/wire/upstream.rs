@@ -1,10 +1,12 @@
 //! Names that are not ours, and upstream servers that misbehave.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use isthmus_dns::metrics::Outcome;
 use isthmus_dns::{DnsConfig, Limits};
@@ -184,6 +186,53 @@ async fn the_next_upstream_is_asked_when_one_fails() {
     let server = Server::start(forwarding([nobody, broken.address, silent.address, sound.address])).await;
     assert_true(&server.ask("example.com.", RecordType::A).await);
     assert_eq!((broken.asked(), silent.asked(), sound.asked()), (1, 1, 1));
+}
+
+#[tokio::test]
+async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
+    let is_back = Arc::new(AtomicBool::new(false));
+    let answers = is_back.clone();
+    let first = Upstream::start(move |_, _, question| {
+        answers.load(Ordering::SeqCst).then(|| bytes(&truth(&question))).into_iter().collect()
+    })
+    .await;
+    let second = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
+    let server = Server::start(forwarding([first.address, second.address])).await;
+    for _ in 0..50 {
+        assert_true(&server.ask("example.com.", RecordType::A).await);
+    }
+    assert!(first.asked() < 10 && second.asked() == 50, "{} probes", first.asked());
+
+    is_back.store(true, Ordering::SeqCst);
+    let returned = async {
+        let mut asked = 0;
+        while asked != second.asked() {
+            asked = second.asked();
+            assert_true(&server.ask("example.com.", RecordType::A).await);
+        }
+    };
+    tokio::time::timeout(50 * TRY, returned).await.expect("the recovered upstream is asked first");
+}
+
+#[tokio::test]
+async fn an_alias_of_a_global_name_resolves() {
+    for (target, code, addresses) in [
+        (REVIEWS, ResponseCode::NoError, &["10.96.0.1"][..]),
+        ("gone.shop.svc.clusterset.local.", ResponseCode::NXDomain, &[]),
+    ] {
+        // A recursive server knows the alias, and not its target.
+        let upstream = Upstream::start(move |_, _, question| {
+            let mut response = failure(&question, ResponseCode::NXDomain);
+            let alias = RData::CNAME(CNAME(Name::from_ascii(target).expect("a domain name")));
+            response.add_answer(Record::from_rdata(question.queries[0].name().clone(), 60, alias));
+            vec![bytes(&response)]
+        })
+        .await;
+        let response = Server::start(forwarding([upstream.address])).await.ask("db.corp.example.", RecordType::A).await;
+        let data: Vec<String> = response.answers.iter().map(|answer| answer.data.to_string()).collect();
+        assert_eq!((response.metadata.response_code, data[0].as_str()), (code, target));
+        assert_eq!(data[1..], *addresses);
+    }
 }
 
 #[tokio::test]

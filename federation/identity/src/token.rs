@@ -14,6 +14,7 @@ use std::str::FromStr;
 
 use aws_lc_rs::rand;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::token::TokenId;
 use isthmus_model::value::digest::Digest;
@@ -25,11 +26,15 @@ use crate::key::sha256;
 const PREFIX: &str = "isthmus1.";
 /// The version of the fields' layout.
 const VERSION: u8 = 1;
+/// The version of a token that has host names among its contacts.
+const VERSION_WITH_NAMES: u8 = 2;
 /// Bytes of the checksum.
 const CHECKSUM_LEN: usize = 4;
 /// The most addresses in a token. The gateways of a few clusters are enough to find a live one.
 pub const CONTACTS_MAX: usize = 16;
-/// The longest token in characters. The longest possible with [`CONTACTS_MAX`] contacts has 679.
+/// The most bytes of a token's contacts, which only long host names reach.
+const CONTACTS_LEN_MAX: usize = 560;
+/// The longest token in characters. The longest possible with [`CONTACTS_MAX`] IP addresses has 679.
 const TOKEN_LEN_MAX: usize = 1024;
 
 /// The reason why a text is not a usable token.
@@ -102,8 +107,8 @@ pub struct BearerToken {
     pub federation: FederationDomain,
     /// The cluster that may join, or that the workload runs in; `None` for any cluster that the registry admits.
     pub cluster: Option<ClusterName>,
-    /// The addresses to contact, in order. At most [`CONTACTS_MAX`] are encoded, without IPv6 scope ids.
-    pub contacts: Vec<SocketAddr>,
+    /// The hosts to contact, in order. At most [`CONTACTS_MAX`] are encoded, without IPv6 scope ids.
+    pub contacts: Vec<HostPort>,
     /// SHA-256 of the federated root's public key (SPKI).
     pub root: Digest,
     /// Its id in the registry.
@@ -113,7 +118,7 @@ pub struct BearerToken {
 }
 
 impl BearerToken {
-    /// Makes a token with a new id and secret. Contacts beyond [`CONTACTS_MAX`] are left out.
+    /// Makes a token with a new id and secret. Contacts that do not fit are left out.
     ///
     /// # Panics
     /// When the system has no randomness, without which nothing here is safe.
@@ -121,15 +126,29 @@ impl BearerToken {
     pub fn mint(
         federation: FederationDomain,
         cluster: impl Into<Option<ClusterName>>,
-        mut contacts: Vec<SocketAddr>,
+        mut contacts: Vec<HostPort>,
         root: Digest,
     ) -> Self {
+        let mut len = 0;
         contacts.truncate(CONTACTS_MAX);
+        contacts.retain(|contact| {
+            len += encode_contact(contact).len();
+            len <= CONTACTS_LEN_MAX
+        });
         let mut id = [0; 8];
         let mut secret = TokenSecret([0; 32]);
         rand::fill(&mut id).expect("the system has randomness");
         rand::fill(&mut secret.0).expect("the system has randomness");
         Self { federation, cluster: cluster.into(), contacts, root, id: TokenId::from_random(id), secret }
+    }
+
+    /// The contacts that are IP addresses. Those of a workload token all are.
+    pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.contacts.iter().filter_map(HostPort::address)
+    }
+
+    fn version(&self) -> u8 {
+        if self.addresses().count() == self.contacts.len() { VERSION } else { VERSION_WITH_NAMES }
     }
 
     fn encode_fields(&self) -> Zeroizing<Vec<u8>> {
@@ -141,19 +160,7 @@ impl BearerToken {
         out.extend_from_slice(&self.root.0);
         out.extend_from_slice(&HEXLOWER.decode(self.id.to_string().as_bytes()).expect("an id is 16 hex digits"));
         out.extend_from_slice(&self.secret.0);
-        for contact in self.contacts.iter().take(CONTACTS_MAX) {
-            match contact.ip() {
-                IpAddr::V4(ip) => {
-                    out.push(4);
-                    out.extend_from_slice(&ip.octets());
-                }
-                IpAddr::V6(ip) => {
-                    out.push(6);
-                    out.extend_from_slice(&ip.octets());
-                }
-            }
-            out.extend_from_slice(&contact.port().to_be_bytes());
-        }
+        out.extend(self.contacts.iter().take(CONTACTS_MAX).flat_map(encode_contact));
         out
     }
 
@@ -172,12 +179,7 @@ impl BearerToken {
             if contacts.len() == CONTACTS_MAX {
                 return None;
             }
-            let ip = match take_array::<1>(input)? {
-                [4] => IpAddr::from(take_array::<4>(input)?),
-                [6] => IpAddr::from(take_array::<16>(input)?),
-                _ => return None,
-            };
-            contacts.push(SocketAddr::new(ip, u16::from_be_bytes(take_array(input)?)));
+            contacts.push(take_contact(input)?);
         }
         Some(Self { federation, cluster, contacts, root, id, secret })
     }
@@ -187,7 +189,7 @@ impl fmt::Display for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fields = self.encode_fields();
         let mut payload = Zeroizing::new(Vec::with_capacity(1 + CHECKSUM_LEN + fields.len()));
-        payload.push(VERSION);
+        payload.push(self.version());
         payload.extend_from_slice(&sha256(&fields).0[..CHECKSUM_LEN]);
         payload.extend_from_slice(&fields);
         f.write_str(PREFIX)?;
@@ -208,15 +210,39 @@ impl FromStr for BearerToken {
         let payload = BASE64URL_NOPAD.decode(body.as_bytes()).map_err(|_| TokenParseError::Damaged)?;
         let payload = Zeroizing::new(payload);
         let (version, rest) = payload.split_first().ok_or(TokenParseError::Damaged)?;
-        if *version != VERSION {
+        if ![VERSION, VERSION_WITH_NAMES].contains(version) {
             return Err(TokenParseError::Version(*version));
         }
         let (checksum, fields) = rest.split_at_checked(CHECKSUM_LEN).ok_or(TokenParseError::Damaged)?;
         if sha256(fields).0[..CHECKSUM_LEN] != *checksum {
             return Err(TokenParseError::Damaged);
         }
-        Self::decode_fields(fields).ok_or(TokenParseError::Malformed)
+        let token = Self::decode_fields(fields).ok_or(TokenParseError::Malformed)?;
+        // The checksum does not cover the version, which follows from the fields.
+        if token.version() == *version { Ok(token) } else { Err(TokenParseError::Damaged) }
     }
+}
+
+/// A contact is a byte for its kind, then an IP address and a port, or a name's length, the name and a port.
+fn encode_contact(contact: &HostPort) -> Vec<u8> {
+    match contact {
+        HostPort::Address(SocketAddr::V4(four)) => [&[4], &four.ip().octets()[..], &four.port().to_be_bytes()].concat(),
+        HostPort::Address(SocketAddr::V6(six)) => [&[6], &six.ip().octets()[..], &six.port().to_be_bytes()].concat(),
+        HostPort::Name(name, port) => {
+            let len = u8::try_from(name.len()).expect("host names are shorter than 256 bytes");
+            [&[0, len], name.as_bytes(), &port.to_be_bytes()].concat()
+        }
+    }
+}
+
+fn take_contact(input: &mut &[u8]) -> Option<HostPort> {
+    let ip = match take_array::<1>(input)? {
+        [0] => return format!("{}:{}", take_name(input)?, u16::from_be_bytes(take_array(input)?)).parse().ok(),
+        [4] => IpAddr::from(take_array::<4>(input)?),
+        [6] => IpAddr::from(take_array::<16>(input)?),
+        _ => return None,
+    };
+    Some(SocketAddr::new(ip, u16::from_be_bytes(take_array(input)?)).into())
 }
 
 fn take_array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {

@@ -2,14 +2,16 @@
 
 mod diff;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use crate::name::{Label, NamespacedName, ServiceName};
+use crate::name::{ClusterName, Label, NamespacedName, ServiceName};
+use crate::registry::Registry;
+use crate::registry::exports::Exported;
 use crate::rules::RouteName;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
@@ -20,8 +22,9 @@ use crate::rules::plugin::{PullSecret, WasmPlugin};
 use crate::rules::selector::Selector;
 use crate::rules::subsets::{Destination, Subsets};
 use crate::rules::telemetry::Telemetry;
-use crate::rules::traffic::TrafficPolicy;
-use crate::service::{AppProtocol, LocalService, ServicePort};
+use crate::rules::traffic::{LocalityShare, TrafficPolicy};
+use crate::service::headless::EXPORTED_INSTANCES_MAX;
+use crate::service::{AppProtocol, Export, LocalService, ServicePort};
 
 /// A cluster's services and rules, as read from its source (manifests or the API server).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +51,9 @@ pub struct LocalCatalog {
     /// The policies and subsets for clients in namespaces that follow other DestinationRules than the rest.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub consumer_traffic: OrdMap<ServiceName, Arc<BTreeMap<Label, Destination>>>,
+    /// The localities that each DestinationRule names. Only the registry knows whether they exist.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub named_localities: OrdMap<NamespacedName, Vec<LocalityShare>>,
     /// The authorization policies. The destination cluster enforces them, so they are not in the registry either.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
     /// The rules for the JWTs that its workloads accept.
@@ -78,7 +84,10 @@ pub struct LocalCatalog {
 pub struct Imports {
     /// Its namespaces. Services of other namespaces are not imported: a namespace is the cluster's consent (KEP-1645).
     pub namespaces: OrdMap<Label, ()>,
-    /// Services that have an address in the cluster.
+    /// The namespaces in which gateways may add themselves to the endpoints of Services.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub divertible: OrdSet<Label>,
+    /// Services and [aliases](crate::name::alias) that have an address in the cluster.
     pub services: OrdMap<ServiceName, Arc<Import>>,
 }
 
@@ -89,6 +98,12 @@ pub struct Import {
     pub addresses: Vec<IpAddr>,
     /// Service port → port on which the gateways accept the traffic for it.
     pub ports: BTreeMap<u16, u16>,
+    /// Set for an alias: the arguments of [`ServiceName::alias`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alias_of: Option<(ServiceName, Option<ClusterName>)>,
+    /// Whether the alias means one instance of that cluster. The keys of `ports` are then the instance's own ports.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_instance: bool,
 }
 
 impl LocalCatalog {
@@ -107,6 +122,30 @@ impl LocalCatalog {
             | Selector::Addresses(..)
             | Selector::Ingress => true,
         })
+    }
+
+    /// The export of a service, if the cluster exports it.
+    #[must_use]
+    pub fn export_of(&self, name: &ServiceName) -> Option<Export> {
+        let local = self.services.get(name).filter(|local| local.exported)?;
+        let mut export = Export { ports: self.ports_of(name, local), ..local.export() };
+        if let Some(settings) = export.settings.as_mut().filter(|settings| settings.headless) {
+            // Pods without a host name get another name with each restart, which would use the addresses up.
+            let is_lasting = |address: &IpAddr| self.imports.is_none() || local.hostnames.contains_key(address);
+            let addresses = local.endpoints.iter().map(|endpoint| endpoint.address).filter(is_lasting);
+            let names: BTreeSet<Label> = addresses.filter_map(|address| local.hostname_of(address)).collect();
+            Arc::make_mut(settings).instances = names.into_iter().take(EXPORTED_INSTANCES_MAX).collect();
+        }
+        Some(export)
+    }
+
+    /// Returns the export that a drain has withdrawn from this `cluster`. Its own workloads keep the name.
+    #[must_use]
+    pub fn drained_export(&self, cluster: &ClusterName, registry: &Registry, name: &ServiceName) -> Option<Exported> {
+        let since = registry.draining_since(cluster)?;
+        let is_offered = registry.exports().get(name).is_some_and(|offers| offers.get(cluster).is_some());
+        let export = self.export_of(name).filter(|_| !is_offered && registry.may_export(cluster, name))?;
+        Some(Exported { export, since })
     }
 
     /// The ports of a service as its callers use them. If a policy originates TLS to a TCP port, its protocol is

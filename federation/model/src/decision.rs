@@ -5,6 +5,7 @@
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`] |
 //! | the roles of gateways | [`voters`], [`speaker`] |
+//! | the paths between gateways | [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
 
 pub mod affinity;
@@ -12,6 +13,7 @@ pub mod caller;
 pub mod drain;
 pub mod failback;
 pub mod membership;
+pub mod paths;
 pub mod plan;
 pub mod quota;
 pub mod speaker;

@@ -34,6 +34,7 @@ pub fn introduction(cluster: &str, gateway: &str, locality: &str, key: u8) -> In
         gateway: gateway.parse().expect("a label"),
         locality: locality.parse().expect("a locality"),
         east_west: ([127, 0, 11, key], 15443).into(),
+        advertised: Vec::new(),
         sealing_key: SealingKey(Digest([key ^ 0x55; 32])),
         requests: requests(key),
     }

@@ -1,4 +1,9 @@
-//! The state that gateways exchange outside Raft: liveness and capacity.
+//! The state that gateways exchange outside Raft: liveness, capacity, and the paths between them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -59,17 +64,44 @@ pub struct PeerHealth {
     pub clock_ahead: Option<i64>,
     /// The usual round trip to it, at its last message.
     #[serde(skip)]
-    pub round_trip: Option<std::time::Duration>,
-    /// The address that it has announced, while the registry has another.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved_to: Option<std::net::SocketAddr>,
+    pub round_trip: Option<Duration>,
+    /// Its report on the other gateways; `None` from version 0.2.0.
+    #[serde(skip)]
+    pub links: Option<Arc<Links>>,
+    /// The source addresses of its sidecars, if it is a gateway of the local cluster.
+    #[serde(skip)]
+    pub sidecar_sources: Arc<BTreeSet<IpAddr>>,
+}
+
+/// A gateway's report on the other gateways, from which they find relays and learn that they need one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Links {
+    /// Whether it passes connections on to the gateways that attach to it.
+    pub relays: bool,
+    /// The gateways to which it does that, with its round trip to each.
+    pub attached: BTreeMap<NodeId, Duration>,
+    /// The members that it cannot dial.
+    pub undialed: BTreeSet<NodeId>,
+    /// The members that it does not hear on any path.
+    pub absent: BTreeSet<NodeId>,
+}
+
+/// The addresses at which the local cluster's data planes reach one gateway of another cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DialTargets {
+    /// The addresses that share the sessions. Not empty.
+    pub addresses: Vec<SocketAddr>,
+    /// The addresses to try if one of those does not accept a connection.
+    pub fallbacks: Vec<SocketAddr>,
+    /// Whether `addresses` are those of relays or of the local cluster's gateways.
+    pub is_indirect: bool,
 }
 
 /// The last known state of every remote gateway. Cheap to clone.
 pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 
 /// The local cluster's endpoints that failed active health checks, by probed address.
-pub type FailedEndpoints = std::collections::BTreeSet<std::net::SocketAddr>;
+pub type FailedEndpoints = BTreeSet<SocketAddr>;
 
 /// The freshness of this gateway's replica of the registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,8 @@
 //! refuses upper case instead of folding it where the source of the name is a manifest, a certificate
 //! or a peer. Only host names typed by a client are folded, in [`ServiceName::from_host`].
 
+pub mod alias;
+pub mod host;
 pub mod locality;
 pub mod spiffe;
 
@@ -146,6 +148,13 @@ impl FederationDomain {
     pub fn join_sni(&self) -> String {
         format!("join.{self}")
     }
+
+    /// The trust domain that a server name in lower case belongs to.
+    #[must_use]
+    pub fn trust_domain_of_sni(&self, sni: &str) -> Option<TrustDomain> {
+        let (_, cluster) = sni.strip_suffix(self.as_str())?.strip_suffix('.')?.rsplit_once('.')?;
+        Some(self.trust_domain(&cluster.parse().ok()?))
+    }
 }
 
 /// A cluster's SPIFFE trust domain: one per cluster, directly below the federation domain.
@@ -176,6 +185,19 @@ impl TrustDomain {
     pub fn gateway_of_sni(&self, sni: &str) -> Option<Label> {
         let sni = sni.to_ascii_lowercase();
         sni.strip_suffix(&self.gateway_sni())?.strip_suffix('.')?.parse().ok()
+    }
+
+    /// The SNI of a connection that a relay has asked for with `ticket`: `TICKET.isthmus-0.relay.us-east.acme.mesh`.
+    #[must_use]
+    pub fn dial_back_sni(&self, relay: &Label, ticket: &Label) -> String {
+        format!("{ticket}.{relay}.relay.{self}")
+    }
+
+    /// The relay and the ticket in an SNI of the form of [`dial_back_sni`](Self::dial_back_sni), in lower case.
+    #[must_use]
+    pub fn dial_back_of_sni(&self, sni: &str) -> Option<(Label, Label)> {
+        let (ticket, relay) = sni.strip_suffix(&self.to_string())?.strip_suffix(".relay.")?.split_once('.')?;
+        Some((relay.parse().ok()?, ticket.parse().ok()?))
     }
 
     /// The SNI with which a sidecar that knows only the previous root reaches the same gateways.

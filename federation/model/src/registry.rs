@@ -11,6 +11,7 @@ pub mod exporters;
 pub mod exports;
 pub mod import;
 mod keepers;
+mod maintenance;
 pub mod merge;
 pub mod node;
 pub mod outcome;
@@ -82,6 +83,9 @@ pub struct Federation {
     /// The clusters' roles. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roles: Option<roles::Roles>,
+    /// The roles that guests get once another cluster has dialed them. Since protocol 5.
+    #[serde(default, skip_serializing_if = "roles::Roles::is_empty")]
+    pub promised_roles: roles::Roles,
     /// The takeovers that led to this registry, oldest first. Since protocol 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forks: Vec<takeover::Fork>,
@@ -112,6 +116,9 @@ pub struct Registry {
     departed: OrdMap<ClusterName, Departure>,
     /// Draining clusters, with the time at which each drain began.
     draining: OrdMap<ClusterName, UnixMillis>,
+    /// Evacuated clusters, with the percentage of their calls that goes elsewhere. Since protocol 5.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    evacuated: OrdMap<ClusterName, u8>,
     audit: Vector<Record>,
     exports: Exports,
     /// The rules that restrict which clusters may export a namespace or a service.
@@ -193,12 +200,6 @@ impl Registry {
     #[must_use]
     pub fn departed(&self) -> &OrdMap<ClusterName, Departure> {
         &self.departed
-    }
-
-    /// The time at which a cluster began to drain, if it is draining.
-    #[must_use]
-    pub fn draining_since(&self, cluster: &ClusterName) -> Option<UnixMillis> {
-        self.draining.get(cluster).copied()
     }
 
     /// The audit log, oldest record first.
@@ -309,17 +310,18 @@ impl Registry {
             Command::Issue { node, authority_key, certificates } => {
                 self.issue_certificates(origin, *node, authority_key, certificates, at)
             }
-            Command::UpdateNode { node, east_west, control, locality } => {
-                self.check_address(east_west)?;
+            Command::UpdateNode { node, east_west, advertised, control, locality } => {
+                self.check_addresses(east_west, advertised)?;
                 control.iter().try_for_each(|control| self.check_address(control))?;
                 let record = self.own_node(origin, *node)?;
                 let (east_west, control, locality) = (*east_west, *control, locality.clone());
-                let updated = Node { east_west, control, locality, ..record.clone() };
+                let updated = Node { east_west, advertised: advertised.clone(), control, locality, ..record.clone() };
                 let changed = updated != *record;
                 *record = updated;
                 Ok(if changed { Outcome::Changed } else { Outcome::Unchanged })
             }
             Command::Drain { cluster, draining } => self.drain(origin, cluster, *draining, at),
+            Command::Evacuate { cluster, percent } => self.evacuate(origin, cluster, *percent, at),
             Command::Leave { cluster } => self.leave_federation(origin, cluster, at),
             Command::Fence { cluster, why } => self.fence_cluster(origin, cluster, why, at),
             Command::Unfence { cluster } => self.unfence_cluster(origin, cluster, at),
@@ -333,6 +335,7 @@ impl Registry {
             Command::RequireSignatures => Ok(self.require_signatures(origin, at)),
             Command::SetKeepers { clusters } => self.set_keepers(origin, clusters, at),
             Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
+            Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
@@ -414,6 +417,7 @@ impl Registry {
             lineage: None,
             restored_at: None,
             roles: None,
+            promised_roles: roles::Roles::new(),
             forks: Vec::new(),
         }));
         self.record(at, &founder.cluster, Event::Founded);

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::Label;
 use crate::name::spiffe::WorkloadName;
+use crate::name::{ClusterName, Label, ServiceName};
 
 use headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
 use selection::Labels;
 pub use settings::{
-    EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Place, Preference, ServiceSettings, Transport,
+    Claim, EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Place, Preference, ServiceSettings, Transport,
 };
 
 /// The default opaque ports, on which protocol detection is skipped. On most of them the server speaks first, so a
@@ -164,6 +164,9 @@ pub struct LocalService {
     /// Whether calls to its ClusterIPs go to other clusters while none of its instances is ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_over: bool,
+    /// Whether its ready endpoints are all terminating, and count as ready only because there are no others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_terminating: bool,
     /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
@@ -172,7 +175,7 @@ pub struct LocalService {
     pub tunnels: Option<Arc<TunnelRules>>,
 }
 
-/// A Service's statements about bytes that would pass unread on its ports for HTTP. Only its own cluster knows them.
+/// A Service's statements about bytes that pass unread. Only its own cluster knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRules {
     /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but this field is a promise to the
@@ -180,6 +183,9 @@ pub struct TunnelRules {
     pub http_only: BTreeSet<u16>,
     /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
     pub is_forward_proxy: bool,
+    /// Whether the connections to an instance end when it leaves the service.
+    #[serde(default)]
+    pub closes_connections: bool,
 }
 
 /// The active health check that a gateway runs against a service's instances.
@@ -221,6 +227,12 @@ impl LocalService {
         self.settings.as_ref().is_some_and(|settings| settings.headless)
     }
 
+    /// The name of the instance at `address`.
+    #[must_use]
+    pub fn hostname_of(&self, address: IpAddr) -> Option<Label> {
+        self.hostnames.get(&address).cloned().or_else(|| address.to_string().replace(['.', ':'], "-").parse().ok())
+    }
+
     /// The named instances of those `endpoints` that are ready and do not fail all probes.
     #[must_use]
     pub fn instances(&self, endpoints: &[Endpoint]) -> Instances {
@@ -232,8 +244,7 @@ impl LocalService {
                 last.ports.extend(ports);
                 continue;
             }
-            let dashed = || address.to_string().replace(['.', ':'], "-").parse().ok();
-            let Some(hostname) = self.hostnames.get(&address).cloned().or_else(dashed) else { continue };
+            let Some(hostname) = self.hostname_of(address) else { continue };
             instances.push(NamedInstance { hostname, address, ports: ports.clone(), addressable: false });
             if instances.len() == INSTANCES_PER_SERVICE_MAX {
                 break;
@@ -283,5 +294,38 @@ impl Export {
     #[must_use]
     pub fn is_headless(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.headless)
+    }
+
+    /// Whether the cluster's instances have a name and an address of their own.
+    #[must_use]
+    pub fn has_cluster_name(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.has_cluster_name)
+    }
+
+    /// The host names of the instances that get a virtual address.
+    pub fn instances(&self) -> impl Iterator<Item = &Label> {
+        self.settings.iter().flat_map(|settings| &settings.instances)
+    }
+
+    /// The aliases for which the registry holds addresses, if `cluster` exports this as `service`.
+    pub fn aliases<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        cluster: &'a ClusterName,
+    ) -> impl Iterator<Item = ServiceName> + 'a {
+        let own = self.has_cluster_name().then(|| service.alias(Some(cluster)));
+        own.into_iter().chain(self.instances().map(|hostname| service.instance_alias(cluster, hostname)))
+    }
+
+    /// The part of all calls that the export asks for.
+    #[must_use]
+    pub fn claim(&self) -> Option<Claim> {
+        self.settings.as_ref()?.claim
+    }
+
+    /// Whether any setting needs protocol 5.
+    #[must_use]
+    pub fn steers(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.steers())
     }
 }

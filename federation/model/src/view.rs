@@ -10,22 +10,24 @@
 
 mod build;
 mod builder;
+mod extent;
 mod ingress;
+mod instances;
 mod policies;
+mod remote;
 mod service;
+mod steering;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use crate::health::{Agreement, Reach};
-use crate::name::locality::{Locality, Proximity};
-use crate::name::spiffe::{SpiffeId, WorkloadName};
+use crate::health::Agreement;
+use crate::name::locality::Locality;
 use crate::name::{ClusterName, FederationDomain, Label, NameParts, NamespacedName, ServiceName, TrustDomain};
 use crate::registry::Epoch;
-use crate::registry::node::NodeId;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
 use crate::rules::external::{self, Egress, EgressPolicy, ExternalHosts};
@@ -34,16 +36,20 @@ use crate::rules::plugin::WasmPlugin;
 use crate::rules::telemetry::Telemetry;
 use crate::rules::tenancy::TrustedForwarders;
 use crate::service::headless::{Instances, NamedInstance};
-use crate::service::selection::{SidecarId, Sidecars, VariantId, Variants};
+use crate::service::selection::{SidecarId, Sidecars, Variants};
 use crate::service::{AppProtocol, Capacity, ServicePort};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
 pub use build::Sources;
 pub use builder::Builder;
+pub use extent::{ClusterIps, Derived, Extent, NamedCluster};
 pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, IngressPortName, IngressPorts};
+pub use instances::AliasedInstance;
 pub use policies::PolicyTarget;
-pub use service::{ClusterIps, ConsumerTraffic, Extent, InstancesByCluster, Members, RemoteVariant, Service};
+pub use remote::{Gateway, RemoteBackend, RemoteCluster};
+pub use service::{ConsumerTraffic, InstancesByCluster, Members, RemoteVariant, Service};
+pub use steering::{Standing, Steering};
 
 /// The federation, cluster and locality of a view's reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,84 +67,6 @@ impl Site {
     #[must_use]
     pub fn trust_domain(&self) -> TrustDomain {
         self.federation.trust_domain(&self.cluster)
-    }
-}
-
-/// A gateway of another cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gateway {
-    /// Its name, as in its SPIFFE ID.
-    pub name: Label,
-    /// Its east-west address.
-    pub east_west: SocketAddr,
-    /// Whether the local cluster's gateway can reach it.
-    pub reach: Reach,
-    /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
-    pub keeps_clients: bool,
-    /// Whether it forwards a session to the specific sidecar that the TLS server name selects.
-    pub knows_sidecars: bool,
-}
-
-/// Another member of the federation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteCluster {
-    /// Its name.
-    pub name: ClusterName,
-    /// Its locality.
-    pub locality: Locality,
-    /// Its proximity to the local cluster.
-    pub proximity: Proximity,
-    /// Its gateways, by id.
-    pub gateways: BTreeMap<NodeId, Gateway>,
-}
-
-impl RemoteCluster {
-    /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support
-    /// this, unless they are down, because a load balancer may choose any of them.
-    #[must_use]
-    pub fn knows_sidecars_at(&self, east_west: SocketAddr) -> bool {
-        let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
-        there().any(|gateway| gateway.knows_sidecars)
-            && there().all(|gateway| gateway.knows_sidecars || gateway.reach == Reach::Down)
-    }
-}
-
-/// Another cluster's export of a service, or of one variant of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteBackend {
-    /// The exporting cluster.
-    pub cluster: Arc<RemoteCluster>,
-    /// The ports that it exports.
-    pub ports: Vec<u16>,
-    /// The workload identities that may serve the service in that cluster.
-    pub identities: BTreeSet<WorkloadName>,
-    /// Whether the cluster's gateways may terminate TLS for the service, presenting their own identity.
-    pub terminated: bool,
-    /// The numbers of ready and total instances; both are 1 until the cluster's gateway has reported.
-    pub capacity: Capacity,
-    /// The selected variant; `None` for all instances.
-    pub variant: Option<VariantId>,
-    /// The sidecars of all variants, as far as they are known.
-    pub sidecars: Sidecars,
-}
-
-impl RemoteBackend {
-    /// Whether a server with identity `id` may serve this backend (secure naming).
-    #[must_use]
-    pub fn may_answer(&self, id: &SpiffeId) -> bool {
-        use crate::name::spiffe::Principal;
-        id.trust_domain.cluster == self.cluster.name
-            && match &id.principal {
-                Principal::Workload(workload) => self.identities.contains(workload),
-                Principal::Gateway(_) => self.terminated,
-            }
-    }
-
-    /// The sidecars of the selected variant.
-    pub fn own_sidecars(&self) -> impl Iterator<Item = SidecarId> + '_ {
-        let is_meant = |variant: Option<VariantId>| self.variant.is_none() || variant == self.variant;
-        let groups = self.sidecars.iter().filter(move |group| is_meant(group.variant));
-        groups.flat_map(|group| group.ids.iter().copied())
     }
 }
 
@@ -179,12 +107,18 @@ pub struct View {
     pub clusters: OrdMap<ClusterName, Arc<RemoteCluster>>,
     /// Services by name.
     pub services: OrdMap<ServiceName, Arc<Service>>,
+    /// The exported services that the local cluster does not import, because it lacks their namespace.
+    pub unimported: OrdMap<ServiceName, ()>,
     /// Services by virtual address.
     pub vips: OrdMap<IpAddr, ServiceName>,
     /// The set of (address, service) pairs of local instances. Set only on gateways.
     pub local_instances: OrdMap<Home, ()>,
     /// The set of (address, service) pairs of headless services' instances in other clusters. Set only on gateways.
     pub remote_instances: OrdMap<Home, ()>,
+    /// The services with [aliased](Service::aliased) instances. Set only on gateways.
+    pub aliasing: OrdMap<ServiceName, ()>,
+    /// Whether all instances of other clusters keep their real addresses. Set only on gateways.
+    pub has_flat_network: bool,
     /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,
     /// The local instances of each exported headless service. Set only on gateways.
@@ -242,9 +176,12 @@ impl View {
             control_ports: Arc::from([]),
             clusters: OrdMap::new(),
             services: OrdMap::new(),
+            unimported: OrdMap::new(),
             vips: OrdMap::new(),
             local_instances: OrdMap::new(),
             remote_instances: OrdMap::new(),
+            aliasing: OrdMap::new(),
+            has_flat_network: false,
             offered: OrdMap::new(),
             offered_instances: OrdMap::new(),
             offered_variants: OrdMap::new(),
@@ -283,8 +220,7 @@ impl View {
     /// left. A gateway that announced its shutdown counts as down. `false` for an unknown cluster.
     #[must_use]
     pub fn is_gateway_down(&self, cluster: &ClusterName, east_west: SocketAddr) -> bool {
-        let serves = |gateway: &Gateway| gateway.east_west == east_west && gateway.reach != Reach::Down;
-        self.clusters.get(cluster).is_some_and(|cluster| !cluster.gateways.values().any(serves))
+        self.clusters.get(cluster).is_some_and(|cluster| cluster.up_at(east_west).next().is_none())
     }
 
     /// Whether the instance with this sidecar in another cluster has stopped serving `service`.
@@ -393,6 +329,11 @@ impl View {
         }
         self.index_remote_instances(known.as_deref(), Some(&service));
         self.index_exported(&service);
+        if !service.aliased.is_empty() {
+            self.aliasing.insert(name.clone(), ());
+        } else if known.is_some_and(|known| !known.aliased.is_empty()) {
+            self.aliasing.remove(name);
+        }
     }
 
     /// Removes a service and its index entries.
@@ -401,6 +342,7 @@ impl View {
         if let Some(known) = self.services.remove(name) {
             self.forget_homes(&known);
             self.index_remote_instances(Some(&known), None);
+            self.aliasing.remove(name);
             self.offered.remove(name);
             self.offered_instances.remove(name);
             self.offered_variants.remove(name);

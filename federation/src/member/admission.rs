@@ -13,7 +13,7 @@ use isthmus_identity::{csr_key_digest, sha256};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Introduction, Issued, NodeId, Requests, SealingKey};
+use isthmus_model::registry::node::{Introduction, Issued, NO_ADDRESS, NodeId, Requests, SealingKey};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::token::{Admitted, Grant, Redemption, Token, TokenId};
 use isthmus_model::registry::trust::Custody;
@@ -25,9 +25,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
+use super::data_dir::IndirectPaths;
 use super::rate_limit::Attempts;
 use crate::raft::propose::{ProposeError, Proposer};
-use crate::raft::protocol::{self, Spoken};
+use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
 use crate::rpc::caller;
 use crate::rpc::greet::{Answer, greet};
 
@@ -46,6 +47,8 @@ pub(crate) struct JoinService {
     federation: FederationDomain,
     proposer: Proposer,
     registry: watch::Receiver<Arc<Registry>>,
+    /// This gateway's own.
+    indirect_paths: Option<IndirectPaths>,
     at_once: Semaphore,
     attempts: Mutex<Attempts>,
 }
@@ -55,15 +58,17 @@ impl JoinService {
         federation: FederationDomain,
         proposer: Proposer,
         registry: watch::Receiver<Arc<Registry>>,
+        indirect_paths: Option<IndirectPaths>,
     ) -> Self {
-        Self { federation, proposer, registry, at_once: Semaphore::new(JOINS_AT_ONCE), attempts: Mutex::default() }
+        let (at_once, attempts) = (Semaphore::new(JOINS_AT_ONCE), Mutex::default());
+        Self { federation, proposer, registry, indirect_paths, at_once, attempts }
     }
 
     /// Validates the request and redeems its token.
     async fn admit_gateway(&self, request: JoinRequest, from: Option<IpAddr>) -> Result<Admittance, Status> {
         let token_secret = Zeroizing::new(request.token_secret.clone());
         let spoken = Spoken::from_wire(request.spoken.clone());
-        let Newcomer { id, secret_hash, introduction } = Newcomer::read(request)?;
+        let Newcomer { id, secret_hash, mut introduction } = Newcomer::read(request)?;
         let (cluster, gateway) = (introduction.cluster.clone(), introduction.gateway.clone());
         // Check versions before the token is used up, or an incompatible gateway would be admitted and could not take
         // part.
@@ -71,6 +76,16 @@ impl JoinService {
         protocol::negotiate(&Spoken::supported(), &own, &spoken, &newcomer)?;
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
+        let leader = self.proposer.local.raft.metrics().borrow().current_leader;
+        let lacks_paths = |leader| self.proposer.local.protocols.lacks(leader, ADDRESS_LISTS) == Some(true);
+        if introduction.east_west == NO_ADDRESS && leader.is_some_and(lacks_paths) {
+            // Version 0.2.0 answers the same. The gateway could not even record an address that it gets later.
+            return Err(Status::invalid_argument("the registry's leader cannot reach a gateway without an address"));
+        }
+        if protocol::in_use(&registry) < ADDRESS_LISTS {
+            // The gateway records them itself, once all others can read them.
+            introduction.advertised.clear();
+        }
         let requests = introduction.requests.clone();
         match self.check_token(&id, &secret_hash, &introduction, from).await {
             // An admitted gateway polls until the root has signed, which costs no write.
@@ -131,12 +146,28 @@ impl JoinService {
         let Some((id, node)) = registry.member(&newcomer.cluster, &newcomer.gateway).filter(|_| !is_meant) else {
             return Ok(());
         };
-        let is_this = id == self.proposer.local.raft.metrics().borrow().id;
+        let is_this = id == self.own_id();
         if !is_this && matches!(greet(&self.proposer.dialer, &node.into(), Greeting::default()).await, Answer::Silence)
         {
             return Ok(());
         }
         Err(Refusal::NameInUse { cluster: node.cluster.clone(), gateway: node.gateway.clone() })
+    }
+
+    fn own_id(&self) -> NodeId {
+        self.proposer.local.raft.metrics().borrow().id
+    }
+
+    /// The reason that a newcomer may be relayed. A further gateway of an upgraded cluster has none.
+    fn indirect_paths_of(&self, registry: &Registry, id: NodeId) -> Option<IndirectPaths> {
+        let node = registry.nodes().get(&id)?;
+        let is_sibling = node.cluster == self.proposer.cluster;
+        let inherited = self.indirect_paths.filter(|own| is_sibling || *own == IndirectPaths::NewFederation);
+        // Upgraded clusters have an address, and no promised role.
+        let is_new = registry.is_first_of_cluster(id)
+            || node.east_west == NO_ADDRESS
+            || registry.promised_role(&node.cluster).is_some();
+        inherited.or(is_new.then_some(IndirectPaths::NewCluster))
     }
 
     /// Replies with the gateway's certificates if they are issued in time, and with `Waiting` otherwise.
@@ -153,6 +184,8 @@ impl JoinService {
                 certificate: issued.certificates.gateway.0.clone(),
                 roots: registry.root_certificates(),
                 federation: self.federation.to_string(),
+                seeds: serde_json::to_vec(&registry.seeds(self.own_id())).unwrap_or_default(),
+                indirect_paths: serde_json::to_vec(&self.indirect_paths_of(&registry, id)).unwrap_or_default(),
             }),
             None => ReplyResult::Waiting(Waiting { node: id, offline: is_offline(&registry) }),
         };
@@ -209,7 +242,11 @@ impl Newcomer {
                 cluster: required_field("cluster", request.cluster.parse())?,
                 gateway: required_field("gateway", request.gateway.parse())?,
                 locality: required_field("locality", request.locality.parse())?,
-                east_west: required_field("east_west", request.east_west.parse())?,
+                east_west: match request.east_west.as_str() {
+                    "" => NO_ADDRESS,
+                    address => required_field("east_west", address.parse())?,
+                },
+                advertised: required_field("advertised", request.advertised.iter().map(|host| host.parse()).collect())?,
                 sealing_key: SealingKey(Digest(required_field("sealing_key", sealing_key)?)),
                 requests,
             },

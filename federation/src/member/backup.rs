@@ -233,6 +233,7 @@ pub(crate) mod tests {
             locality: "us-east-1/a".parse().expect("valid"),
             east_west: ([127, 0, 0, 1], 15443).into(),
             control: None,
+            advertised: Vec::new(),
         }
     }
 

@@ -50,6 +50,20 @@ pub struct NodeFile {
     /// Whether the directory was rolled back, and lacks registry entries that the gateway had acknowledged. It has to join again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
+    /// The reason that it may be relayed without a setting; `None` if its cluster was a member before there were relays.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub indirect_paths: Option<IndirectPaths>,
+}
+
+/// The reason that a gateway may use relays, and its sidecars their own gateway, without a setting. Such a path leads past
+/// firewalls that were set up without it in mind, so an upgrade gives it to no member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IndirectPaths {
+    /// The federation was founded with such paths.
+    NewFederation,
+    /// The cluster has joined with them.
+    NewCluster,
 }
 
 /// The layout that this version writes.
@@ -176,6 +190,12 @@ impl DataDir {
         self.path.join("founding.request.json")
     }
 
+    /// The gateways to dial while the registry is empty: [`Registry::seeds`](isthmus_model::registry::Registry::seeds).
+    #[must_use]
+    pub fn seeds_path(&self) -> PathBuf {
+        self.path.join("seeds.json")
+    }
+
     fn node_file(&self) -> PathBuf {
         self.path.join("node.json")
     }
@@ -194,6 +214,14 @@ impl DataDir {
         }
         node.roots().map_err(|error| damaged(format!("a root: {error}")))?;
         Ok(Some(node))
+    }
+
+    /// Whether the cluster has joined with version 0.3.0 or later, and so has that version's defaults.
+    ///
+    /// # Errors
+    /// As [`read_node`](Self::read_node).
+    pub fn is_new_installation(&self) -> Result<bool, DataDirError> {
+        Ok(self.read_node()?.is_some_and(|file| file.indirect_paths.is_some()))
     }
 
     /// Writes `node.json`, which makes `node` the directory's owner.
@@ -335,6 +363,7 @@ impl NodeFile {
             lineage: Blob::default(),
             discarded: Vec::new(),
             rolled_back: false,
+            indirect_paths: None,
         }
     }
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use isthmus_identity::keyring::{self, GatewayCredentials, GatewayKeys};
 use isthmus_identity::{IdentityError, OpeningKey};
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Certificates, Introduction, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 
-use super::data_dir::{DataDir, DataDirError, NodeFile};
+use super::data_dir::{DataDir, DataDirError, IndirectPaths, NodeFile};
 
 /// The timeouts of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub struct GatewayName {
     pub locality: Locality,
     /// The east-west address, for other gateways.
     pub east_west: SocketAddr,
+    /// All names and addresses of that port; empty if `east_west` is the only one.
+    pub advertised: Vec<HostPort>,
     /// The control address for the cluster's sidecars, if it is known.
     pub control: Option<SocketAddr>,
 }
@@ -85,6 +88,7 @@ impl NewGateway {
             gateway: name.gateway.clone(),
             locality: name.locality.clone(),
             east_west: name.east_west,
+            advertised: name.advertised.clone(),
             sealing_key: opening_key.public(),
             requests: keys.requests()?,
         };
@@ -99,11 +103,14 @@ impl NewGateway {
         node: NodeId,
         certificates: &Certificates,
         roots: Vec<Vec<u8>>,
+        indirect_paths: Option<IndirectPaths>,
     ) -> Result<Member, EnrollError> {
         let credentials = self.keys.certified(certificates)?;
         credentials.install(&data.next_identity(), &data.identity_path())?;
         let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
-        data.write_node(&NodeFile::new(federation, cluster, gateway, node, &roots))?;
+        let mut file = NodeFile::new(federation, cluster, gateway, node, &roots);
+        file.indirect_paths = indirect_paths;
+        data.write_node(&file)?;
         let (name, data, opening_key) = (name.clone(), data.clone(), self.opening_key);
         Ok(Member { name, node, credentials, opening_key, roots, founding: None, data })
     }
@@ -142,19 +149,19 @@ pub enum EnrollError {
     )]
     WrongRoot {
         /// The contact's address.
-        contact: SocketAddr,
+        contact: HostPort,
     },
     /// The contact is a gateway of the federation, but this address does not serve joins.
     #[error("{contact} takes no joins: is this a workload token? Joining takes one of `token create --cluster`")]
     NoJoins {
         /// The contact's address.
-        contact: SocketAddr,
+        contact: HostPort,
     },
     /// The contact and this gateway are too many versions apart.
     #[error("{contact} does not admit this version: {reason}")]
     Version {
         /// The contact's address.
-        contact: SocketAddr,
+        contact: HostPort,
         /// The contact's message, which says which side to upgrade.
         reason: String,
     },
@@ -163,10 +170,11 @@ pub enum EnrollError {
     Refused(#[from] Refusal),
     /// No contact answered.
     #[error(
-        "no contact of the token answered in time ({last}): check that they are up, reachable from here, and gateways of the token's federation"
+        "no contact of the token answered in time ({last}): check that they are up, reachable from here, and gateways of the token's federation. \
+         If connections leave only through an HTTP proxy, set `east_west.proxy`"
     )]
     Unreachable {
-        /// The error of the last attempt.
+        /// The contacts, and the error of the last attempt at each.
         last: String,
     },
     /// `founding.json` contains another kind of command.
@@ -197,7 +205,7 @@ pub enum EnrollError {
     #[error("{contact} admitted this gateway with an unusable answer: {reason}")]
     BadAdmission {
         /// The contact's address.
-        contact: SocketAddr,
+        contact: HostPort,
         /// The defect of the reply.
         reason: String,
     },

@@ -15,7 +15,7 @@ use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use serde::{Deserialize, Serialize};
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, IndirectPaths};
 use super::enroll::{EnrollError, GatewayName, Member, NewGateway};
 
 /// The node id that the first gateway gets.
@@ -147,7 +147,8 @@ fn store_founding(
     data.write_json(&data.founding_path(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };
     let roots = vec![root.certificate.0.clone()];
-    let mut member = newborn.into_member(name, data, FOUNDER, certificates, roots)?;
+    let mut member =
+        newborn.into_member(name, data, FOUNDER, certificates, roots, Some(IndirectPaths::NewFederation))?;
     member.founding = Some(command);
     Ok(member)
 }

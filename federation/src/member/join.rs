@@ -1,7 +1,7 @@
 //! Joining with a token: the newcomer's side. The server side is [`crate::member::admission`].
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -10,8 +10,9 @@ use futures_util::stream::FuturesUnordered;
 use isthmus_identity::{
     BearerToken, Expected, PeerUsage, TrustBundle, VerifyError, certificate_key_digest, pinned_client_config,
 };
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::node::Certificates;
+use isthmus_model::registry::node::{Certificates, Contact, NO_ADDRESS, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
@@ -23,7 +24,8 @@ use tonic::{Code, Request};
 use super::data_dir::DataDir;
 use super::enroll::{EnrollError, GatewayName, Member, NewGateway, Patience};
 use crate::raft::protocol::Spoken;
-use crate::rpc::dial::{self, ALPN_H2, Connect};
+use crate::rpc::dial::{self, ALPN_H2};
+use crate::rpc::route::Connect;
 
 /// Pause before the contacts are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -35,7 +37,7 @@ const SIGNED_PAUSE: Duration = Duration::from_secs(2);
 /// After this long without an answer, a progress message is logged.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 
-/// Joins with a token.
+/// Joins with a token. Each contact is tried with each of `connectors`, in order.
 ///
 /// # Errors
 /// [`EnrollError`]; a refused token is refused at once, contacts that do not answer are tried again until
@@ -45,7 +47,7 @@ pub async fn join(
     data: &DataDir,
     token: &BearerToken,
     patience: Patience,
-    connect: &Connect,
+    connectors: &[Connect],
 ) -> Result<Member, EnrollError> {
     check_token(name, token)?;
     let newborn = NewGateway::load_or_generate(name, data)?;
@@ -56,14 +58,15 @@ pub async fn join(
         cluster: name.cluster.to_string(),
         gateway: name.gateway.to_string(),
         locality: name.locality.to_string(),
-        east_west: name.east_west.to_string(),
+        east_west: if name.east_west == NO_ADDRESS { String::new() } else { name.east_west.to_string() },
+        advertised: name.advertised.iter().map(ToString::to_string).collect(),
         gateway_request: introduction.requests.gateway.0.clone(),
         authority_request: introduction.requests.authority.0.clone(),
         sealing_key: introduction.sealing_key.0.0.to_vec(),
         spoken: Some(Spoken::supported().to_wire()),
     };
-    let (contact, admission) = ask_contacts(token, &request, patience, connect).await?;
-    let bad = |reason: String| EnrollError::BadAdmission { contact, reason };
+    let (contact, admission) = ask_contacts(token, &request, patience, connectors).await?;
+    let bad = |reason: String| EnrollError::BadAdmission { contact: contact.clone(), reason };
     // Trust only the root that the token pins. Any other roots arrive with the registry.
     let known = |root: &Vec<u8>| certificate_key_digest(root).is_ok_and(|digest| digest == token.root);
     let mut roots = admission.roots;
@@ -85,7 +88,12 @@ pub async fn join(
         root: token.root,
         not_after: verified.not_after().into(),
     };
-    newborn.into_member(name, data, admission.node, &certificates, roots)
+    // Gateways of version 0.2.0 send neither.
+    if let Ok(seeds) = serde_json::from_slice::<BTreeMap<NodeId, Contact>>(&admission.seeds) {
+        data.write_json(&data.seeds_path(), &seeds)?;
+    }
+    let indirect_paths = serde_json::from_slice(&admission.indirect_paths).ok();
+    newborn.into_member(name, data, admission.node, &certificates, roots, indirect_paths)
 }
 
 fn check_token(name: &GatewayName, token: &BearerToken) -> Result<(), EnrollError> {
@@ -104,13 +112,13 @@ async fn ask_contacts(
     token: &BearerToken,
     request: &JoinRequest,
     patience: Patience,
-    connect: &Connect,
-) -> Result<(SocketAddr, Admission), EnrollError> {
+    connectors: &[Connect],
+) -> Result<(HostPort, Admission), EnrollError> {
     let started = Instant::now();
     let mut last = String::new();
     let (mut logged, mut waits) = (false, false);
     loop {
-        match ask_each(token, request, patience.attempt, connect).await {
+        match ask_each(token, request, patience.attempt, connectors).await {
             Ok((contact, Answer::Admitted(admission))) => return Ok((contact, admission)),
             Ok((_, Answer::Waiting { offline })) => {
                 if !std::mem::replace(&mut waits, true) {
@@ -138,17 +146,19 @@ async fn ask_each(
     token: &BearerToken,
     request: &JoinRequest,
     timeout: Duration,
-    connect: &Connect,
-) -> Result<(SocketAddr, Answer), EnrollError> {
-    let ask = |contact| async move { (contact, request_admission(contact, token, request, timeout, connect).await) };
-    let (mut contacts, mut asked) = (token.contacts.iter().copied(), FuturesUnordered::new());
-    let mut last = "the token names no contact".to_owned();
+    connectors: &[Connect],
+) -> Result<(HostPort, Answer), EnrollError> {
+    let ways = token.contacts.iter().flat_map(|contact| connectors.iter().map(move |connect| (contact, connect)));
+    let (mut ways, mut asked, mut errors) = (Vec::from_iter(ways).into_iter(), FuturesUnordered::new(), Vec::new());
     loop {
-        asked.extend(contacts.next().map(ask));
+        if let Some((contact, connect)) = ways.next() {
+            asked.push(async move { (contact, request_admission(contact, token, request, timeout, connect).await) });
+        }
         match tokio::time::timeout(NEXT_CONTACT_AFTER, asked.next()).await {
-            Ok(Some((contact, Err(EnrollError::Unreachable { last: why })))) => last = format!("{contact}: {why}"),
-            Ok(Some((contact, answer))) => return answer.map(|answer| (contact, answer)),
-            Ok(None) => return Err(EnrollError::Unreachable { last }),
+            Ok(Some((contact, Err(EnrollError::Unreachable { last })))) => errors.push(format!("{contact}: {last}")),
+            Ok(Some((contact, answer))) => return answer.map(|answer| (contact.clone(), answer)),
+            Ok(None) if errors.is_empty() => errors.push("the token names no contact".to_owned()),
+            Ok(None) => return Err(EnrollError::Unreachable { last: errors.join("; ") }),
             Err(_) => {}
         }
     }
@@ -176,7 +186,7 @@ enum Answer {
 }
 
 async fn request_admission(
-    contact: SocketAddr,
+    contact: &HostPort,
     token: &BearerToken,
     request: &JoinRequest,
     timeout: Duration,
@@ -184,33 +194,37 @@ async fn request_admission(
 ) -> Result<Answer, EnrollError> {
     let expected: Expected = Arc::new(SpiffeId::is_gateway);
     let tls = pinned_client_config(token.root, token.federation.clone(), expected, None, &[ALPN_H2]);
-    let mut client = JoinClient::new(dial::tls_channel(connect, contact, token.federation.join_sni(), tls));
+    let mut client = JoinClient::new(dial::tls_channel(connect, contact.clone(), token.federation.join_sni(), tls));
     let mut call = Request::new(request.clone());
     call.set_timeout(timeout);
     let reply = client.redeem(call).await.map_err(|status| {
+        let contact = contact.clone();
         if matches!(VerifyError::find_in(&status), Some(VerifyError::RootMismatch)) {
             EnrollError::WrongRoot { contact }
         } else if status.code() == Code::Unimplemented {
             EnrollError::NoJoins { contact }
         } else if status.code() == Code::FailedPrecondition {
             EnrollError::Version { contact, reason: status.message().to_owned() }
+        } else if status.code() == Code::InvalidArgument && request.east_west.is_empty() {
+            let last =
+                "version 0.2.0 needs an address of this gateway: upgrade the federation, or set `advertise`".to_owned();
+            EnrollError::Unreachable { last }
         } else if was_closed(&status) {
             // A gateway does not answer to the name of another federation.
             let federation = &token.federation;
             EnrollError::Unreachable { last: format!("it closed the connection: is it a gateway of {federation}?") }
         } else {
-            EnrollError::Unreachable { last: describe_status(&status) }
+            EnrollError::Unreachable { last: dial::root_cause(&status) }
         }
     })?;
+    let bad = |reason| EnrollError::BadAdmission { contact: contact.clone(), reason };
     match reply.into_inner().result {
         Some(ReplyResult::Admission(admission)) => Ok(Answer::Admitted(admission)),
         Some(ReplyResult::Waiting(waiting)) => Ok(Answer::Waiting { offline: waiting.offline }),
         Some(ReplyResult::Refusal(refusal)) => {
-            let refusal: Refusal = serde_json::from_slice(&refusal)
-                .map_err(|error| EnrollError::BadAdmission { contact, reason: error.to_string() })?;
-            Err(refusal.into())
+            Err(serde_json::from_slice::<Refusal>(&refusal).map_err(|error| bad(error.to_string()))?.into())
         }
-        None => Err(EnrollError::BadAdmission { contact, reason: "the answer is empty".to_owned() }),
+        None => Err(bad("the answer is empty".to_owned())),
     }
 }
 
@@ -220,17 +234,6 @@ fn was_closed(status: &tonic::Status) -> bool {
     let errors = std::iter::successors(Some(status), |error| error.source());
     let mut kinds = errors.filter_map(|error| error.downcast_ref::<std::io::Error>()).map(std::io::Error::kind);
     kinds.any(|kind| matches!(kind, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset))
-}
-
-/// Formats a status with its chain of causes.
-fn describe_status(status: &tonic::Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        text = format!("{text}: {error}");
-        source = error.source();
-    }
-    text
 }
 
 #[cfg(test)]

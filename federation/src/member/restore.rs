@@ -128,7 +128,7 @@ pub fn restore(
             let certificates = issuer.certify(&introduction.requests, &id, INTERMEDIATE_LIFETIME, now)?;
             let survivor = Survivor::Anew { introduction: Box::new(introduction), certificates: certificates.clone() };
             let restored = restore_registry(registry, &restoration(survivor), &roots, &newborn.opening_key)?;
-            newborn.into_member(name, data, restored.1, &certificates, restored.0.root_certificates())?;
+            newborn.into_member(name, data, restored.1, &certificates, restored.0.root_certificates(), None)?;
             (false, restored)
         }
     };

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::member::data_dir::DataDir;
 use crate::member::{GatewayName, Member};
-use crate::raft::config::Options;
+use crate::raft::config::{Addresses, Options};
 use crate::raft::resignations::Resignations;
 use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::Dialer;
@@ -77,11 +77,18 @@ impl Context {
         format!("{}/{}", self.name.cluster, self.name.gateway)
     }
 
+    /// This gateway's addresses, if they are known.
+    pub(super) fn addresses(&self) -> Option<Addresses> {
+        match &self.options.outside {
+            Some(outside) => outside.borrow().clone(),
+            None => Some(Addresses { east_west: self.name.east_west, advertised: self.name.advertised.clone() }),
+        }
+    }
+
     /// This gateway's address, if the registry has another.
     pub(super) fn moved_to(&self) -> Option<SocketAddr> {
         let recorded = self.committed().nodes().get(&self.node)?.east_west;
-        let present = self.options.outside.as_ref().map_or(Some(self.name.east_west), |outside| *outside.borrow());
-        present.filter(|present| *present != recorded)
+        self.addresses().map(|present| present.east_west).filter(|present| *present != recorded)
     }
 
     /// Greets the other members that pass `is_meant`.

@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use super::context::Context;
 use super::file::{self, StartError, start_error};
 use super::records;
-use crate::member::data_dir::DataDirError;
+use crate::member::data_dir::{DataDirError, IndirectPaths};
 use crate::member::{JoinService, Keeper};
 use crate::raft::config::{Options, raft_config};
 use crate::raft::election::{Election, ElectionService};
@@ -94,7 +94,8 @@ impl Instance {
         let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations };
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
-        let services = services(service, &proposer, registry);
+        let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);
+        let services = services(service, &proposer, registry, indirect_paths);
         let instance =
             Self { proposer, election, replicating, snapshot: due, services, stop, tasks: TaskTracker::new() };
         instance.spawn(writing);
@@ -123,7 +124,7 @@ impl Instance {
         let sources = status::StatusSources { raft, quorum, growth, clocks, lineage: local.lineage.clone(), pace };
         self.spawn(status::publish_status(sources, context.status.clone(), stop()));
         self.spawn(membership::reconcile_membership(
-            local,
+            self.proposer.clone(),
             context.options.voting,
             lately,
             context.registry.subscribe(),
@@ -203,9 +204,14 @@ async fn initialize(raft: &Raft, Context { node, name, .. }: &Context) -> Result
     raft.initialize(BTreeMap::from([(*node, Peer(Some(address)))])).await.map_err(start_error)
 }
 
-fn services(raft: RaftService, proposer: &Proposer, registry: watch::Receiver<Arc<Registry>>) -> Routes {
+fn services(
+    raft: RaftService,
+    proposer: &Proposer,
+    registry: watch::Receiver<Arc<Registry>>,
+    indirect_paths: Option<IndirectPaths>,
+) -> Routes {
     let elections = ElectionService::new(raft.election.clone(), raft.leadership.clone());
-    let joins = JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry);
+    let joins = JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, indirect_paths);
     let raft =
         RaftServer::new(raft).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
     Routes::new(raft)

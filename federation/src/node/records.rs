@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use crate::member::data_dir::{DataDir, NodeFile};
+use crate::raft::config::Addresses;
 use crate::raft::lineage::{self, LineageCheck, RolledBack};
 use crate::raft::propose::{ProposeError, Proposer};
 
@@ -57,15 +58,23 @@ pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, 
 
 /// Proposes this gateway's addresses and locality for as long as they differ from the recorded ones.
 pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer) {
-    let (node, control, locality) = (context.node, context.name.control, &context.name.locality);
+    let (node, locality) = (context.node, &context.name.locality);
     let mut registry = context.registry.subscribe();
     loop {
-        let (agreed, moved_to) = (context.committed(), context.moved_to());
-        if let Some(known) = agreed.nodes().get(&node)
-            && (moved_to.is_some() || known.control != control || known.locality != *locality)
+        let agreed = context.committed();
+        let known = agreed.nodes().get(&node).map(|known| {
+            let addresses = Addresses { east_west: known.east_west, advertised: known.advertised.clone() };
+            (addresses, known.control, &known.locality)
+        });
+        // A gateway without an address may listen on loopback only.
+        let control = context.name.control.filter(|control| agreed.check_address(control).is_ok());
+        let present =
+            known.as_ref().map(|(known, ..)| (context.addresses().unwrap_or_else(|| known.clone()), control, locality));
+        if let Some((Addresses { east_west, advertised }, ..)) =
+            present.filter(|present| Some(present) != known.as_ref())
         {
-            let east_west = moved_to.unwrap_or(known.east_west);
-            match proposer.propose(Command::UpdateNode { node, east_west, control, locality: locality.clone() }).await {
+            let command = Command::UpdateNode { node, east_west, advertised, control, locality: locality.clone() };
+            match proposer.propose(command).await {
                 Ok(_) => tracing::info!(%east_west, "told the federation this gateway's address"),
                 Err(ProposeError::Refused(refusal)) => {
                     tracing::error!(%refusal, "the registry refuses this gateway's address");

@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_model::decision::voters;
 use isthmus_model::name::FederationDomain;
+use isthmus_model::name::host::HostPort;
+use isthmus_model::registry::node::NO_ADDRESS;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::watch;
 
@@ -13,7 +15,8 @@ use super::clocks::Clocks;
 use super::pace::ROUND_TRIP_MAX;
 use super::snapshot::RATE_DEFAULT;
 use super::store::Disk;
-use crate::rpc::dial::{Connect, Siblings};
+use crate::rpc::dial::Siblings;
+use crate::rpc::route::Connect;
 
 /// Entries after which the log is compacted into a snapshot.
 const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero");
@@ -57,6 +60,26 @@ impl Default for Timing {
     }
 }
 
+/// A gateway's addresses, as its record in the registry has them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    /// The one address that gateways of every version dial.
+    pub east_west: SocketAddr,
+    /// All names and addresses; empty if `east_west` is the only one.
+    pub advertised: Vec<HostPort>,
+}
+
+impl Addresses {
+    /// The addresses of a gateway that advertises `hosts`, among which is `east_west` unless there is none.
+    #[must_use]
+    pub fn new(east_west: Option<SocketAddr>, mut hosts: Vec<HostPort>) -> Self {
+        if matches!(hosts.as_slice(), [HostPort::Address(_)]) {
+            hosts.clear();
+        }
+        Self { east_west: east_west.unwrap_or(NO_ADDRESS), advertised: hosts }
+    }
+}
+
 /// The options of a replica.
 #[derive(Clone)]
 pub struct Options {
@@ -70,9 +93,9 @@ pub struct Options {
     pub connect: Connect,
     /// Addresses of the local cluster's other gateways, if they differ from those in the registry.
     pub siblings: Option<Siblings>,
-    /// The gateway's public address, if it is discovered at run time. While it is unknown, the registry keeps the last one. `None`: the address
-    /// in the member's name.
-    pub outside: Option<watch::Receiver<Option<SocketAddr>>>,
+    /// The gateway's addresses, if they are found at run time. While they are unknown, the registry keeps the last ones.
+    /// `None`: those in the member's name.
+    pub outside: Option<watch::Receiver<Option<Addresses>>>,
     /// The disk that holds the registry file.
     pub disk: Disk,
     /// The rate limit for all outgoing snapshots together, in bytes per second.

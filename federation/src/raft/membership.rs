@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Voting;
-use super::propose::Local;
+use super::propose::{Local, Proposer};
 use super::protocol::{Protocols, ROLES};
 use super::resignations::Resignation;
 use super::types::Raft;
@@ -284,7 +284,7 @@ async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, Cli
 
 /// Reconciles the Raft membership until shutdown.
 pub(crate) async fn reconcile_membership(
-    local: Local,
+    Proposer { local, dialer, .. }: Proposer,
     voting: Voting,
     lately: Duration,
     mut registry: watch::Receiver<Arc<Registry>>,
@@ -304,7 +304,12 @@ pub(crate) async fn reconcile_membership(
             leading_since = leads.then(|| leading_since.unwrap_or_else(Instant::now));
             let led_for = leading_since.map(|since| since.elapsed());
             led_for.and_then(|led_for| {
-                let view = View::from_metrics(&metrics, &local, &patience, led_for);
+                let mut view = View::from_metrics(&metrics, &local, &patience, led_for);
+                if registry.roles().is_none() {
+                    // Only a role gives a vote to a gateway that cannot be dialed.
+                    let is_relayed = |peer: &Peer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
+                    view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
+                }
                 next_step(&members(), &Electorate::of(&registry, &view, &local.protocols, voting.voters_max), &view)
             })
         };

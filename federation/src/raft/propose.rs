@@ -10,6 +10,7 @@ use std::time::Duration;
 use isthmus_identity::sha256;
 use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
+use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry, Signature};
 use isthmus_model::registry::node::NodeId;
@@ -254,12 +255,14 @@ fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<
 /// there. The leader checks this and not [`Registry::apply`], whose results
 /// must be the same in all versions.
 fn check_addresses(command: &Command) -> Result<(), Refusal> {
-    let (east_west, control) = match command {
-        Command::Found { founder: newcomer, .. } | Command::RedeemToken { newcomer, .. } => (newcomer.east_west, None),
-        Command::UpdateNode { east_west, control, .. } => (*east_west, *control),
+    let (east_west, advertised, control) = match command {
+        Command::Found { founder: newcomer, .. } | Command::RedeemToken { newcomer, .. } => {
+            (newcomer.east_west, &newcomer.advertised, None)
+        }
+        Command::UpdateNode { east_west, advertised, control, .. } => (*east_west, advertised, *control),
         _ => return Ok(()),
     };
-    let mut addresses = std::iter::once(east_west).chain(control);
+    let mut addresses = advertised.iter().filter_map(HostPort::address).chain([east_west]).chain(control);
     match addresses.find(|address| is_metadata_service(address.ip())) {
         Some(address) => Err(Refusal::BadAddress { address }),
         None => Ok(()),
@@ -337,6 +340,7 @@ mod tests {
         let moved = |east_west: &str, control: &str| Command::UpdateNode {
             node: 1,
             east_west: east_west.parse().expect("valid"),
+            advertised: Vec::new(),
             control: Some(control.parse().expect("valid")),
             locality: "r1".parse().expect("valid"),
         };

@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in chunks; several writes in one entry of the log |
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
-//! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers |
+//! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`introduced_in`]) is written
 //! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::audit::{Event, Record};
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::node::{Introduction, NodeId};
 use isthmus_model::registry::token::Grant;
 use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_wire::peer::{self, Capability};
@@ -37,6 +37,10 @@ pub const EARLIEST: u32 = 3;
 pub const LATEST: u32 = 5;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
 pub(crate) const ROLES: u32 = 5;
+/// The protocol that lets a gateway advertise several names and addresses.
+pub const ADDRESS_LISTS: u32 = 5;
+/// The protocol that added evacuations, and the shares, priorities and cluster names of exports.
+pub const STEERING: u32 = 5;
 /// The protocol that added settings to exports.
 pub const SETTINGS: u32 = 4;
 /// The protocol that lets administrators choose the keepers of the root key.
@@ -133,9 +137,20 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn introduced_in(command: &Command) -> u32 {
     match command {
+        Command::SetExport { export, .. } if export.steers() => STEERING,
+        Command::Evacuate { .. } => STEERING,
         Command::SetExport { export, .. } if export.settings.is_some() => SETTINGS,
         Command::MintToken { grant, .. } if needs_roles(grant) => ROLES,
-        Command::Found { with_roles: true, .. } | Command::SetRole { .. } | Command::Merge { .. } => ROLES,
+        Command::Found { with_roles: true, .. }
+        | Command::SetRole { .. }
+        | Command::ConfirmRole { .. }
+        | Command::Merge { .. } => ROLES,
+        Command::RedeemToken { newcomer: Introduction { advertised, .. }, .. }
+        | Command::UpdateNode { advertised, .. }
+            if !advertised.is_empty() =>
+        {
+            ADDRESS_LISTS
+        }
         Command::SetKeepers { .. } => KEEPERS,
         Command::SetExporters { .. } => EXPORTERS,
         Command::ReleaseAddresses { .. } => RELEASES,
@@ -167,9 +182,19 @@ fn needs_roles(grant: &Grant) -> bool {
 }
 
 /// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.
-pub(crate) fn in_use(registry: &Registry) -> u32 {
+#[must_use]
+pub fn in_use(registry: &Registry) -> u32 {
     if registry.roles().is_some() || registry.tokens().values().any(|token| needs_roles(&token.grant)) {
         return ROLES;
+    }
+    if registry.nodes().values().any(|node| !node.advertised.is_empty()) {
+        return ADDRESS_LISTS;
+    }
+    if !registry.evacuated().is_empty()
+        || registry.audit().iter().any(|record| matches!(record.event, Event::Evacuated { .. }))
+        || registry.exports().any_steers()
+    {
+        return STEERING;
     }
     if registry.requires_signatures() {
         return SIGNATURES;
@@ -191,7 +216,8 @@ pub(crate) fn in_use(registry: &Registry) -> u32 {
 }
 
 /// Whether every gateway speaks a protocol, as far as gateway `own` has heard.
-pub(crate) fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
+#[must_use]
+pub fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
     let mut others = registry.members().filter(|(id, _)| **id != own);
     // The cheaper check comes first: `in_use` scans all exports.
     others.all(|(id, _)| known.get(id).is_some_and(|peer| peer.protocol >= protocol)) || in_use(registry) >= protocol

@@ -53,6 +53,7 @@ impl Quotas {
         let is_operators = matches!(
             command,
             Command::Drain { .. }
+                | Command::Evacuate { .. }
                 | Command::Leave { .. }
                 | Command::Fence { .. }
                 | Command::Unfence { .. }
@@ -176,6 +177,7 @@ mod tests {
                 region: None,
                 from: None,
                 uses: 200,
+                if_dialed: false,
             }),
             expires_at: UnixMillis(u64::MAX),
             gateway: "gw-1".parse().expect("valid"),

@@ -13,33 +13,34 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-pub use isthmus_identity::tls::race::Segments;
-use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, race};
+use isthmus_identity::tls::Guarded;
+use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, race};
 use isthmus_identity::{Expected, LiveIdentity, VerifyError};
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::value::round_trip::RoundTrip;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::peer::PeerAddress;
+use super::route::{Connect, Route, Wire};
 use super::serve::GATEWAY_WINDOW;
 use super::silence::Watched;
 
-/// The interval of HTTP/2 keep-alive pings.
-pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The silence after which an HTTP/2 ping is sent, and that on a quiet path: longer than its heartbeats are apart.
+const PING_AFTER: Duration = Duration::from_secs(1);
+const QUIET_PING_AFTER: Duration = Duration::from_secs(15);
 /// How long the answer may take while other bytes arrive. A silent connection ends much sooner ([`Watched`]).
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The round trips that a call may need: TCP, TLS, the call itself, and a lost packet.
@@ -52,72 +53,70 @@ const ANNOUNCED_FOR: Duration = Duration::from_secs(30);
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
 
-/// The byte stream below TLS.
-pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
-
-/// A connection that is being opened.
-pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Wire>>> + Send>>;
-
-/// A connector: TCP, or a simulation's replacement for it. Cheap to clone.
-#[derive(Clone)]
-pub struct Connect(Arc<dyn Fn(SocketAddr, Segments) -> Connecting + Send + Sync>);
-
-impl Connect {
-    /// Connects by one plain TCP connection, with `TCP_NODELAY` and full segments.
-    #[must_use]
-    pub fn tcp() -> Self {
-        Self::from_fn(|address, _| {
-            Box::pin(async move {
-                let stream = TcpStream::connect(address).await?;
-                stream.set_nodelay(true)?;
-                Ok(Box::new(stream) as Box<dyn Wire>)
-            })
-        })
-    }
-
-    /// Connects by calling `open`.
-    pub fn from_fn(open: impl Fn(SocketAddr, Segments) -> Connecting + Send + Sync + 'static) -> Self {
-        Self(Arc::new(open))
-    }
-}
-
 /// Cluster-internal addresses of the local cluster's other gateways, by name. Some load balancers cannot be reached
 /// from inside.
 pub type Siblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
-/// The addresses that members have announced, by cluster and gateway. Clones share them.
+/// The addresses that replace those in the registry. Clones share them.
 #[derive(Clone, Default)]
-struct Announced(Arc<Mutex<HashMap<(ClusterName, Label), Announcement>>>);
+struct Addresses {
+    /// The local cluster, and the internal addresses of its gateways.
+    siblings: Option<(ClusterName, Siblings)>,
+    announced: Arc<Mutex<HashMap<GatewayKey, Announcement>>>,
+}
+
+type GatewayKey = (ClusterName, Label);
 
 struct Announcement {
     address: SocketAddr,
     at: Instant,
 }
 
-impl Announced {
-    fn address_of(&self, peer: &PeerAddress) -> Option<SocketAddr> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()))?;
-        (known.at.elapsed() < ANNOUNCED_FOR && known.address != peer.east_west).then_some(known.address)
+impl Addresses {
+    fn of(&self, peer: &PeerAddress) -> SocketAddr {
+        let own = self.siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
+        let internal = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
+        let all = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()));
+        let announced = known.filter(|known| known.at.elapsed() < ANNOUNCED_FOR).map(|known| known.address);
+        internal.or(announced).unwrap_or(peer.east_west)
     }
 }
 
 /// The measured round trips to one gateway. Clones share them.
 #[derive(Clone, Default)]
-pub struct Path(Arc<Mutex<RoundTrip>>);
+pub struct Path {
+    round_trips: Arc<Mutex<RoundTrip>>,
+    is_quiet: bool,
+}
 
 impl Path {
+    /// Whether a relay watches the gateway, so that little is sent only to show that it lives.
+    #[must_use]
+    pub fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
+    pub(super) fn ping_after(&self) -> Duration {
+        if self.is_quiet { QUIET_PING_AFTER } else { PING_AFTER }
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        Endpoint::from_static("http://gateway")
+            .http2_keep_alive_interval(self.ping_after())
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+    }
+
     /// Adds a measurement.
     pub fn record(&self, round_trip: Duration) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).record(round_trip);
+        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).record(round_trip);
     }
 
     /// The latest measurements.
     #[must_use]
     pub fn round_trip(&self) -> RoundTrip {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.round_trips.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The timeout of a call that may take `near` on a fast network.
@@ -131,12 +130,11 @@ impl Path {
 #[derive(Clone)]
 pub struct Dialer {
     federation: FederationDomain,
-    /// The local cluster, and the internal addresses of its gateways.
-    siblings: Option<(ClusterName, Siblings)>,
     identity: LiveIdentity,
     connect: Connect,
     channels: Arc<Mutex<HashMap<PeerAddress, (Channel, Path)>>>,
-    announced: Announced,
+    addresses: Addresses,
+    routes: Arc<Mutex<HashMap<GatewayKey, watch::Sender<Option<Route>>>>>,
 }
 
 impl Dialer {
@@ -145,18 +143,19 @@ impl Dialer {
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
         Self {
             federation,
-            siblings: None,
             identity,
             connect,
             channels: Arc::default(),
-            announced: Announced::default(),
+            addresses: Addresses::default(),
+            routes: Arc::default(),
         }
     }
 
     /// Dials gateways of the local `cluster` at the addresses in `siblings`, if there are any.
     #[must_use]
     pub fn with_siblings(self, cluster: ClusterName, siblings: Option<Siblings>) -> Self {
-        Self { siblings: siblings.map(|siblings| (cluster, siblings)), ..self }
+        let siblings = siblings.map(|siblings| (cluster, siblings));
+        Self { addresses: Addresses { siblings, ..self.addresses }, ..self }
     }
 
     /// The federation that the peers are in.
@@ -167,15 +166,37 @@ impl Dialer {
 
     /// Dials a member at the address in `peer` for a while, whatever the registry says.
     pub(crate) fn record_move(&self, peer: PeerAddress) {
-        let mut all = self.announced.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.addresses.announced.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
 
-    /// The address that a gateway has announced instead of the one in `peer`.
+    /// The address that is dialed while no route is set: a sibling's internal one, an announced one, or that in `peer`.
     #[must_use]
-    pub fn moved_to(&self, peer: &PeerAddress) -> Option<SocketAddr> {
-        self.announced.address_of(peer)
+    pub fn usual_address(&self, peer: &PeerAddress) -> SocketAddr {
+        self.addresses.of(peer)
+    }
+
+    /// Moves the channels to a gateway to `route`, or back to its usual address. Their open calls fail.
+    pub fn set_route(&self, peer: &PeerAddress, route: Option<Route>) {
+        // A channel's pings are set when it is made.
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        if channels.get(peer).is_some_and(|(_, path)| path.is_quiet != route.as_ref().is_some_and(|it| it.is_quiet)) {
+            channels.remove(peer);
+        }
+        self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some());
+    }
+
+    /// Whether the channels to a gateway take a connection that it has opened, to this gateway or a relay.
+    pub(crate) fn is_relayed(&self, peer: &PeerAddress) -> bool {
+        self.route_of(peer).borrow().as_ref().is_some_and(|route| route.is_relayed)
+    }
+
+    /// A channel to a gateway that keeps to `route`, and its round trips.
+    #[must_use]
+    pub fn channel_by(&self, peer: &PeerAddress, route: Route) -> (Channel, Path) {
+        let path = Path::default();
+        (self.open(&path.endpoint(), peer, path.clone(), watch::channel(Some(route)).1), path)
     }
 
     /// The channel to a gateway.
@@ -193,8 +214,10 @@ impl Dialer {
     /// A channel to a gateway that no other caller shares, with windows for bulk data.
     #[must_use]
     pub fn own_channel(&self, peer: &PeerAddress) -> Channel {
-        let endpoint = endpoint().initial_stream_window_size(GATEWAY_WINDOW);
-        self.open(&endpoint.initial_connection_window_size(GATEWAY_WINDOW), peer, self.path(peer))
+        let path = self.path(peer);
+        let endpoint = path.endpoint().initial_stream_window_size(GATEWAY_WINDOW);
+        let endpoint = endpoint.initial_connection_window_size(GATEWAY_WINDOW);
+        self.open(&endpoint, peer, path, self.route_of(peer).subscribe())
     }
 
     fn with_entry<T>(&self, peer: &PeerAddress, read: impl Fn(&Channel, &Path) -> T) -> T {
@@ -205,25 +228,38 @@ impl Dialer {
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }
-        let path = Path::default();
-        let (channel, path) =
-            channels.entry(peer.clone()).or_insert((self.open(&endpoint(), peer, path.clone()), path));
+        let route = self.route_of(peer).subscribe();
+        let is_quiet = route.borrow().as_ref().is_some_and(|route| route.is_quiet);
+        let path = Path { is_quiet, ..Path::default() };
+        let channel = self.open(&path.endpoint(), peer, path.clone(), route);
+        let (channel, path) = channels.entry(peer.clone()).or_insert((channel, path));
         read(channel, path)
     }
 
-    fn open(&self, endpoint: &Endpoint, peer: &PeerAddress, path: Path) -> Channel {
+    /// The route to a gateway, once one is [set](Self::set_route).
+    fn route_of(&self, peer: &PeerAddress) -> watch::Sender<Option<Route>> {
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        if routes.len() >= CHANNELS_MAX {
+            routes.retain(|_, route| !route.is_closed());
+        }
+        routes.entry((peer.cluster.clone(), peer.gateway.clone())).or_default().clone()
+    }
+
+    fn open(
+        &self,
+        endpoint: &Endpoint,
+        peer: &PeerAddress,
+        path: Path,
+        route: watch::Receiver<Option<Route>>,
+    ) -> Channel {
         let domain = self.federation.trust_domain(&peer.cluster);
         let meant = SpiffeId::gateway(domain.clone(), peer.gateway.clone());
         let expected: Expected = Arc::new(move |id: &SpiffeId| *id == meant);
         let tls = self.identity.client_config(expected, &[ALPN_H2]);
         let (shared, named) = (domain.gateway_sni(), domain.gateway_sni_of(&peer.gateway));
-        let (peer, siblings, announced) = (peer.clone(), self.siblings.clone(), self.announced.clone());
-        let address = Box::new(move || {
-            let own = siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
-            let direct = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
-            direct.or_else(|| announced.address_of(&peer)).unwrap_or(peer.east_west)
-        });
-        let opener = Arc::new(Opener { connect: self.connect.clone(), address, tls, path });
+        let (peer, addresses, connect) = (peer.clone(), self.addresses.clone(), self.connect.clone());
+        let usual = Box::new(move || Route::new(connect.clone(), addresses.of(&peer)));
+        let opener = Arc::new(Opener { usual, route, relayed_sni: Some(named.clone()), tls, path });
         let shares_address = Arc::new(AtomicBool::new(false));
         lazy_channel(endpoint, move || {
             let (opener, shares_address) = (opener.clone(), shares_address.clone());
@@ -244,12 +280,18 @@ impl Dialer {
     }
 }
 
-/// A channel to `address` over TLS with the given SNI. Connects on first use.
+/// A channel to `host` over TLS with the given SNI. Connects on first use.
 #[must_use]
-pub fn tls_channel(connect: &Connect, address: SocketAddr, sni: String, tls: Arc<ClientConfig>) -> Channel {
-    let opener =
-        Arc::new(Opener { connect: connect.clone(), address: Box::new(move || address), tls, path: Path::default() });
-    lazy_channel(&endpoint(), move || {
+pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tls: Arc<ClientConfig>) -> Channel {
+    let (only, route) = (Route::new(connect.clone(), host), watch::Sender::default().subscribe());
+    let opener = Arc::new(Opener {
+        usual: Box::new(move || only.clone()),
+        route,
+        relayed_sni: None,
+        tls,
+        path: Path::default(),
+    });
+    lazy_channel(&opener.path.endpoint(), move || {
         let (opener, sni) = (opener.clone(), sni.clone());
         async move { opener.open(sni).await }
     })
@@ -257,35 +299,63 @@ pub fn tls_channel(connect: &Connect, address: SocketAddr, sni: String, tls: Arc
 
 /// Opens the connections of one channel.
 struct Opener {
-    connect: Connect,
     /// Asked for each attempt, because a gateway may announce another address meanwhile.
-    address: Box<dyn Fn() -> SocketAddr + Send + Sync>,
+    usual: Box<dyn Fn() -> Route + Send + Sync>,
+    /// The route that replaces the usual one. A change ends the connection.
+    route: watch::Receiver<Option<Route>>,
+    /// Relays pass on only the name of a single gateway. An address that happens to be a relay's then fails as a direct
+    /// route, instead of working for as long as the gateway is attached there.
+    relayed_sni: Option<String>,
     tls: Arc<ClientConfig>,
     path: Path,
 }
 
 impl Opener {
     async fn open(&self, sni: String) -> io::Result<Watched> {
-        let server = ServerName::try_from(sni).map_err(io::Error::other)?;
+        loop {
+            let mut routes = self.route.clone();
+            let route = routes.borrow_and_update().clone();
+            let is_relayed = route.as_ref().is_some_and(|route| route.is_relayed);
+            let sni = self.relayed_sni.as_ref().filter(|_| is_relayed).unwrap_or(&sni);
+            let server = ServerName::try_from(sni.clone()).map_err(io::Error::other)?;
+            let mut rerouted = Box::pin(async move {
+                if routes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            });
+            tokio::select! {
+                biased;
+                () = &mut rerouted => {}
+                opened = self.open_by(route.as_ref(), &server) => {
+                    return Ok(Watched::new(Box::new(Guarded::new(opened?, rerouted)), self.path.clone()));
+                }
+            }
+        }
+    }
+
+    async fn open_by(&self, route: Option<&Route>, server: &ServerName<'static>) -> io::Result<impl Wire + use<>> {
+        let route = || route.cloned().unwrap_or_else(|| (self.usual)());
         let connect = |segments| async move {
-            let began = Instant::now();
-            let wire = (self.connect.0)((self.address)(), segments).await?;
-            self.path.record(began.elapsed());
+            let (route, began) = (route(), Instant::now());
+            let wire = route.open(segments).await?;
+            if !route.is_relayed {
+                self.path.record(began.elapsed());
+            }
             Ok(wire)
         };
         let handshake = |wire| TlsConnector::from(self.tls.clone()).connect(server.clone(), wire);
-        let progress = Progress::default();
-        let opened = timeout(OPEN_WITHIN, race((self.address)(), connect, handshake, Duration::ZERO, &progress)).await;
-        let tls = opened.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, progress.describe_timeout()))??;
-        Ok(Watched::new(Box::new(tls), self.path.clone()))
+        let (first, progress) = (route(), Progress::default());
+        let patience_min = if first.is_relayed { RELAYED_PATIENCE_MIN } else { Duration::ZERO };
+        let opened = timeout(OPEN_WITHIN, race(&first.host, connect, handshake, patience_min, &progress)).await;
+        opened.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, progress.describe_timeout()))?
     }
 }
 
-fn endpoint() -> Endpoint {
-    Endpoint::from_static("http://gateway")
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
+/// The message of the error that has caused a call to fail. The layers above it only repeat it, or say "transport error".
+#[must_use]
+pub fn root_cause(status: &Status) -> String {
+    let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 /// A channel that calls `open` on first use and after every connection failure.

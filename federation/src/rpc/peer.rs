@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{ClusterName, Label};
-use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::node::{Contact, NodeId};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -32,6 +32,12 @@ pub struct PeerAddress {
 impl From<&isthmus_model::registry::node::Node> for PeerAddress {
     fn from(node: &isthmus_model::registry::node::Node) -> Self {
         Self { cluster: node.cluster.clone(), gateway: node.gateway.clone(), east_west: node.east_west }
+    }
+}
+
+impl From<&Contact> for PeerAddress {
+    fn from(contact: &Contact) -> Self {
+        Self { cluster: contact.cluster.clone(), gateway: contact.gateway.clone(), east_west: contact.east_west }
     }
 }
 

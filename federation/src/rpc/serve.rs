@@ -36,8 +36,6 @@ pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
 const HEADERS_LEN_MAX: u32 = 16 << 10;
 /// Streams reset by the peer that may wait to be noticed (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
-/// The interval of HTTP/2 keep-alive pings.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a peer may leave sent data unread: longer than a ping may wait. A peer that does not read never receives
 /// the close of its connection either, and would keep its slot.
 pub const UNREAD_MAX: Duration = Duration::from_secs(30);
@@ -49,21 +47,28 @@ pub struct Limits {
     calls: u32,
     /// The receive window, in bytes; `None` for the library's 1 MiB.
     window: Option<u32>,
+    /// The silence after which an HTTP/2 ping is sent.
+    ping_after: Duration,
     /// The time for the answer to a ping.
     pong_within: Duration,
 }
 
 impl Limits {
     /// For other gateways. Raft pipelines a handful of calls, and the health stream holds one. On a slow link, a ping
-    /// waits behind a piece of a snapshot.
-    pub const GATEWAYS: Self = Self { calls: 64, window: Some(GATEWAY_WINDOW), pong_within: Duration::from_secs(20) };
+    /// waits behind a piece of a snapshot. Pings only free the slots of dead callers, and a relay passes thousands.
+    pub const GATEWAYS: Self = Self {
+        calls: 64,
+        window: Some(GATEWAY_WINDOW),
+        ping_after: Duration::from_secs(20),
+        pong_within: Duration::from_secs(20),
+    };
     /// For gateways that join.
     pub const NEWCOMERS: Self = Self::for_anyone(Self::GATEWAYS.calls);
 
     /// For clients that need no certificate, with at most `calls` concurrent calls.
     #[must_use]
     pub const fn for_anyone(calls: u32) -> Self {
-        Self { calls, window: None, pong_within: Duration::from_secs(5) }
+        Self { calls, window: None, ping_after: Duration::from_secs(5), pong_within: Duration::from_secs(5) }
     }
 }
 
@@ -86,7 +91,7 @@ where
         .initial_connection_window_size(limits.window)
         .http2_max_header_list_size(HEADERS_LEN_MAX)
         .http2_max_pending_accept_reset_streams(Some(RESETS_PENDING_MAX))
-        .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .http2_keepalive_interval(Some(limits.ping_after))
         .http2_keepalive_timeout(Some(limits.pong_within))
         .add_routes(routes);
     tasks.spawn(async move {

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::dial::{KEEP_ALIVE_INTERVAL, Path, Wire};
+use super::dial::Path;
+use super::route::Wire;
 
 /// The least time for the answer to a ping. A new connection costs little, and its calls are repeated.
 const PONG_WITHIN_MIN: Duration = Duration::from_secs(2);
@@ -28,7 +29,7 @@ pub(super) struct Watched {
 
 impl Watched {
     pub(super) fn new(wire: Box<dyn Wire>, path: Path) -> Self {
-        Self { wire, path, heard_at: Instant::now(), timer: Box::pin(sleep(KEEP_ALIVE_INTERVAL)) }
+        Self { wire, heard_at: Instant::now(), timer: Box::pin(sleep(path.ping_after())), path }
     }
 }
 
@@ -40,7 +41,7 @@ impl AsyncRead for Watched {
         }
         loop {
             ready!(self.timer.as_mut().poll(cx));
-            let limit = KEEP_ALIVE_INTERVAL + (self.path.round_trip().patience() * PATIENCES).max(PONG_WITHIN_MIN);
+            let limit = self.path.ping_after() + (self.path.round_trip().patience() * PATIENCES).max(PONG_WITHIN_MIN);
             let end = self.heard_at + limit;
             if end <= Instant::now() {
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the gateway stopped responding")));

@@ -50,7 +50,9 @@ fn kind(command: &Command) -> usize {
         | Command::SetExporters { .. }
         | Command::ReleaseAddresses { .. }
         | Command::SetRole { .. }
+        | Command::ConfirmRole { .. }
         | Command::Merge { .. }
+        | Command::Evacuate { .. }
         | Command::RequireSignatures => KINDS,
     }
 }
@@ -113,6 +115,7 @@ fn commands() -> Vec<Command> {
         Command::UpdateNode {
             node: 1,
             east_west: valid("[2001:db8::1]:15443"),
+            advertised: Vec::new(),
             control: Some(valid("10.0.0.5:15012")),
             locality: valid("us-east-1/b"),
         },
@@ -168,7 +171,7 @@ pub(super) fn several() -> LogEntry {
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(batch) }
 }
 
-/// An entry with all settings of a service.
+/// An entry with all settings that a service has in protocol 4.
 pub(super) fn settings() -> LogEntry {
     let text = |text: &str| [(text.to_owned(), "yes".to_owned())].into();
     let settings = ServiceSettings {
@@ -179,6 +182,7 @@ pub(super) fn settings() -> LogEntry {
         other_ports: vec![OtherPort { name: Some(valid("dns")), port: 53, transport: Transport::Udp }],
         labels: text("team"),
         annotations: text("contact"),
+        ..ServiceSettings::default()
     };
     let export = Export { settings: Some(settings.into()), ..export() };
     let command = Command::SetExport { service: valid("shop/reviews"), export };

@@ -182,7 +182,7 @@ fn fields_that_a_newer_version_adds_to_a_message_do_not_break_it() {
 fn an_entry_of_a_newer_version_is_refused_and_never_skipped() {
     let known = String::from_utf8(fixture("append.json")).expect("text");
     for (newer, what) in [
-        (known.replace(r#""kind":"drain""#, r#""kind":"evacuate""#), "unknown variant `evacuate`"),
+        (known.replace(r#""kind":"drain""#, r#""kind":"hibernate""#), "unknown variant `hibernate`"),
         (known.replace(r#""draining":true"#, r#""draining":true,"percent":30"#), "percent`"),
         (known.replace(r#""terminated":true"#, r#""terminated":true,"weight":5"#), "weight`"),
         (known.replace(r#""payload":"Blank""#, r#""payload":"Barrier""#), "unknown variant `Barrier`"),

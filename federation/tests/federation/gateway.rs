@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, GatewayName, Member, Patience};
+use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Voting, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
@@ -63,6 +63,7 @@ impl Place {
             locality: format!("{cluster}-region").parse().expect("valid"),
             east_west: listener.local_addr().expect("bound"),
             control: None,
+            advertised: Vec::new(),
         };
         (Self { dir: tempfile::tempdir().expect("a directory"), name }, listener)
     }
@@ -140,8 +141,12 @@ impl Gateway {
     /// Mints a join token, as the admin API does.
     pub(crate) async fn mint(&self, place: &Place, ttl: Duration) -> BearerToken {
         let root = self.handle.registry().borrow().trust().expect("founded").issuer().key;
-        let token =
-            BearerToken::mint(place.name.federation.clone(), place.name.cluster.clone(), vec![self.address], root);
+        let token = BearerToken::mint(
+            place.name.federation.clone(),
+            place.name.cluster.clone(),
+            vec![self.address.into()],
+            root,
+        );
         let now = isthmus_model::value::time::UnixMillis::from(std::time::SystemTime::now());
         let mint = Command::MintToken {
             id: token.id.clone(),
@@ -171,6 +176,6 @@ pub(crate) async fn founder() -> (Place, Gateway) {
 pub(crate) async fn joined(cluster: &str, contact: &Gateway) -> (Place, Gateway) {
     let (place, listener) = Place::new(cluster).await;
     let token = contact.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.expect("joins");
+    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
     (place, Gateway::run(member, listener).await)
 }

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use gateway::{Gateway, PATIENCE, Place, SOON, founder, joined};
-use isthmus_federation::dial::Connect;
 use isthmus_federation::member::{self, EnrollError, Patience};
+use isthmus_federation::route::Connect;
 use isthmus_federation::status::Role;
 use isthmus_federation::{ProposeError, RegistryStatus};
 use isthmus_identity::{BearerToken, GatewayKeys, OpeningKey, TokenSecret, sha256};
@@ -183,7 +183,7 @@ async fn a_gateway_that_moved_announces_its_address() {
     let (_east_place, east) = founder().await;
     let (mut place, listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.expect("joins");
+    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
     let west = Gateway::run(member, listener).await;
     west.stands("replication", |status| status.applied > 0 && status.role == Role::Learner).await;
     west.stop().await;
@@ -202,7 +202,7 @@ async fn a_gateway_that_moved_announces_its_address() {
 }
 
 async fn refusal(place: &Place, token: &BearerToken) -> EnrollError {
-    match member::join(&place.name, &place.data(), token, PATIENCE, &Connect::tcp()).await {
+    match member::join(&place.name, &place.data(), token, PATIENCE, &[Connect::tcp()]).await {
         Ok(_) => panic!("the token was accepted"),
         Err(error) => error,
     }
@@ -234,12 +234,12 @@ async fn every_bad_token_has_its_own_answer_and_changes_nothing() {
     assert!(matches!(refusal(&place, &expired).await, EnrollError::Refused(Refusal::TokenExpired)));
     assert!(matches!(refusal(&place, &revoked).await, EnrollError::Refused(Refusal::TokenRevoked)));
     // The contact is unreachable.
-    let nowhere = BearerToken { contacts: vec![([127, 0, 0, 1], 1).into()], ..good.clone() };
+    let nowhere = BearerToken { contacts: vec!["127.0.0.1:1".parse().expect("valid")], ..good.clone() };
     assert!(matches!(refusal(&place, &nowhere).await, EnrollError::Unreachable { .. }));
     assert_eq!(east.handle.registry().borrow().revision(), before, "nothing was written");
 
     // The good token works once; for another key it is refused as used.
-    let joined = member::join(&place.name, &place.data(), &good, PATIENCE, &Connect::tcp()).await.expect("joins");
+    let joined = member::join(&place.name, &place.data(), &good, PATIENCE, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(joined.node, 2);
     let (other, _listener) = Place::new("us-west").await;
     assert!(matches!(refusal(&other, &good).await, EnrollError::Refused(Refusal::TokenUsed)));
@@ -255,7 +255,9 @@ async fn of_many_concurrent_redemptions_one_wins() {
         let token = token.clone();
         tokio::spawn(async move {
             let (place, _listener) = Place::new("us-west").await;
-            member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.map(|member| member.node)
+            member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()])
+                .await
+                .map(|member| member.node)
         })
     });
     let mut admitted = Vec::new();
@@ -286,6 +288,7 @@ fn introduction(place: &Place) -> Introduction {
         east_west: place.name.east_west,
         sealing_key: opening_key.public(),
         requests: keys.requests().expect("requests"),
+        advertised: Vec::new(),
     }
 }
 
@@ -300,7 +303,7 @@ async fn a_join_whose_answer_was_lost_is_the_same_join_again() {
     let first = east.handle.propose(redeem).await.expect("redeems");
     assert_eq!(first, Outcome::Admitted { node: 2 });
     // The newcomer restarts with the same token.
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.expect("joins");
+    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(member.node, 2);
     assert_eq!(east.handle.registry().borrow().nodes().len(), 2);
     east.stop().await;
@@ -329,9 +332,9 @@ async fn a_join_outlives_the_leader_that_took_it() {
     eu.sees("the redemption", |registry| registry.nodes().contains_key(&4)).await;
     east.stop().await;
     // Another gateway finishes the same join. If the old leader had not signed yet, another keeper does.
-    token.contacts = vec![eu.address];
+    token.contacts = vec![eu.address.into()];
     let patience = Patience { attempt: Duration::from_secs(10), deadline: SOON };
-    let member = member::join(&place.name, &place.data(), &token, patience, &Connect::tcp()).await.expect("joins");
+    let member = member::join(&place.name, &place.data(), &token, patience, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(member.node, 4);
     let registry = eu.handle.registry().borrow().clone();
     assert_eq!(registry.token(&token.id).expect("known").redemptions.len(), 1);

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use isthmus_federation::dial::{Connect, Dialer};
+use isthmus_federation::dial::Dialer;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Peer, PeerAddress};
+use isthmus_federation::route::Connect;
 use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_federation::status::Role;
 use isthmus_federation::{Handle, store};
@@ -176,7 +177,7 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
     place.name.east_west = outside.local_addr().expect("bound");
     let link = Link::new(outside, listener.local_addr().expect("bound"));
     let token = east.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &Connect::tcp()).await.expect("joins");
+    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
     let (started, west) = (Instant::now(), Gateway::run(member, listener).await);
 
     let len = serde_json::to_vec(&*east.handle.registry().borrow()).expect("serializable").len() as u64;

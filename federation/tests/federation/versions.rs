@@ -78,7 +78,7 @@ async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
     let (term, last) = (west.handle.status().borrow().term, west.handle.status().borrow().last_log);
 
     let id = |index: u64| json!({"leader_id": {"term": term, "node_id": 1}, "index": index});
-    let command = json!({"kind": "evacuate", "cluster": "us-west"});
+    let command = json!({"kind": "hibernate", "cluster": "us-west"});
     let entry =
         json!({"log_id": id(last + 1), "payload": {"Normal": {"origin": "us-east", "at": 1, "command": command}}});
     let vote = json!({"leader_id": {"term": term, "node_id": 1}, "committed": true});
@@ -86,7 +86,7 @@ async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
     let refused =
         client(&east, &west).append(message(LATEST, spoken(LATEST, LATEST), &append)).await.expect_err("refused");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("unknown variant `evacuate`"), "{refused}");
+    assert!(refused.message().contains("unknown variant `hibernate`"), "{refused}");
     assert!(refused.message().contains("upgrade this gateway"), "{refused}");
 
     // The entry is not in the log, and the real leader's writes still replicate.

@@ -27,6 +27,7 @@ mod processors;
 mod routes;
 mod scopes;
 mod server_tls;
+mod steering;
 mod traffic;
 
 use std::collections::HashSet;

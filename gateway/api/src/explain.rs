@@ -12,6 +12,9 @@ pub struct ExplainRequest {
     pub from: WorkloadName,
     /// The service that it calls.
     pub to: ServiceName,
+    /// The host name that it calls, if that means one instance or one cluster of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// The port; by default, the service's first.
     pub port: Option<u16>,
     /// The method that routes and policies are evaluated against.

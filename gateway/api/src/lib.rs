@@ -27,6 +27,7 @@
 //! | `GET /v1/config` | the gateway's configuration |
 //! | `GET /v1/audit` | [`Audit`] |
 //! | `POST /v1/clusters/{name}` with [`MembershipChange`] | [`MembershipChanged`] |
+//! | `GET /v1/clusters/{name}/evacuation` | [`EvacuationPlan`] |
 //! | `POST /v1/clusters/{name}/test` | [`LinkTest`] |
 //! | `GET /v1/tokens` | [`Tokens`] |
 //! | `POST /v1/tokens` with [`TokenRequest`] | [`TokenCreated`] |
@@ -51,15 +52,14 @@
 //!
 //! Any other answer is a [`Failure`] with a status of 4xx or 5xx.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use isthmus_model::health::Reach;
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::{Locality, Proximity};
-use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::name::{ClusterName, FederationDomain, Label, ServiceName};
+use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::token::ClusterRole;
-use isthmus_model::service::ServicePort;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -76,6 +76,7 @@ mod overview;
 pub mod page;
 mod proxies;
 mod registry;
+mod services;
 mod takeover;
 pub mod time;
 mod tokens;
@@ -85,7 +86,10 @@ pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
 pub use explain::{ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
-pub use membership::{Audit, Departed, LinkTest, MembershipChange, MembershipChanged};
+pub use membership::{
+    AddressFound, AddressHint, Audit, Departed, EvacuatedService, EvacuationPlan, LinkTest, MembershipChange,
+    MembershipChanged,
+};
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
     Certificate, Certificates, ClusterTraffic, Event, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
@@ -93,6 +97,7 @@ pub use overview::{
 };
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};
 pub use registry::{RegistryView, Replica, Role};
+pub use services::{Backend, Destination, Endpoints, Level, Service, Services};
 pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
@@ -287,6 +292,9 @@ pub struct Cluster {
     pub role: Option<ClusterRole>,
     /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
+    /// The part of its calls that an evacuation moves elsewhere.
+    #[serde(default)]
+    pub evacuated_percent: u8,
     /// Services that it exports.
     pub exports: usize,
     /// Its gateways, sorted by node id.
@@ -324,8 +332,12 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
+    /// All its names and addresses, which may be none; null from a gateway of version 0.2.0.
+    pub advertised: Option<Vec<HostPort>>,
     /// Whether it is reachable. The gateway that gives this response always is.
     pub reach: Reach,
+    /// The path to it, such as `direct` or `through us-east`; null for this gateway, and unless it is up.
+    pub path: Option<String>,
     /// Its role in the registry.
     #[serde(rename = "seat")]
     pub role: RaftRole,
@@ -335,103 +347,6 @@ pub struct Gateway {
     pub heard_ago_ms: Option<u64>,
     /// The usual round trip to it, in microseconds; null for this gateway, and unless it is up.
     pub round_trip_us: Option<u64>,
-}
-
-/// Every service that the gateway knows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Services {
-    /// The services, sorted by name.
-    pub services: Vec<Service>,
-}
-
-/// A service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
-    /// `namespace/name`.
-    pub name: ServiceName,
-    /// Its global host name; resolves only while `federated`.
-    pub host: String,
-    /// Whether any cluster exports it.
-    pub federated: bool,
-    /// Its virtual address in the own cluster.
-    pub vip: Option<IpAddr>,
-    /// Its ports.
-    pub ports: Vec<ServicePort>,
-    /// The clusters that can answer, the own one first, then the nearest.
-    pub backends: Vec<Backend>,
-}
-
-/// A cluster's instances of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backend {
-    /// The cluster.
-    pub cluster: ClusterName,
-    /// Its proximity to this gateway.
-    pub proximity: Proximity,
-    /// Whether it exports the service.
-    pub exported: bool,
-    /// Whether the cluster answers.
-    pub reach: Reach,
-    /// Ready instances.
-    pub ready: u32,
-    /// All instances.
-    pub total: u32,
-}
-
-/// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
-/// destinations that failed recently.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoints {
-    /// The service.
-    pub service: ServiceName,
-    /// Its global host name.
-    pub host: String,
-    /// Its virtual address.
-    pub vip: Option<IpAddr>,
-    /// The port that the answer is about; null when the service has none.
-    pub port: Option<u16>,
-    /// The levels, nearest first.
-    pub levels: Vec<Level>,
-}
-
-/// The destinations of one proximity.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Level {
-    /// The proximity.
-    pub proximity: Proximity,
-    /// Its share of all requests, per mille.
-    pub share_permille: u32,
-    /// All destinations, including those that get no requests at present.
-    pub destinations: Vec<Destination>,
-}
-
-/// An instance in the own cluster, or another cluster's gateway with the instances behind it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Destination {
-    /// The cluster.
-    pub cluster: ClusterName,
-    /// The gateway; null for an instance in the own cluster.
-    pub gateway: Option<Label>,
-    /// The address that is dialed.
-    pub address: SocketAddr,
-    /// Whether requests are sent to it.
-    pub used: bool,
-    /// Its share of all requests, per mille: the level's share is divided by capacity. 0 when it is not used.
-    #[serde(default)]
-    pub share_permille: u32,
-    /// Whether the gateway answers; null for an instance in the own cluster.
-    pub reach: Option<Reach>,
-    /// Ready instances behind the address.
-    pub ready: u32,
-    /// All instances behind the address.
-    pub total: u32,
-    /// Whether mutual TLS ends at the instance's sidecar. Otherwise it ends at a gateway, or is not used.
-    pub sidecar: bool,
-    /// The identities that may answer there.
-    pub identities: Vec<SpiffeId>,
-    /// The reason the gateway refuses the instance's sidecar.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
 }
 
 /// Problems with the own cluster's manifests, its sidecars and the registry.

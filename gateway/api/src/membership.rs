@@ -1,6 +1,7 @@
 //! Membership changes and the audit trail.
 
-use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::name::host::HostPort;
+use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::audit::Record;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
@@ -27,6 +28,11 @@ pub enum MembershipChange {
     Drain {
         /// True to drain, false to undo it.
         draining: bool,
+    },
+    /// Moves a part of the calls to other clusters that have the same services.
+    Evacuate {
+        /// The part, up to 100; 0 lets all calls come back.
+        percent: u8,
     },
     /// Ends the membership.
     Leave {},
@@ -58,6 +64,28 @@ pub struct MembershipChanged {
     pub changed: bool,
 }
 
+/// The services whose calls an evacuation would move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvacuationPlan {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The part of its calls that is evacuated already.
+    pub evacuated_percent: u8,
+    /// Its exports.
+    pub services: Vec<EvacuatedService>,
+}
+
+/// The instances of a service that an evacuated cluster exports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvacuatedService {
+    /// The service.
+    pub service: ServiceName,
+    /// The ready instances in that cluster.
+    pub ready: u32,
+    /// The ready instances in other clusters that are reachable and not evacuated.
+    pub ready_elsewhere: u32,
+}
+
 /// The changes of membership and trust, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
@@ -78,4 +106,21 @@ pub struct LinkTest {
     pub download_bits_per_second: u64,
     /// The throughput of one connection to it.
     pub upload_bits_per_second: u64,
+}
+
+/// The addresses at which an operator expects another cluster's gateways.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddressHint {
+    /// Names or addresses.
+    pub addresses: Vec<HostPort>,
+}
+
+/// The gateway that has answered at such an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressFound {
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name.
+    pub gateway: Label,
 }

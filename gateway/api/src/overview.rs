@@ -65,6 +65,8 @@ pub struct ClusterTraffic {
     pub heard_at: Option<UnixMillis>,
     /// The round trip to it, in microseconds; null for this gateway's cluster, and if it is unreachable.
     pub round_trip_us: Option<u64>,
+    /// The paths to it, such as `direct` or `through us-east`; null in the same cases.
+    pub path: Option<String>,
     /// Services that it exports.
     pub exports: usize,
     /// Services of it that get calls, exported or not.

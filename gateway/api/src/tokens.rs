@@ -134,6 +134,9 @@ pub struct TokenCreated {
     pub token: String,
     /// The role that the joining cluster has or gets; null for a workload token, and while clusters have no roles.
     pub role: Option<ClusterRole>,
+    /// Whether the cluster is a guest until another one has dialed it.
+    #[serde(default)]
+    pub if_dialed: bool,
     /// Its expiry.
     pub expires_at: UnixMillis,
 }

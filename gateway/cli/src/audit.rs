@@ -52,6 +52,8 @@ fn describe(event: &Event) -> String {
         Event::RotationAdvanced { from } => format!("finished the {from:?} phase of the rotation").to_lowercase(),
         Event::RotationAborted => "gave the rotation up".to_owned(),
         Event::Drained { cluster, draining: true } => format!("drained {cluster}"),
+        Event::Evacuated { cluster, percent: 0 } => format!("ended the evacuation of {cluster}"),
+        Event::Evacuated { cluster, percent } => format!("evacuated {percent} % of {cluster}"),
         Event::Drained { cluster, draining: false } => format!("ended the drain of {cluster}"),
         Event::Left { cluster } => format!("took {cluster} out"),
         Event::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),

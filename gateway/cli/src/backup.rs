@@ -212,7 +212,7 @@ fn restore(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
     let (image, identity) = open(&args.file, &args.identity)?;
     let data = DataDir::open(&config.data_dir).map_err(failed)?;
-    let name = config.gateway_name(config.advertised(config.listen.east_west));
+    let name = config.gateway_name(config.listen.east_west);
     let taken_at = image.taken_at;
     let restored = member::restore(image, &identity, &name, &data).map_err(failed)?;
     let Restored { node, kept_identity, registry } = restored;

@@ -1,26 +1,30 @@
 //! `isthmus cluster`: lists clusters, tests the links to them, and changes their membership.
 
+mod evacuate;
 pub(crate) mod list;
 mod test;
 
 use std::time::Duration;
 
 use clap::Subcommand;
-use isthmus_api::{Clusters, MembershipChange, MembershipChanged};
+use isthmus_api::{AddressFound, AddressHint, Clusters, MembershipChange, MembershipChanged};
 use isthmus_model::decision::drain;
 use isthmus_model::name::ClusterName;
+use isthmus_model::name::host::{HostPort, HostPortError};
 use isthmus_model::registry::token::ClusterRole;
 
 use super::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
-A cluster may drain and leave by itself. Everything else is for clusters that administer the federation:
+A cluster may evacuate, drain and leave by itself. Everything else is for clusters that administer the federation:
 the one that founded it, and those that it made administrators.
 Changes and tests need the Unix socket: --admin unix:PATH.
 
 Examples:
   isthmus cluster list
   isthmus cluster test us-west
+  # Moves calls to other clusters in steps, and watches the errors
+  isthmus cluster evacuate us-west
   # Moves requests of other clusters away, then withdraws the exports
   isthmus cluster drain us-west
   isthmus cluster drain us-west --undo
@@ -32,6 +36,7 @@ Examples:
 
 const DRAIN_EXAMPLES: &str = "\
 Requests of other clusters move away within twenty seconds; then the exports are withdrawn.
+The cluster's own workloads keep the names.
 
 Examples:
   isthmus cluster drain us-west
@@ -62,6 +67,14 @@ Examples:
   isthmus cluster set-role us-west keeper
   isthmus cluster set-role shop-17 guest";
 
+const ADDRESS_EXAMPLES: &str = "\
+A gateway tells the others its new address by itself. This is for when it cannot, because theirs have changed too.
+Once one side has found the other, both record their addresses in the registry.
+
+Examples:
+  isthmus cluster set-address us-west 203.0.113.9
+  isthmus cluster set-address us-west gw.us-west.example.com:443";
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the member clusters and their gateways
@@ -73,6 +86,18 @@ pub(super) enum Command {
         /// The cluster
         cluster: ClusterName,
     },
+    /// Tell this gateway the new address of a cluster that it has lost
+    #[command(after_help = ADDRESS_EXAMPLES)]
+    SetAddress {
+        /// The cluster
+        cluster: ClusterName,
+        /// An IP address or host name of its gateways; the port is 15443 unless one is given
+        #[arg(required = true, value_name = "ADDRESS", value_parser = address)]
+        addresses: Vec<HostPort>,
+    },
+    /// Move a cluster's calls to other clusters in steps, and take them back if errors rise
+    #[command(after_help = evacuate::EXAMPLES)]
+    Evacuate(evacuate::Args),
     /// Move traffic away from a cluster, and withdraw its exports
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
@@ -122,6 +147,10 @@ pub(super) enum Command {
     },
 }
 
+fn address(text: &str) -> Result<HostPort, HostPortError> {
+    HostPort::with_default_port(text, 15_443)
+}
+
 /// The interval for polling a drain.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// The extra time that a drain may take beyond its expected duration.
@@ -134,6 +163,12 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             notify(format_args!("isthmus: testing the link to {cluster}, which takes ten seconds ..."));
             asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test")).await?, test::report)
         }
+        Command::SetAddress { cluster, addresses } => {
+            let found =
+                asker.client.post(&format!("/v1/clusters/{cluster}/address"), &AddressHint { addresses }).await?;
+            asker.print(found, |found: &AddressFound| format!("gateway {}/{} answers\n", found.cluster, found.gateway))
+        }
+        Command::Evacuate(args) => evacuate::run(asker, &args).await,
         Command::Drain { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Drain { draining: !undo }).await?;
             if !undo {
@@ -168,6 +203,8 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
     let done = match change {
         MembershipChange::Drain { draining: true } => "draining",
         MembershipChange::Drain { draining: false } => "not draining",
+        MembershipChange::Evacuate { percent: 0 } => "not evacuated",
+        MembershipChange::Evacuate { percent } => &format!("{percent} % evacuated"),
         MembershipChange::Leave {} => "no member any more",
         MembershipChange::Fence { .. } => "fenced",
         MembershipChange::Unfence {} => "a member again",

@@ -61,7 +61,7 @@ pub(crate) enum Command {
     /// Write the data for a bug report to a file
     #[command(after_help = diagnose::EXAMPLES)]
     Diagnose(diagnose::Args),
-    /// List clusters; drain, fence or promote one, or let it leave
+    /// List clusters; evacuate, drain, fence or promote one, or let it leave
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
     /// List services, show where their requests go, or offer one without Kubernetes

@@ -3,6 +3,8 @@
 use std::str::FromStr;
 
 use isthmus_api::{ExplainRequest, Explanation, StepState};
+use isthmus_model::name::ServiceName;
+use isthmus_model::service::headless::InstanceName;
 
 use super::table::printable;
 use super::{Asker, CliError};
@@ -13,7 +15,8 @@ It exits with 1 if the call does not work.
 Examples:
   isthmus explain shop/productpage shop/ratings
   isthmus explain shop/productpage shop/ratings:9080 --request 'POST /ratings'
-  isthmus explain shop/productpage shop/ratings --request 'GET /health' --send";
+  isthmus explain shop/productpage shop/ratings --request 'GET /health' --send
+  isthmus explain shop/api db-0.us-west.db.shop.svc.clusterset.local:5432";
 
 /// The column at which remedies begin, aligned with the steps' texts.
 const COLUMN: usize = 12;
@@ -23,7 +26,7 @@ pub(super) struct Args {
     /// The caller, in the gateway's cluster: namespace/service-account, or a service that it is behind
     #[arg(value_name = "FROM")]
     from: String,
-    /// The service that it calls: namespace/name or namespace/name:port
+    /// The service that it calls: namespace/name, or a name of the federation, with :port or without
     #[arg(value_name = "TO")]
     to: Called,
     /// The request to evaluate routes and policies against
@@ -68,13 +71,18 @@ impl FromStr for Line {
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let (Called(to, port), Line(method, path)) = (args.to, args.request);
-    let (from, to) = (asker.namespace.qualify(&args.from)?, asker.namespace.qualify(&to)?);
-    let request = ExplainRequest { from, to, port, method, path, send: args.send, local: args.local };
+    let part =
+        InstanceName::from_host(&to).map(|name| name.service).or_else(|| Some(ServiceName::from_host_in(&to)?.0));
+    let host = part.is_some().then(|| to.clone());
+    let service = part.or_else(|| ServiceName::from_host(&to));
+    let (from, to) = (asker.namespace.qualify(&args.from)?, service.map_or_else(|| asker.namespace.qualify(&to), Ok)?);
+    let request = ExplainRequest { from, to, host, port, method, path, send: args.send, local: args.local };
     let answer = asker.client.post("/v1/explain", &request).await?;
     let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
     asker.print(answer, text)?;
     let verb = if is_known { "does not reach" } else { "may reach, or not," };
-    if works { Ok(()) } else { Err(CliError::Failed(format!("{} {verb} {}", request.from, request.to))) }
+    let called = request.host.unwrap_or_else(|| request.to.to_string());
+    if works { Ok(()) } else { Err(CliError::Failed(format!("{} {verb} {called}", request.from))) }
 }
 
 fn text(explanation: &Explanation) -> String {

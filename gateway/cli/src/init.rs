@@ -51,7 +51,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
-    let name = config.gateway_name(config.advertised(config.listen.east_west));
+    let name = config.gateway_name(config.listen.east_west);
     let data = DataDir::open(&config.data_dir).map_err(to_error)?;
     let member = member::resume(&name, &data).map_err(to_error)?;
     if let Some(file) = &args.signed {

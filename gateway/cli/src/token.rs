@@ -138,19 +138,19 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
     let request = TokenRequest { grant, ttl_seconds: args.ttl.as_secs() };
     let answer = asker.client.post("/v1/tokens", &request).await?;
     if asker.output == Output::Table
-        && let Ok(TokenCreated { id, expires_at, role, .. }) = serde_json::from_value(answer.clone())
+        && let Ok(created) = serde_json::from_value::<TokenCreated>(answer.clone())
     {
-        notify(format_args!("token {id}, until {}; use it {hint}", time::moment(expires_at)));
+        notify(format_args!("token {}, until {}; use it {hint}", created.id, time::moment(created.expires_at)));
         if matches!(request.grant, Grant::Join(_)) {
-            notify(describe_role(role));
+            notify(describe_role(&created));
         }
     }
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))
 }
 
 /// Says what a join token entrusts to its cluster.
-pub(crate) fn describe_role(role: Option<ClusterRole>) -> &'static str {
-    match role {
+pub(crate) fn describe_role(token: &TokenCreated) -> String {
+    let role = match token.role {
         Some(ClusterRole::Keeper) => {
             "as a keeper, the cluster gets the root's key unless that is offline, may vote, and can take over (see --role)"
         }
@@ -162,7 +162,8 @@ pub(crate) fn describe_role(role: Option<ClusterRole>) -> &'static str {
         None => {
             "the cluster gets neither the root's key nor a vote, unless a gateway still has version 0.2.0: see `isthmus problem list`"
         }
-    }
+    };
+    format!("{role}{}", if token.if_dialed { "; it is a guest for as long as it cannot be dialed" } else { "" })
 }
 
 fn revoked(revoked: &TokenRevoked) -> String {

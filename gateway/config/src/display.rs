@@ -36,9 +36,8 @@ impl fmt::Display for GatewayConfig {
                 writeln!(f, "    {uid}: {}", quoted(&workload.to_string()))?;
             }
         }
-        if let Some(address) = self.advertise {
-            writeln!(f, "advertise: {}", quoted(&address.to_string()))?;
-        }
+        self.advertise.iter().try_for_each(|advertise| advertise.fmt(f))?;
+        self.east_west.fmt(f)?;
         if let Some(range) = self.vip_range {
             writeln!(f, "vip_range: {}", quoted(&range.to_string()))?;
         }
@@ -57,6 +56,7 @@ impl fmt::Display for GatewayConfig {
         for (network, cluster) in &self.pod_networks {
             writeln!(f, "  {}: {cluster}", quoted(&network.to_string()))?;
         }
+        self.flat_network.iter().try_for_each(|flat| writeln!(f, "flat_network: {flat}"))?;
         self.istio.iter().try_for_each(|istio| istio.fmt(f))?;
         writeln!(f, "dns:\n  upstreams: {}", listed(&self.dns.upstreams))?;
         writeln!(f, "  forward_for: {}", listed(&self.dns.forward_for))?;

@@ -7,6 +7,7 @@
 mod backup;
 mod display;
 pub mod duration;
+mod east_west;
 pub mod kube;
 pub mod machine;
 mod objects;
@@ -24,11 +25,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use backup::BackupSchedule;
+pub use east_west::{Advertise, EastWest, ProxyUrl};
 use ipnet::IpNet;
 use isthmus_federation::member::GatewayName;
 use isthmus_federation::snapshot::RATE_DEFAULT;
-use isthmus_federation::{Timing, Voting};
+use isthmus_federation::{Addresses, Timing, Voting};
 use isthmus_model::decision::voters::VOTERS_DEFAULT;
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
@@ -85,9 +88,11 @@ pub struct GatewayConfig {
     /// The socket that serves this machine's sidecars without a token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub control_socket: Option<ControlSocketConfig>,
-    /// The east-west address for peers, if it differs from the listener's.
+    /// The east-west addresses for peers, if they differ from the listener's.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub advertise: Option<SocketAddr>,
+    pub advertise: Option<Advertise>,
+    /// The paths to and from other clusters that are not direct.
+    pub east_west: EastWest,
     /// The range of virtual addresses; without one, services have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_range: Option<IpNet>,
@@ -104,6 +109,10 @@ pub struct GatewayConfig {
     pub egress_sources: Vec<IpNet>,
     /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
+    /// Whether other clusters' instances are reached at their real addresses. By default, only in a cluster that has joined before
+    /// version 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flat_network: Option<bool>,
     /// The way to istiod, if the cluster also runs Istio. The sidecars of new pods get it too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub istio: Option<IstioConfig>,
@@ -337,15 +346,18 @@ impl GatewayConfig {
         Site { federation: self.federation.clone(), cluster: self.cluster.clone(), locality: self.locality.clone() }
     }
 
-    /// Returns the gateway's identity, with the address at which others reach it.
+    /// Returns the gateway's identity, given the bound east-west address. Names are not resolved.
     #[must_use]
-    pub fn gateway_name(&self, east_west: SocketAddr) -> GatewayName {
+    pub fn gateway_name(&self, bound: SocketAddr) -> GatewayName {
+        let hosts = self.advertised(bound);
+        let Addresses { east_west, advertised } = Addresses::new(hosts.iter().find_map(HostPort::address), hosts);
         GatewayName {
             federation: self.federation.clone(),
             cluster: self.cluster.clone(),
             gateway: self.gateway.clone(),
             locality: self.locality.clone(),
             east_west,
+            advertised,
             control: self.control_contact(),
         }
     }
@@ -354,30 +366,42 @@ impl GatewayConfig {
     /// port is local to this machine but the gateway is not.
     #[must_use]
     pub fn control_contact(&self) -> Option<SocketAddr> {
-        let (mut control, east_west) = (self.listen.control, self.advertised(self.listen.east_west));
+        let mut control = self.listen.control;
+        let east_west = self.advertised_addresses().next().unwrap_or(self.listen.east_west);
         if control.ip().is_unspecified() {
             control.set_ip(east_west.ip());
         }
         let reachable = is_loopback(east_west.ip()) || !is_loopback(control.ip());
-        (reachable && control.port() != 0).then_some(control)
+        (reachable && control.port() != 0 && !control.ip().is_unspecified()).then_some(control)
     }
 
-    /// Returns the east-west address to advertise, given the bound one.
+    /// Returns the east-west names and addresses to advertise, given the bound address.
     #[must_use]
-    pub fn advertised(&self, bound: SocketAddr) -> SocketAddr {
-        self.advertise.unwrap_or(bound)
+    pub fn advertised(&self, bound: SocketAddr) -> Vec<HostPort> {
+        self.advertise.as_ref().map_or_else(|| vec![bound.into()], |advertise| advertise.0.clone())
     }
 
-    /// Returns the rules for endpoints in manifests. A wildcard listener is assumed to be on the advertised address.
+    /// Whether `advertise` says that other clusters cannot dial the gateway.
+    #[must_use]
+    pub fn has_no_address(&self) -> bool {
+        self.advertise.as_ref().is_some_and(|advertise| advertise.0.is_empty())
+    }
+
+    /// Returns the IP addresses in `advertise`.
+    pub fn advertised_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.advertise.iter().flat_map(|advertise| &advertise.0).filter_map(HostPort::address)
+    }
+
+    /// Returns the rules for endpoints in manifests. A wildcard listener is assumed to be on the first advertised address.
     #[must_use]
     pub fn manifest_rules(&self) -> ReadOptions {
-        let advertised = self.advertise.map(|advertised| advertised.ip());
+        let advertised = self.advertised_addresses().next().map(|advertised| advertised.ip());
         let listeners = self.listen.all().map(|(_, listener)| match advertised {
             Some(ip) if listener.ip().is_unspecified() => SocketAddr::new(ip, listener.port()),
             _ => listener,
         });
         let mut own = OwnListeners::default();
-        for (slot, listener) in own.iter_mut().zip(listeners.into_iter().chain(self.advertise)) {
+        for (slot, listener) in own.iter_mut().zip(listeners.into_iter().chain(self.advertised_addresses())) {
             *slot = Some(listener);
         }
         let allow_loopback = is_loopback(self.listen.east_west.ip());

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_dns::server::private_networks;
+use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::service::OPAQUE_PORTS;
@@ -19,8 +20,8 @@ use isthmus_proxy::net::limits::{ClientLimits, Limits};
 use isthmus_proxy::net::unix::{PATH_BYTES_MAX, is_one_user};
 
 use super::{
-    ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol, backup,
-    duration, is_loopback, objects, providers, telemetry, timing,
+    Advertise, ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol,
+    backup, duration, east_west, is_loopback, objects, providers, telemetry, timing,
 };
 use crate::{Pod, Users};
 
@@ -64,19 +65,16 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let takes_requests = has_ingress || matches!(source, Some(CatalogSource::Api(_)));
     let proxy_protocol = top.section("proxy_protocol", |section| proxy_protocol(section, takes_requests));
     let control_socket = top.optional_section("control_socket", |section| control_socket(section, base));
-    let advertise = advertise(top, listen.as_ref());
-    let has_vips = top.has("vip_range");
-    let vip_range = vip_range(top, &own_addresses(listen.as_ref(), advertise));
-    if has_vips && matches!(source, Some(CatalogSource::Api(_))) {
-        let problem = "`vip_range` cannot be used with `source: kubernetes`: remove it";
-        top.report(top.line(), problem.to_owned());
-    }
+    let advertise = east_west::advertise(top, listen.as_ref());
+    let east_west = top.section("east_west", |section| east_west::read(section, base, advertise.as_ref()));
+    let vip_range = vip_range(top, source.as_ref(), &own_addresses(listen.as_ref(), advertise.as_ref()));
     let opaque_ports = opaque_ports(top);
     let ingress = top.optional_section("ingress", |section| ingress(section, base, listen.as_ref()));
     let client_limits = top.section("client_limits", client_limits);
     let trusted = top.list("trusted_proxies", NETWORKS_MAX, proxy).unwrap_or_default();
     let egress_sources = clients(top, "egress_sources");
     let pod_networks = top.section("pod_networks", |section| section.entries(NODES_MAX, network, str::parse));
+    let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
     let dns = top.section("dns", |section| dns(section, listen.as_ref()));
     let providers = providers::read(top);
@@ -100,6 +98,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         proxy_protocol,
         control_socket,
         advertise,
+        east_west,
         vip_range,
         opaque_ports,
         ingress,
@@ -107,6 +106,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         trusted_proxies: trusted.into_iter().map(|network| network.value).collect(),
         egress_sources,
         pod_networks: pod_networks.into_iter().collect(),
+        flat_network,
         istio,
         dns,
         providers,
@@ -233,25 +233,6 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() != 0 && one.port() == other.port() && overlap
 }
 
-fn advertise(top: &mut Section<'_>, listen: Option<&Listen>) -> Option<SocketAddr> {
-    let port = listen.map_or(15443, |listen| listen.east_west.port());
-    let present = top.has("advertise");
-    let found = top.scalar("advertise", |text| {
-        let reached = address(port)(text)?;
-        if reached.ip().is_unspecified() || reached.ip().is_multicast() || reached.port() == 0 {
-            return Err(format!("{text} is not an address that others can dial"));
-        }
-        Ok(reached)
-    });
-    let everywhere = listen.is_some_and(|listen| listen.east_west.ip().is_unspecified());
-    if everywhere && !present {
-        let line = top.line();
-        let message = "`advertise` is missing: `listen.east_west` takes every address, so say which one others reach";
-        top.report(line, message.to_owned());
-    }
-    found.map(|found| found.value)
-}
-
 fn control_socket(section: &mut Section<'_>, base: &Path) -> Option<ControlSocketConfig> {
     let path = section.required("path", |text| {
         let path = base.join(text);
@@ -285,9 +266,10 @@ fn control_socket(section: &mut Section<'_>, base: &Path) -> Option<ControlSocke
 }
 
 /// Returns the gateway's own addresses.
-fn own_addresses(listen: Option<&Listen>, advertise: Option<SocketAddr>) -> Vec<IpAddr> {
+fn own_addresses(listen: Option<&Listen>, advertise: Option<&Advertise>) -> Vec<IpAddr> {
     let listeners = listen.into_iter().flat_map(|listen| listen.all().map(|(_, address)| address));
-    listeners.chain(advertise).map(|address| address.ip()).filter(|ip| !ip.is_unspecified()).collect()
+    let advertised = advertise.into_iter().flat_map(|advertise| &advertise.0).filter_map(HostPort::address);
+    listeners.chain(advertised).map(|address| address.ip()).filter(|ip| !ip.is_unspecified()).collect()
 }
 
 /// Parses a CIDR range, which must have no host bits set.
@@ -344,7 +326,10 @@ fn proxy_protocol(section: &mut Section<'_>, has_ingress: bool) -> ProxyProtocol
     ProxyProtocol { east_west: networks(east_west), ingress: networks(ingress) }
 }
 
-fn vip_range(top: &mut Section<'_>, own: &[IpAddr]) -> Option<IpNet> {
+fn vip_range(top: &mut Section<'_>, source: Option<&CatalogSource>, own: &[IpAddr]) -> Option<IpNet> {
+    if top.has("vip_range") && matches!(source, Some(CatalogSource::Api(_))) {
+        top.report(top.line(), "`vip_range` cannot be used with `source: kubernetes`: remove it".to_owned());
+    }
     let found = top.scalar("vip_range", |text| {
         let range = range(text)?;
         // The registry numbers virtual addresses from 1, and the last address of a range stays unused.

@@ -62,8 +62,8 @@ fn one_address_moves_every_listener_but_admin_stays_on_loopback() {
 #[test]
 fn the_advertised_address_defaults_to_the_bound_one() {
     let bound = socket("127.0.0.1:40000");
-    assert_eq!(config("listen: {east_west: \"127.0.0.1:0\"}\n").advertised(bound), bound);
-    assert_eq!(config("advertise: 203.0.113.7\n").advertised(bound), socket("203.0.113.7:15443"));
+    assert_eq!(config("listen: {east_west: \"127.0.0.1:0\"}\n").gateway_name(bound).east_west, bound);
+    assert_eq!(config("advertise: 203.0.113.7\n").gateway_name(bound).east_west, socket("203.0.113.7:15443"));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn every_problem_is_reported_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, drain"
             ),
             (8, "`dns.upstreams`"),
         ]

@@ -26,7 +26,9 @@ pub use gateways::{
     CLAIMS, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT,
     SERVES, SHARED_SERVICE, claims_of, name_in_istio, of_istio, of_set,
 };
-pub use imports::{GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL};
+pub use imports::{
+    ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
+};
 use index::{Change, Index, Watched};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;

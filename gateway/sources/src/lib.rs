@@ -54,9 +54,10 @@ mod watch;
 
 pub use check::{Checked, GroupKind, Reference, Target, check};
 pub use kube::{
-    CLAIMS, CONTROLLER, Detached, GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
-    INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE,
-    SIDECAR_LABEL, Survey, claims_of, detached, name_in_istio, of_istio, of_set,
+    ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, CLAIMS, CONTROLLER, Detached, GATEWAY_NAMESPACE,
+    HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY,
+    IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE, SIDECAR_LABEL, Survey, claims_of,
+    detached, name_in_istio, of_istio, of_set,
 };
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};

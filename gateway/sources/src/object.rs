@@ -19,6 +19,7 @@ pub(crate) mod istio_gateway;
 mod istio_sidecar;
 mod kinds;
 mod manifest;
+mod namespace;
 mod options;
 pub(crate) mod peer_authentication;
 pub(crate) mod rate_limit;
@@ -63,6 +64,7 @@ pub(crate) use kinds::served;
 use manifest::typed;
 
 pub(crate) use manifest::{Manifest, drop_nulls};
+pub(crate) use namespace::Exporting;
 pub use options::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub(crate) use peer_authentication::{Mode, PeerAuthenticationRecord};
 pub(crate) use rate_limit::LimitRecord;
@@ -321,7 +323,9 @@ pub(crate) fn check(
     let own = &key.namespace;
     match key.kind {
         Kind::Namespace => {
-            Ok(Object::Namespace(Labels::deserialize(&manifest["metadata"]["labels"]).unwrap_or_default()))
+            let labels = Labels::deserialize(&manifest["metadata"]["labels"]).unwrap_or_default();
+            warnings.extend(Exporting::of(&labels).err());
+            Ok(Object::Namespace(labels))
         }
         Kind::Service => service::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::Service),
         Kind::Endpoints => {
@@ -330,9 +334,7 @@ pub(crate) fn check(
         Kind::EndpointSlice => {
             endpoint_slice::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::EndpointSlice)
         }
-        Kind::ServiceExport => {
-            typed(manifest, warnings).map(|export| Object::ServiceExport(service_export::convert(export, warnings)))
-        }
+        Kind::ServiceExport => service_export::convert(typed(manifest, warnings)?, warnings).map(Object::ServiceExport),
         Kind::GrpcRoute => {
             http_route::grpc::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute)
         }

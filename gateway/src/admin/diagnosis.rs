@@ -13,7 +13,7 @@ use crate::warnings;
 const PART_BYTES_MAX: usize = 2 << 20;
 
 /// The configuration keys that are included. `extensionProviders` is not, because it can contain credentials.
-const CONFIGURATION: [&str; 17] = [
+const CONFIGURATION: [&str; 18] = [
     "federation",
     "cluster",
     "gateway",
@@ -23,6 +23,7 @@ const CONFIGURATION: [&str; 17] = [
     "listen",
     "proxy_protocol",
     "advertise",
+    "east_west",
     "vip_range",
     "ingress",
     "client_limits",

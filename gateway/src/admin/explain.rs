@@ -36,8 +36,12 @@ pub(super) async fn answer(
     // Prefer a responsive sidecar.
     callers.sort_by_key(|proxy| (proxy.silent_for_ms.is_some(), proxy.behind_for_ms));
     let service = now.snapshot.services.get(&asked.to);
-    let port = asked.port.or_else(|| service.and_then(|service| Some(service.ports.first()?.port)));
-    let protocol = service.zip(port).and_then(|(service, port)| Some(service.port(port)?.protocol));
+    let instance = service.and_then(|service| explain::called_instance(service, &asked));
+    let first =
+        || instance.map_or_else(|| Some(service?.ports.first()?.port), |one| one.ports.values().next().copied());
+    let port = asked.port.or_else(first);
+    let service_port = port.map(|port| instance.and_then(|one| one.service_port(port)).unwrap_or(port));
+    let protocol = service.zip(service_port).and_then(|(service, port)| Some(service.port(port)?.protocol));
     if asked.send && protocol == Some(AppProtocol::Tcp) {
         let message = "this port does not speak HTTP, so that no request can be sent: leave --send out";
         return Err(Failure::new(StatusCode::BAD_REQUEST, message));
@@ -51,6 +55,7 @@ pub(super) async fn answer(
         is_sent: asked.send,
         is_local: asked.local,
         wants_view: false,
+        host: asked.host.clone().unwrap_or_default(),
     });
     let dry_run_result = async {
         match callers.first().filter(|caller| caller.silent_for_ms.is_none()).zip(dry_run) {

@@ -1,4 +1,4 @@
-//! Membership changes (drain, leave, fence, set administrators) and the audit log.
+//! Membership changes (drain, evacuate, leave, fence, set administrators) and the audit log.
 
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ pub(super) async fn change(
     let leaves = matches!(change, api::MembershipChange::Leave {});
     let command = match change {
         api::MembershipChange::Drain { draining } => Command::Drain { cluster: cluster.clone(), draining },
+        api::MembershipChange::Evacuate { percent } => Command::Evacuate { cluster: cluster.clone(), percent },
         api::MembershipChange::Leave {} => Command::Leave { cluster: cluster.clone() },
         api::MembershipChange::Fence { why } => Command::Fence { cluster: cluster.clone(), why },
         api::MembershipChange::Role { role } => Command::SetRole { cluster: cluster.clone(), role },

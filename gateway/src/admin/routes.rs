@@ -19,8 +19,8 @@ use serde_json::{Map, Value};
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{Failure, read_json};
 use super::{
-    backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, link, membership, orders, takeover,
-    tokens, traffic,
+    address, backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, link, membership, orders,
+    takeover, tokens, traffic,
 };
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
 use crate::state::{AdminState, GatewaySnapshot};
@@ -43,6 +43,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
         .route("/v1/status", get(async |State(now): State<GatewaySnapshot>| Json(now.status())))
         .route("/v1/snapshot", get(async |State(now): State<GatewaySnapshot>| Json(now.snapshot_age())))
         .route("/v1/clusters", get(async |State(now): State<GatewaySnapshot>| Json(now.clusters())))
+        .route("/v1/clusters/{name}/evacuation", get(evacuation_plan))
         .route("/v1/services", get(async |State(now): State<GatewaySnapshot>| Json(now.services())))
         .route("/v1/endpoints/{namespace}/{name}", get(endpoints))
         .route("/v1/problems", get(async |State(state): State<AdminState>| Json(state.problems())))
@@ -69,6 +70,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/tokens/{id}", delete(revoke_token))
             .route("/v1/clusters/{name}", post(change_membership))
             .route("/v1/clusters/{name}/test", post(link::answer))
+            .route("/v1/clusters/{name}/address", post(address::answer))
             .route("/v1/exporters", post(set_exporters))
             .route("/v1/backup", post(backup::create))
             .route("/v1/diagnosis", get(diagnosis::answer))
@@ -183,6 +185,15 @@ async fn revoke_token(
 ) -> Result<Json<api::TokenRevoked>, Failure> {
     let Path(id) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(tokens::revoke(&state, id).await?))
+}
+
+async fn evacuation_plan(
+    State(now): State<GatewaySnapshot>,
+    path: Result<Path<ClusterName>, PathRejection>,
+) -> Result<Json<api::EvacuationPlan>, Failure> {
+    let Path(cluster) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+    let unknown = || Failure::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`"));
+    now.evacuation_plan(&cluster).map(Json).ok_or_else(unknown)
 }
 
 async fn change_membership(

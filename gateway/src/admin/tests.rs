@@ -137,7 +137,7 @@ async fn a_join_token_is_minted_listed_and_revoked() {
     let created: api::TokenCreated = serde_json::from_value(created).expect("its documented type");
     let token: BearerToken = created.token.parse().expect("a token");
     assert_eq!(token.cluster.as_ref().map(|name| name.as_str()), Some("eu-central"));
-    let ports: Vec<u16> = token.contacts.iter().map(SocketAddr::port).collect();
+    let ports: Vec<u16> = token.addresses().map(|address| address.port()).collect();
     assert_eq!(ports, [15443, 25443], "the gateway that minted comes first");
 
     let on_record = world.registry.lock().expect("free").token(&token.id).expect("on record").clone();
@@ -166,7 +166,7 @@ async fn a_workload_token_is_for_the_own_cluster() {
     assert_eq!(status, 201, "{created}");
     let token: BearerToken = created["token"].as_str().expect("text").parse().expect("a token");
     assert_eq!(token.cluster.as_ref().map(|name| name.as_str()), Some("us-east"));
-    assert_eq!(token.contacts, [SocketAddr::from(([127, 0, 0, 1], 15012))], "sidecars call the control port");
+    assert_eq!(token.contacts, [SocketAddr::from(([127, 0, 0, 1], 15012)).into()], "sidecars call the control port");
 }
 
 #[tokio::test]

@@ -2,13 +2,16 @@
 //!
 //! The secret exists in this process only while the response is written; the registry and the log never see it.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
+use isthmus_federation::Addresses;
 use isthmus_identity::{BearerToken, CONTACTS_MAX};
+use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Node, NodeId};
@@ -18,6 +21,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 
 use super::failure::Failure;
+use crate::kube::EAST_WEST_SERVICE;
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// The longest lifetime of a join token. Most are used within minutes; a forgotten one should not stay valid.
@@ -32,10 +36,12 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
         check_reachable(state, &reading)?;
     }
     let Minted { token, command, expires_at, role } = mint(&reading, request)?;
+    let if_dialed =
+        matches!(&command, Command::MintToken { grant: Grant::Join(invitation), .. } if invitation.if_dialed);
     state.proposals.propose(command).await?;
     let cluster = token.cluster.as_ref().map(tracing::field::display);
     tracing::info!(id = %token.id, cluster, "minted a token");
-    Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), role, expires_at })
+    Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), role, if_dialed, expires_at })
 }
 
 /// Mints a join token for another gateway of this cluster, which reaches this one at `contact`.
@@ -48,22 +54,26 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
     let minted = mint(&state.read(SystemTime::now().into()), request);
     let Minted { token, command, .. } = minted.map_err(|failure| failure.message)?;
     state.proposals.propose(command).await.map_err(|error| error.to_string())?;
-    Ok(BearerToken { contacts: vec![contact], ..token })
+    Ok(BearerToken { contacts: vec![contact.into()], ..token })
 }
 
-/// Refuses join tokens until the gateway has an address that other clusters can reach.
+/// Refuses join tokens while no gateway has an address that other clusters can reach.
 fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), Failure> {
-    let Some(pod) = &state.pod else { return Ok(()) };
-    let outside = *pod.outside.borrow();
-    let own = reading.registry.nodes().get(&reading.status.node).map(|node| node.east_west);
-    if outside.is_some() && outside == own {
+    let (own, present) = (reading.status.node, state.paths.addresses().borrow().clone());
+    // A founder in a pod records the pod's address at first.
+    let is_outdated = |id: &NodeId, node: &Node| {
+        let is_present = |present: &Addresses| present.east_west == node.east_west;
+        state.pod.is_some() && node.cluster == reading.config.cluster && !(*id == own && present.iter().any(is_present))
+    };
+    let is_contact = |(id, node): (&NodeId, &Node)| !is_outdated(id, node) && !node.contact().hosts.is_empty();
+    if reading.registry.federation().is_none() || reading.registry.members().any(is_contact) {
         return Ok(());
     }
-    let message = format!(
-        "other clusters cannot reach this gateway yet: Service {} has no address, or it is too new to be in the registry",
-        crate::kube::EAST_WEST_SERVICE
-    );
-    Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
+    let why = match state.pod {
+        Some(_) => format!("Service {EAST_WEST_SERVICE} has no address, or it is too new to be in the registry"),
+        None => "no gateway has an address; set `advertise`".to_owned(),
+    };
+    Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, format!("other clusters cannot reach this gateway yet: {why}")))
 }
 
 /// Revokes a token.
@@ -100,6 +110,7 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
             refuse("the keepers are named: let the cluster join, and add it with `isthmus ca set-keepers`")
         }
         (None, asked) => {
+            invitation.if_dialed = asked.is_none();
             invitation.role = asked.or_else(|| Some(registry.default_role(invitation, reading.now)));
             Ok(invitation.role)
         }
@@ -114,7 +125,8 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
                 let message = "a join token is for a cluster, a region, or both: name one";
                 return Err(Failure::new(StatusCode::BAD_REQUEST, message));
             }
-            let mut invitation = Invitation { cluster: cluster.clone(), region, from, uses, role, replaces };
+            let mut invitation =
+                Invitation { cluster: cluster.clone(), region, from, uses, role, if_dialed: false, replaces };
             let role = settle_role(reading, &mut invitation)?;
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
@@ -151,24 +163,26 @@ fn shown_root(registry: &Registry, node: NodeId) -> Option<Digest> {
 }
 
 /// Returns the addresses that a joining gateway tries, in order: the minting gateway, then others that present the same
-/// root.
-fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<SocketAddr> {
+/// root. Clusters that were never dialed come last.
+fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<HostPort> {
     let shows = |id: &NodeId| shown_root(registry, *id).is_some_and(|shown| shown == *root);
     let mut members: Vec<(&NodeId, &Node)> = registry.members().filter(|(id, _)| **id == own || shows(id)).collect();
-    members.sort_by_key(|(id, _)| (**id != own, **id));
-    members.into_iter().map(|(_, node)| node.east_west).take(CONTACTS_MAX).collect()
+    members.sort_by_key(|(id, node)| (**id != own, registry.promised_role(&node.cluster).is_some(), **id));
+    let mut seen = BTreeSet::new();
+    let hosts = members.into_iter().flat_map(|(_, node)| node.contact().hosts);
+    hosts.filter(|host| seen.insert(host.clone())).take(CONTACTS_MAX).collect()
 }
 
 /// Returns the addresses that a sidecar tries, in order: this gateway, then others of its cluster that present the same
 /// root.
-fn control_contacts(reading: &GatewaySnapshot, root: &Digest) -> Vec<SocketAddr> {
+fn control_contacts(reading: &GatewaySnapshot, root: &Digest) -> Vec<HostPort> {
     let shows = |id: &NodeId| shown_root(&reading.registry, *id).is_some_and(|shown| shown == *root);
     let others = reading
         .registry
         .members()
         .filter(|(id, node)| **id != reading.status.node && node.cluster == reading.config.cluster && shows(id));
     let others = others.filter_map(|(_, node)| node.control);
-    reading.config.control_contact().into_iter().chain(others).take(CONTACTS_MAX).collect()
+    reading.config.control_contact().into_iter().chain(others).map(HostPort::from).take(CONTACTS_MAX).collect()
 }
 
 impl GatewaySnapshot {
@@ -193,7 +207,7 @@ impl GatewaySnapshot {
         api::Token {
             id: id.clone(),
             grant: match &token.grant {
-                Grant::Join(Invitation { cluster, region, from, uses, role, replaces }) => {
+                Grant::Join(Invitation { cluster, region, from, uses, role, replaces, .. }) => {
                     api::Grant::Join(api::Invitation {
                         cluster: cluster.clone(),
                         region: region.clone(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
-use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::data_dir::{DataDir, DataDirError};
 use isthmus_federation::member::{self, Member, Patience};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
@@ -22,11 +22,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::east_west::EastWestListener;
-use crate::east_west::connector;
+use crate::east_west::{Connector, EastWestListener};
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
+use crate::paths::PathState;
+use crate::paths::advertise::first_address;
 use crate::state::Fetched;
 use crate::vips::Places;
 use crate::{plugins, probe, token_keys};
@@ -34,9 +35,11 @@ use crate::{plugins, probe, token_keys};
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";
 
-pub(super) fn bind_east_west(config: &GatewayConfig) -> Result<EastWestListener, BindError> {
+/// A gateway without an address has no open port, unless it is in a pod, whose siblings dial it.
+pub(super) fn bind_east_west(config: &GatewayConfig, is_in_pod: bool) -> Result<EastWestListener, BindError> {
     let load_balancers = LoadBalancers::new(&config.proxy_protocol.east_west, "proxy_protocol.east_west");
-    EastWestListener::bind(config.listen.east_west, load_balancers)
+    let listener = EastWestListener::bind(config.listen.east_west, load_balancers)?;
+    Ok(if config.has_no_address() && !is_in_pod { listener.closed() } else { listener })
 }
 
 /// Resumes the membership in the data directory, or founds or joins a federation.
@@ -45,23 +48,26 @@ pub(super) async fn enroll(
     east_west: SocketAddr,
     join: Option<BearerToken>,
     pod: Option<&InPod>,
+    connector: &Connector,
 ) -> anyhow::Result<Member> {
     let data = DataDir::open(&config.data_dir)?;
-    let name = config.gateway_name(east_west);
+    let mut name = config.gateway_name(east_west);
     if let Some(member) = member::resume(&name, &data)? {
         if join.is_some() {
             tracing::info!("this gateway is a member already; the token is not needed");
         }
         return Ok(member);
     }
+    let first = first_address(&config.advertised(east_west), None, connector.allows_loopback).await;
+    name.east_west = first.unwrap_or(name.east_west);
     let directory = config.data_dir.display();
     let patience = Patience { attempt: config.join.attempt, deadline: config.join.deadline };
     match (join, pod) {
         (Some(token), _) => {
-            let joined = member::join(&name, &data, &token, patience, &connector()).await;
+            let joined = member::join(&name, &data, &token, patience, &connector.for_join()).await;
             joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
         }
-        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config.found, patience).await?),
+        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config, (patience, connector)).await?),
         (None, None) if config.found => member::found(&name, &data).context("cannot found the federation"),
         (None, None) if data.founding_request().exists() => anyhow::bail!(
             "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
@@ -74,15 +80,20 @@ pub(super) async fn enroll(
     }
 }
 
-pub(super) fn options(config: &GatewayConfig, pod: Option<&InPod>) -> Options {
+pub(super) fn options(
+    config: &GatewayConfig,
+    pod: Option<&InPod>,
+    connector: &Connector,
+    paths: &PathState,
+) -> Options {
     let raft = &config.raft;
     Options {
         timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
         voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
-        connect: connector(),
+        connect: connector.direct(),
         siblings: pod.map(|pod| pod.siblings.clone()),
-        outside: pod.map(|pod| pod.outside.clone()),
+        outside: Some(paths.addresses()),
         ..Options::default()
     }
 }
@@ -92,23 +103,26 @@ pub(super) type Watched<T> = watch::Receiver<Arc<T>>;
 /// Collects the inputs of the view.
 pub(super) fn view_inputs(
     config: &GatewayConfig,
-    handle: &Handle,
+    (member, handle): (&Member, &Handle),
     catalog: &Watched<LocalCatalog>,
     peers: &Watched<PeerTable>,
+    paths: &PathState,
     failed: Watched<FailedEndpoints>,
-) -> publish::Inputs {
-    publish::Inputs {
+) -> Result<publish::Inputs, DataDirError> {
+    Ok(publish::Inputs {
         site: Arc::new(config.site()),
         vip_range: config.vip_range,
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
+        has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
         forwarders: Arc::new(config.objects.forwarders()),
         registry: handle.registry(),
         catalog: catalog.clone(),
         peers: peers.clone(),
+        targets: paths.targets(),
         failed,
         status: handle.status(),
-    }
+    })
 }
 
 /// Returns where services listen for clients without a sidecar: in `vip_range`, or on ports assigned in Kubernetes.

@@ -37,7 +37,7 @@ use crate::live::Live;
 use crate::plugins::Programs;
 use crate::quotas::{PlaneId, Quotas};
 use crate::sidecars::attached::{PER_WORKLOAD_MAX, Registration};
-use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars, SidecarSources};
 
 /// The time within which a new stream must send its `Hello`.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,6 +65,8 @@ pub struct Inputs {
     pub view: watch::Receiver<Arc<View>>,
     /// The attached sidecars.
     pub attached: Attached,
+    /// Their source addresses.
+    pub sources: SidecarSources,
     /// Verifies service account tokens. `None` outside Kubernetes.
     pub reviewer: Option<Reviewer>,
     /// Sidecars that were refused.
@@ -326,6 +328,7 @@ async fn serve(
     let (workload, credential) = authenticate_client(&inputs, &hello, presented, own_address, address).await?;
     proof.record_authorized();
     inputs.refused.remove(own_address);
+    let _source = address.map(|address| inputs.sources.register(address));
     let identity = SpiffeId::workload(site.trust_domain(), workload.clone());
     let ticket = random_digest().map_err(|error| Status::internal(error.to_string()))?;
     let registration =

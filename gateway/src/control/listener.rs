@@ -1,17 +1,24 @@
-//! The control port's listener: TLS, then gRPC.
+//! The control port's listener: TLS, then gRPC. It is also the way out for sidecars that cannot leave the cluster.
 
 use std::net::SocketAddr;
 
+use futures_util::FutureExt;
 use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
 use isthmus_identity::ClientAuth;
+use isthmus_model::name::ClusterName;
+use isthmus_model::view::Site;
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::metrics::Direction;
+use isthmus_proxy::metrics::{Direction, Reason};
 use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
-use isthmus_proxy::net::socket::set_user_timeout;
+use isthmus_proxy::net::preface::{OpeningError, Preface, usable};
+use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+
+use crate::paths::Outbound;
 
 /// The ALPN protocol of gRPC.
 const ALPN_H2: &[u8] = b"h2";
@@ -38,38 +45,51 @@ impl ControlListener {
 
     /// Hands connections to `server` until `shutdown`. No valid certificate is required here: a sidecar has none at
     /// first contact, and may have an expired one after downtime. The control service authenticates the sidecar.
-    pub async fn serve(self, plane: DataPlane, server: mpsc::Sender<PeerStream>, shutdown: CancellationToken) {
-        let identity = plane.identity().clone();
-        let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::AllowFormer, &[ALPN_H2]));
-        let metrics = plane.metrics().clone();
-        let handle = |accepted: Accepted| {
-            let (acceptor, identity) = (acceptor.clone(), identity.clone());
-            let (server, metrics) = (server.clone(), metrics.clone());
+    /// A session for a service of another cluster goes to `outbound` instead.
+    pub(crate) async fn serve(
+        self,
+        plane: DataPlane,
+        server: mpsc::Sender<PeerStream<Prefixed<TcpStream>>>,
+        outbound: Outbound,
+        shutdown: CancellationToken,
+    ) {
+        let acceptor = TlsAcceptor::from(plane.identity().server_config(ClientAuth::AllowFormer, &[ALPN_H2]));
+        let handle = |Accepted { mut stream, permit, peer, .. }| {
+            let (acceptor, plane, server) = (acceptor.clone(), plane.clone(), server.clone());
+            let (outbound, shutdown) = (outbound.clone(), shutdown.clone());
             async move {
-                let Accepted { stream, permit: entry, peer, .. } = accepted;
-                set_user_timeout(&stream, UNREAD_MAX);
-                if let Some(tls) = handshake::accept_new(
-                    &acceptor,
-                    stream,
-                    handshake::HANDSHAKE_WITHIN,
-                    entry.mark_pending(),
-                    &metrics,
-                )
-                .await
-                {
-                    // Sending fails only when the gateway stops.
-                    let _ = server.send(PeerStream::new(tls, &identity, Some(peer.ip())).with_guard(entry)).await;
+                let (pending, metrics) = (permit.mark_pending(), plane.metrics());
+                let mut opening = Preface::new(&mut stream, handshake::HANDSHAKE_WITHIN);
+                let name = match pending.unless_cut(opening.server_name(), &shutdown, metrics).await? {
+                    Err(OpeningError::NoSni) => String::new(),
+                    read => usable(read, Reason::Tls, peer, metrics)?,
+                };
+                let read = opening.rest();
+                let cluster = other_cluster(&name, &plane.view().site);
+                if let Some(cluster) = cluster {
+                    Box::pin(outbound.pass_on(&cluster, (stream, peer), read, pending)).await;
+                    return Some(());
                 }
+                set_user_timeout(&stream, UNREAD_MAX);
+                let tls = handshake::accept(&acceptor, Prefixed::new(read, stream), pending, metrics).await?;
+                // Sending fails only when the gateway stops.
+                server.send(PeerStream::new(tls, plane.identity(), Some(peer.ip())).with_guard(permit)).await.ok()
             }
+            .map(drop)
         };
-        self.accepting.run(&metrics, shutdown, handle).await;
+        self.accepting.run(plane.metrics(), shutdown.clone(), handle).await;
     }
+}
+
+/// The other cluster whose service a server name means.
+fn other_cluster(sni: &str, site: &Site) -> Option<ClusterName> {
+    let domain = site.federation.trust_domain_of_sni(sni).filter(|domain| domain.cluster != site.cluster)?;
+    domain.service_of_sni(sni).map(|_| domain.cluster)
 }
 
 #[cfg(test)]
 mod tests {
     use isthmus_proxy::metrics::DirectionLabels;
-    use tokio::net::TcpStream;
     use tokio_rustls::rustls::pki_types::ServerName;
 
     use super::*;
@@ -81,8 +101,8 @@ mod tests {
         let metrics = plane.metrics().clone();
         let listener = ControlListener::bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let (address, shutdown) = (listener.local_addr(), CancellationToken::new());
-        let (server, mut attached) = mpsc::channel(1);
-        let serving = tokio::spawn(listener.serve(plane, server, shutdown.clone()));
+        let ((server, mut attached), outbound) = (mpsc::channel(1), Outbound::without_paths(&metrics));
+        let serving = tokio::spawn(listener.serve(plane, server, outbound, shutdown.clone()));
 
         let name = ServerName::try_from("gateway.us-east.acme.mesh").expect("a name");
         let stream = TcpStream::connect(address).await.expect("connected");

@@ -87,6 +87,7 @@ fn clusters(now: &GatewaySnapshot, calls: &[Calls]) -> Vec<ClusterTraffic> {
             reach: cluster.reach,
             heard_at: heard_at.filter(|_| cluster.reach == Reach::Down),
             round_trip_us: cluster.round_trip_us().filter(|_| cluster.name != now.config.cluster),
+            path: now.paths_to(cluster.name.as_str()).filter(|_| cluster.name != now.config.cluster),
             exports: cluster.exports,
             per_second: sum.per_second,
             failed_per_second: sum.failed_per_second,

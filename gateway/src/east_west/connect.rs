@@ -1,11 +1,139 @@
-//! Connections to the east-west ports of other gateways.
+//! Connections to the east-west ports of other gateways: direct, or through an HTTP proxy.
 
-use isthmus_federation::dial::{Connect, Wire};
-use isthmus_proxy::net::socket::connect_balanced;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-/// Connects as data planes do: any gateway's address may be a load balancer's.
-pub(crate) fn connector() -> Connect {
-    Connect::from_fn(|address, segments| {
-        Box::pin(async move { Ok(Box::new(connect_balanced(address, segments).await?) as Box<dyn Wire>) })
-    })
+use futures_util::future::select_ok;
+use isthmus_config::{GatewayConfig, is_loopback};
+use isthmus_federation::route::{Connect, Route, Segments};
+use isthmus_model::decision::paths::Hop;
+use isthmus_model::name::host::HostPort;
+use isthmus_model::registry::admission::is_dialable;
+use isthmus_model::rules::external::is_metadata_service;
+use isthmus_proxy::net::socket::{connect_balanced, connect_with};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::Semaphore;
+
+use super::http_proxy::HttpProxy;
+
+/// The most addresses of one name that are used. Each is probed.
+const ADDRESSES_PER_NAME_MAX: usize = 8;
+/// Limits concurrent lookups. Each blocks a thread that the disk needs too, for seconds while DNS is down.
+static LOOKUPS: Semaphore = Semaphore::const_new(32);
+
+/// Opens connections to other gateways. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    proxy: Option<Arc<HttpProxy>>,
+    /// Whether names may lead to this machine: they may if the gateway itself listens on loopback.
+    pub(crate) allows_loopback: bool,
+}
+
+impl Connector {
+    /// Uses the proxy of the configuration, or else that of the environment.
+    pub(crate) fn new(config: &GatewayConfig) -> Self {
+        let proxy = HttpProxy::configured(&config.east_west).or_else(HttpProxy::of_environment);
+        Self { proxy: proxy.map(Arc::new), allows_loopback: is_loopback(config.listen.east_west.ip()) }
+    }
+
+    /// Returns this connector without a proxy that only the environment names.
+    pub(crate) fn without_environment(self) -> Self {
+        Self { proxy: self.proxy.filter(|proxy| proxy.is_configured()), ..self }
+    }
+
+    /// Whether the proxy is tried before a direct connection.
+    pub(crate) fn prefers_proxy(&self) -> bool {
+        self.proxy.as_ref().is_some_and(|proxy| proxy.is_configured())
+    }
+
+    pub(crate) fn has_proxy_for(&self, host: &HostPort) -> bool {
+        self.proxy.as_ref().is_some_and(|proxy| proxy.serves(host))
+    }
+
+    /// Connects as data planes do: any gateway's address may be a load balancer's.
+    pub(crate) async fn open(&self, hop: &Hop, segments: Segments) -> io::Result<TcpStream> {
+        match (hop, &self.proxy) {
+            (Hop::Direct(address), _) => connect_balanced(*address, segments).await,
+            (Hop::Proxy(host), Some(proxy)) => proxy.tunnel(host, segments).await,
+            (Hop::Proxy(_), None) => Err(io::Error::other("there is no proxy")),
+        }
+    }
+
+    /// Connects without a proxy, to the first address of a name that accepts.
+    pub(crate) fn direct(&self) -> Connect {
+        let allows_loopback = self.allows_loopback;
+        Connect::from_fn(move |host, segments| async move {
+            let addresses = resolve(&host, allows_loopback).await?;
+            Ok(select_ok(addresses.into_iter().map(|address| Box::pin(connect_balanced(address, segments)))).await?.0)
+        })
+    }
+
+    fn by_proxy(&self) -> Connect {
+        let connector = self.clone();
+        Connect::from_fn(move |host, segments| {
+            let connector = connector.clone();
+            async move { connector.open(&Hop::Proxy(host), segments).await }
+        })
+    }
+
+    /// The connectors of a join, in the order in which they are tried.
+    pub(crate) fn for_join(&self) -> Vec<Connect> {
+        match self.proxy {
+            None => vec![self.direct()],
+            Some(_) if self.prefers_proxy() => vec![self.by_proxy(), self.direct()],
+            Some(_) => vec![self.direct(), self.by_proxy()],
+        }
+    }
+
+    /// The connector and the host of a hop.
+    pub(crate) fn of_hop(&self, hop: &Hop) -> (Connect, HostPort) {
+        match hop {
+            Hop::Direct(address) => (self.direct(), (*address).into()),
+            Hop::Proxy(host) => (self.by_proxy(), host.clone()),
+        }
+    }
+
+    /// The route of a probe. It opens one connection at a time, because most probes go to addresses that never answer.
+    pub(crate) fn for_probe(&self, hop: &Hop) -> Route {
+        match *hop {
+            Hop::Direct(address) => {
+                Route::new(Connect::from_fn(move |_, segments| connect_with(address, segments)), address)
+            }
+            Hop::Proxy(ref host) => Route::new(self.by_proxy(), host.clone()),
+        }
+    }
+}
+
+/// Returns the addresses of a host, at least one. Those of a name are checked as the registry checks addresses, because its
+/// owner can change them at any time.
+pub(crate) async fn resolve(host: &HostPort, allows_loopback: bool) -> io::Result<Vec<SocketAddr>> {
+    let (name, port) = match host {
+        HostPort::Address(address) => return Ok(vec![*address]),
+        HostPort::Name(name, port) => (&**name, *port),
+    };
+    let _turn = LOOKUPS.acquire().await;
+    let mut found: Vec<SocketAddr> = lookup_host((name, port)).await?.collect();
+    found.sort_unstable();
+    found.dedup();
+    let refused = found.first().map(|address| format!("{} is no address of a gateway", address.ip()));
+    found.retain(|address| is_dialable(address, allows_loopback) && !is_metadata_service(address.ip()));
+    found.truncate(ADDRESSES_PER_NAME_MAX);
+    if found.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, refused.unwrap_or_default()));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_leads_to_this_machine_only_in_a_federation_on_loopback() {
+        let host = "localhost:15443".parse().expect("valid");
+        assert!(resolve(&host, true).await.expect("known").iter().all(|address| address.ip().is_loopback()));
+        let refused = resolve(&host, false).await.expect_err("loopback").to_string();
+        assert!(refused.ends_with("is no address of a gateway"), "{refused}");
+    }
 }

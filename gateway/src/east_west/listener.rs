@@ -1,38 +1,42 @@
 //! The east-west listener.
 
 use std::cmp::Reverse;
-use std::io::ErrorKind;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use ipnet::IpNet;
 use isthmus_federation::dial::Siblings;
 use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
-use isthmus_identity::ClientAuth;
+use isthmus_identity::{ClientAuth, Peer};
 use isthmus_model::decision::affinity::score;
-use isthmus_model::name::Label;
+use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::view::Service;
 use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
 use isthmus_proxy::listeners::serve_terminated;
 use isthmus_proxy::metrics::{Direction, Reason};
 use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
-use isthmus_proxy::net::limits::{ConnectionPermit, PendingConnection};
+use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, Limits, PendingConnection};
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, usable};
 use isthmus_proxy::net::send_queue::Refilled;
-use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
+use isthmus_proxy::net::socket::{self, Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::load::{Landing, Load};
+use super::relay::Next;
 use super::sni::SniTarget;
+use super::{DialedBack, Relay};
 
 /// The timeout for the PROXY header and the ClientHello together. They are a few TCP segments, even on a slow WAN.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,22 +49,28 @@ const ATTEMPTS_MAX: usize = 3;
 const RETIRE_EVERY: Duration = Duration::from_secs(1);
 /// The most sidecars that are asked concurrently.
 const RETIRED_AT_ONCE: usize = 64;
+/// How long a session to an instance stays when that has left a service which closes its connections. The gateway cannot tell
+/// them from requests, which get this time to finish.
+const DEPARTED_FOR: Duration = Duration::from_secs(1);
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
 
 /// A connection whose TLS this gateway terminates.
 type Opened = PeerStream<Prefixed<TcpStream>>;
 
-/// This gateway's name, and the addresses of the other gateways of its cluster.
-pub struct Named {
+/// The targets of connections, besides the cluster's instances.
+pub(crate) struct Targets {
     /// This gateway's name.
-    pub gateway: Label,
+    pub(crate) gateway: Label,
     /// The other gateways' addresses, if they share a load balancer with this one.
-    pub siblings: Option<Siblings>,
+    pub(crate) siblings: Option<Siblings>,
+    pub(crate) gateway_server: mpsc::Sender<Opened>,
+    pub(crate) newcomer_server: mpsc::Sender<Opened>,
+    pub(crate) relay: Relay,
 }
 
 /// The east-west port, bound.
-pub struct EastWestListener {
+pub(crate) struct EastWestListener {
     accepting: Accepting,
     load_balancers: LoadBalancers,
 }
@@ -72,20 +82,23 @@ struct Admitted {
     peer: SocketAddr,
     /// The permit that counts the connection against that client's limit until dropped.
     entry: ConnectionPermit,
+    /// Set if a relay has passed it on; cancelled when its session should move. The relay's word on `peer` counts only for
+    /// limits and logs.
+    relayed: Option<CancellationToken>,
 }
 
 /// The state that all connections share.
 struct ListenerState {
     plane: DataPlane,
-    named: Named,
+    targets: Targets,
     load_balancers: LoadBalancers,
+    /// Relays, which all send a PROXY header.
+    relays: LoadBalancers,
     load: Load,
     /// TLS that requires a client certificate: for other gateways, and for sessions that are terminated here.
     known: TlsAcceptor,
     /// TLS for joining gateways, which have no certificate yet.
     newcomers: TlsAcceptor,
-    gateway_server: mpsc::Sender<Opened>,
-    newcomer_server: mpsc::Sender<Opened>,
     shutdown: CancellationToken,
 }
 
@@ -94,78 +107,116 @@ impl EastWestListener {
     ///
     /// # Errors
     /// [`BindError`].
-    pub fn bind(address: SocketAddr, load_balancers: LoadBalancers) -> Result<Self, BindError> {
+    pub(crate) fn bind(address: SocketAddr, load_balancers: LoadBalancers) -> Result<Self, BindError> {
         Ok(Self { accepting: Accepting::bind(address, Direction::EastWest)?, load_balancers })
     }
 
+    /// Closes the port. Only connections that this gateway opens to relays are served.
+    pub(crate) fn closed(self) -> Self {
+        Self { accepting: self.accepting.only_while(watch::channel(false).1), ..self }
+    }
+
     /// The port's address.
-    #[must_use]
-    pub fn local_addr(&self) -> SocketAddr {
+    pub(crate) fn local_addr(&self) -> SocketAddr {
         self.accepting.local_addr()
     }
 
-    /// Serves until `shutdown`, then drains sessions for a while.
-    pub async fn serve(
+    /// Serves the port, and the connections that this gateway has opened to relays, until `shutdown`. Then drains sessions.
+    pub(crate) async fn serve(
         self,
         plane: DataPlane,
-        named: Named,
-        gateway_server: mpsc::Sender<PeerStream<Prefixed<TcpStream>>>,
-        newcomer_server: mpsc::Sender<PeerStream<Prefixed<TcpStream>>>,
+        targets: Targets,
+        dialed: DialedBack,
         shutdown: CancellationToken,
     ) {
-        let identity = plane.identity();
+        let (identity, metrics) = (plane.identity(), plane.metrics().clone());
+        let limit = ConnectionLimit::with_gauge(Limits::PUBLIC, Direction::EastWest, &metrics);
         let shared = Arc::new(ListenerState {
             known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[ALPN_H2])),
             newcomers: TlsAcceptor::from(identity.server_config(ClientAuth::None, &[ALPN_H2])),
             load: Load::default(),
             load_balancers: self.load_balancers,
+            relays: LoadBalancers::new(&[IpNet::V4(Default::default()), IpNet::V6(Default::default())], "relayed"),
             plane,
-            named,
-            gateway_server,
-            newcomer_server,
+            targets,
             shutdown: shutdown.clone(),
         });
-        let metrics = shared.plane.metrics().clone();
-        let handle = |accepted: Accepted| {
+        let handle = |Accepted { stream, peer, permit, .. }| {
             let shared = shared.clone();
-            async move { shared.serve_connection(accepted).await }
+            async move { shared.serve_connection(Admitted { stream, peer, entry: permit, relayed: None }).await }
         };
+        let DialedBack { used, mut stops } = dialed;
         let retiring = async {
+            while let Some(Ok(())) = shutdown.run_until_cancelled(stops.changed()).await {
+                shared.retire_sessions().await;
+                shutdown.run_until_cancelled(sleep(RETIRE_EVERY)).await;
+            }
             shutdown.cancelled().await;
             loop {
                 shared.retire_sessions().await;
                 sleep(RETIRE_EVERY).await;
             }
         };
+        let accepting = self.accepting.with_gate(limit.clone()).run(&metrics, shutdown.clone(), handle);
         tokio::select! {
-            () = self.accepting.run(&metrics, shutdown.clone(), handle) => {}
+            _ = async { tokio::join!(accepting, shared.clone().serve_relayed(used, limit)) } => {}
             () = retiring => {}
         }
     }
 }
 
 impl ListenerState {
-    async fn serve_connection(&self, accepted: Accepted) {
-        let Some((admitted, hello, pending)) = self.open(accepted).await else { return };
-        let ClientHello { sni, bytes } = hello;
-        let view = self.plane.view();
+    /// Serves the connections that relays use, within the port's `limit`. After shutdown, waits for them to end.
+    async fn serve_relayed(
+        self: Arc<Self>,
+        mut used: mpsc::Receiver<(TcpStream, CancellationToken)>,
+        limit: ConnectionLimit,
+    ) {
+        let mut tasks = JoinSet::new();
+        while let Some(Some((stream, moves))) = self.shutdown.run_until_cancelled(used.recv()).await {
+            while tasks.try_join_next().is_some() {}
+            let (Ok(peer), shared) = (stream.peer_addr(), self.clone()) else { continue };
+            match limit.try_admit(peer.ip()) {
+                Ok(entry) => {
+                    let admitted = Admitted { stream, peer, entry, relayed: Some(moves) };
+                    tasks.spawn(async move { shared.serve_connection(admitted).await });
+                }
+                Err(reason) => self.metrics().refuse(reason),
+            }
+        }
+        while tasks.join_next().await.is_some() {}
+    }
+
+    async fn serve_connection(&self, mut admitted: Admitted) {
+        let Some((ClientHello { sni, bytes }, pending)) = self.open(&mut admitted).await else { return };
+        let Targets { gateway: own, gateway_server, newcomer_server, relay, .. } = &self.targets;
+        let target = SniTarget::from_server_name(&sni, &self.plane.view());
         // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
-        match SniTarget::from_server_name(&sni, &view) {
-            SniTarget::Gateway => {
-                Box::pin(self.hand_over(admitted, bytes, &self.known, &self.gateway_server, pending)).await;
+        match target {
+            SniTarget::Service { service, clients } => {
+                Box::pin(self.route_session(&service, clients, admitted, bytes, pending)).await;
             }
-            SniTarget::GatewayNamed(gateway) if gateway == self.named.gateway => {
-                Box::pin(self.hand_over(admitted, bytes, &self.known, &self.gateway_server, pending)).await;
+            SniTarget::GatewayNamed(gateway) if gateway == *own => {
+                Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await;
             }
-            SniTarget::GatewayNamed(gateway) => {
+            // A connection passes one relay at most, and no relay serves a join.
+            _ if admitted.relayed.is_some() => self.metrics().handshake_failed(Reason::Name),
+            SniTarget::Gateway => Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await,
+            SniTarget::Newcomer => {
+                Box::pin(self.hand_over(admitted, bytes, &self.newcomers, newcomer_server, pending)).await;
+            }
+            SniTarget::DialBack(gateway, ticket) if gateway == *own => {
+                if !relay.accept_dial_back(&ticket, admitted.stream, admitted.entry) {
+                    self.metrics().handshake_failed(Reason::Name);
+                }
+            }
+            SniTarget::GatewayNamed(gateway) | SniTarget::DialBack(gateway, _) => {
                 drop(pending);
                 Box::pin(self.pass_on(&gateway, admitted, bytes)).await;
             }
-            SniTarget::Newcomer => {
-                Box::pin(self.hand_over(admitted, bytes, &self.newcomers, &self.newcomer_server, pending)).await;
-            }
-            SniTarget::Service { service, clients } => {
-                Box::pin(self.route_session(&service, clients, admitted, bytes, pending)).await;
+            SniTarget::Elsewhere(cluster, gateway) => {
+                drop(pending);
+                Box::pin(self.relay_to(&cluster, gateway.as_ref(), admitted, bytes)).await;
             }
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
@@ -174,17 +225,37 @@ impl ListenerState {
         }
     }
 
+    /// Passes a connection on to `cluster`, or to one `gateway` of it, if that has attached itself.
+    async fn relay_to(&self, cluster: &ClusterName, gateway: Option<&Label>, mut admitted: Admitted, read: Bytes) {
+        let next = self.targets.relay.next(&self.plane.view().site.cluster, cluster, gateway);
+        let Some(next) = next else { return self.metrics().handshake_failed(Reason::Name) };
+        match self.targets.relay.admit(cluster, admitted.peer.ip()) {
+            Ok(permit) => admitted.entry = permit,
+            Err(reason) => return self.metrics().refuse(reason),
+        }
+        match next {
+            Next::Attached(attachment) => {
+                let client = (admitted.stream, admitted.peer, admitted.entry);
+                let passing = self.targets.relay.pass_on(attachment, client, read, &self.shutdown);
+                // Gateways reconnect by themselves, and would never end their channels.
+                let stop = if gateway.is_some() { self.shutdown.clone() } else { CancellationToken::new() };
+                stop.run_until_cancelled(passing).await;
+            }
+            Next::Sibling(sibling) => self.pass_on(&sibling, admitted, read).await,
+        }
+    }
+
     /// Reads the PROXY header, if expected, and the ClientHello, and counts the connection against its client. Returns
     /// `None` on failure, which the metrics count.
-    async fn open(&self, accepted: Accepted) -> Option<(Admitted, ClientHello, PendingConnection)> {
-        let Accepted { mut stream, peer, permit: mut entry, .. } = accepted;
+    async fn open(&self, admitted: &mut Admitted) -> Option<(ClientHello, PendingConnection)> {
+        let Admitted { stream, peer, entry, relayed } = admitted;
         let (stop, metrics) = (&self.shutdown, self.metrics());
-        let mut opening = Preface::new(&mut stream, HELLO_TIMEOUT);
-        let peer = self.load_balancers.client(&mut opening, peer, &mut entry, stop, metrics).await?;
+        let mut opening = Preface::new(stream, HELLO_TIMEOUT);
+        let senders = if relayed.is_some() { &self.relays } else { &self.load_balancers };
+        *peer = senders.client(&mut opening, *peer, entry, stop, metrics).await?;
         let pending = entry.mark_pending();
         let hello = pending.unless_cut(opening.client_hello(), stop, metrics).await?;
-        let hello = usable(hello, Reason::Tls, peer, metrics)?;
-        Some((Admitted { stream, peer, entry }, hello, pending))
+        Some((usable(hello, Reason::Tls, *peer, metrics)?, pending))
     }
 
     fn metrics(&self) -> &Metrics {
@@ -207,12 +278,13 @@ impl ListenerState {
         server: &mpsc::Sender<Opened>,
         pending: PendingConnection,
     ) {
-        let Admitted { stream, entry, peer } = admitted;
+        let Admitted { stream, entry, peer, relayed } = admitted;
         set_user_timeout(&stream, UNREAD_MAX);
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
+            let from = relayed.is_none().then(|| peer.ip());
             // Sending fails only when the gateway stops.
-            let _ = server.send(PeerStream::new(tls, self.plane.identity(), Some(peer.ip())).with_guard(entry)).await;
+            let _ = server.send(PeerStream::new(tls, self.plane.identity(), from).with_guard(entry)).await;
         }
     }
 
@@ -226,7 +298,7 @@ impl ListenerState {
         read: Bytes,
         pending: PendingConnection,
     ) {
-        let Admitted { stream: client, peer, entry } = admitted;
+        let Admitted { stream: client, peer, entry, relayed } = admitted;
         // Only this end sees the link: the sidecar cannot tell a dead caller from a slow one.
         set_user_timeout(&client, SESSION_SILENCE_MAX);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
@@ -239,13 +311,23 @@ impl ListenerState {
             let counted = self.load.count_session(address);
             if !has_sidecar {
                 // Boxed, so that passthrough sessions do not pay for the size of this future.
-                Box::pin(self.serve_terminated(client, read, peer, pending)).await;
+                Box::pin(self.serve_terminated(client, read, peer, relayed, pending)).await;
                 return drop((counted, entry));
             }
             let Some(upstream) = connect(address).await else { continue };
             // From here on, the sidecar's handshake limits apply.
             drop(pending);
-            if let Err(error) = relay(client, read, upstream, self.metrics()).await {
+            let departure = self.plane.departure(&service.name, address.ip());
+            let departed = async {
+                let Some(departure) = departure else { return std::future::pending().await };
+                departure.await;
+                sleep(DEPARTED_FOR).await;
+            };
+            let ended = tokio::select! {
+                relayed = relay(client, read, upstream, self.metrics()) => relayed.map(drop),
+                () = departed => Err(io::Error::other("the instance has left its service")),
+            };
+            if let Err(error) = ended {
                 tracing::debug!(service = %service.name, %peer, %address, %error, "a session ended");
             }
             drop((counted, entry));
@@ -253,15 +335,15 @@ impl ListenerState {
         }
         if landings.is_empty() {
             // Terminate TLS to respond that no instance is ready.
-            return Box::pin(self.serve_terminated(client, read, peer, pending)).await;
+            return Box::pin(self.serve_terminated(client, read, peer, relayed, pending)).await;
         }
         self.metrics().handshake_failed(Reason::Connect);
     }
 
     /// Forwards a connection that the load balancer gave to this gateway instead of `gateway`.
     async fn pass_on(&self, gateway: &Label, admitted: Admitted, read: Bytes) {
-        let Admitted { stream: client, peer, entry } = admitted;
-        let siblings = self.named.siblings.as_ref().map(|siblings| siblings.borrow().clone()).unwrap_or_default();
+        let Admitted { stream: client, peer, entry, .. } = admitted;
+        let siblings = self.targets.siblings.as_ref().map(|siblings| siblings.borrow().clone()).unwrap_or_default();
         // Forward only once: gateways that mistake each other for a third would loop forever.
         let is_passed_on = siblings.values().any(|address| address.ip() == peer.ip());
         let address = siblings.get(gateway).filter(|_| !is_passed_on);
@@ -274,25 +356,33 @@ impl ListenerState {
     }
 
     /// Terminates a session's TLS and serves it.
-    async fn serve_terminated(&self, client: TcpStream, read: Bytes, peer: SocketAddr, pending: PendingConnection) {
+    async fn serve_terminated(
+        &self,
+        client: TcpStream,
+        read: Bytes,
+        peer: SocketAddr,
+        relayed: Option<CancellationToken>,
+        pending: PendingConnection,
+    ) {
+        // Plug-ins and services that decide about requests get this address, so it is not the relay's word.
+        let Ok(peer) = (if relayed.is_some() { client.peer_addr() } else { Ok(peer) }) else { return };
         let mut client = Refilled::new(client);
         client.tune();
         let stream = Prefixed::new(read, client);
-        if let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await {
-            serve_terminated(tls, self.plane.clone(), peer, self.shutdown.clone()).await;
+        let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await else { return };
+        // Policies see the address of a caller of the own cluster, and no such caller needs a relay.
+        let is_own = |caller: Peer| caller.id().trust_domain.cluster == self.plane.view().site.cluster;
+        if relayed.is_some() && self.plane.identity().peer(tls.get_ref().1).is_some_and(is_own) {
+            return self.metrics().handshake_failed(Reason::Identity);
         }
+        serve_terminated(tls, self.plane.clone(), peer, relayed.unwrap_or_else(|| self.shutdown.clone())).await;
     }
 }
 
 /// Connects to a sidecar or gateway of this cluster.
 async fn connect(address: SocketAddr) -> Option<TcpStream> {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-    let stream = stream.inspect_err(|error| tracing::debug!(%address, %error, "a data plane does not answer")).ok()?;
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY");
-    }
-    Some(stream)
+    let connected = socket::connect(address, CONNECT_TIMEOUT).await;
+    connected.inspect_err(|error| tracing::debug!(%address, %error, "a data plane does not answer")).ok()
 }
 
 #[cfg(test)]

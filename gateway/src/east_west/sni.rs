@@ -22,7 +22,11 @@ pub(super) enum SniTarget {
         /// The group of clients that has affinity to one instance.
         clients: Option<u8>,
     },
-    /// No target: another cluster's name, a service that is not exported, or a name outside the federation.
+    /// A member cluster that may be attached to this gateway, and the one gateway of it that is meant.
+    Elsewhere(ClusterName, Option<Label>),
+    /// The relay with this name, which has asked for the connection with this ticket.
+    DialBack(Label, Label),
+    /// No target: a service that is not exported, or a name outside the federation.
     Unknown,
 }
 
@@ -41,9 +45,19 @@ impl SniTarget {
             Self::GatewayNamed(gateway)
         } else if sni.eq_ignore_ascii_case(&view.site.federation.join_sni()) {
             Self::Newcomer
+        } else if let Some((relay, ticket)) = domain.dial_back_of_sni(sni) {
+            Self::DialBack(relay, ticket)
         } else {
-            Self::Unknown
+            Self::elsewhere(sni, view).unwrap_or(Self::Unknown)
         }
+    }
+
+    fn elsewhere(sni: &str, view: &View) -> Option<Self> {
+        let domain = view.site.federation.trust_domain_of_sni(sni)?;
+        let gateway = domain.gateway_of_sni(sni);
+        let is_known =
+            view.clusters.contains_key(&domain.cluster) && (gateway.is_some() || domain.service_of_sni(sni).is_some());
+        is_known.then_some(Self::Elsewhere(domain.cluster, gateway))
     }
 
     fn for_selection(service: &Arc<Service>, label: Option<Label>, cluster: &ClusterName) -> Self {
@@ -56,6 +70,11 @@ impl SniTarget {
                 Some(instance) => (service.for_extent(Extent::Instance(instance.address)), None),
                 None => return Self::Unknown,
             },
+            Selection::Exactly(_) => {
+                let selected = Arc::new(service.for_selection(cluster, &selection));
+                let Some(endpoint) = selected.endpoints.first() else { return Self::Unknown };
+                (selected.for_extent(Extent::Instance(endpoint.address)), None)
+            }
             _ => (Arc::new(service.selected_or_fallback(cluster, &selection)), selection.clients()),
         };
         if selected.endpoints.is_empty() { Self::Unknown } else { Self::Service { service: selected, clients } }
@@ -64,7 +83,8 @@ impl SniTarget {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::view::{Coverage, Site};
+    use isthmus_model::name::locality::Proximity;
+    use isthmus_model::view::{Coverage, RemoteCluster, Site};
 
     use super::*;
 
@@ -95,6 +115,25 @@ mod tests {
         }
         let service = SniTarget::from_server_name("Reviews.shop.svc.us-east.acme.mesh", &view);
         assert!(matches!(service, SniTarget::Service { service, .. } if service.name.to_string() == "shop/reviews"));
+    }
+
+    #[test]
+    fn only_services_and_single_gateways_of_members_may_be_relayed() {
+        let (mut view, west) = (view(), "us-west".parse::<ClusterName>().expect("valid"));
+        let (locality, proximity) = (view.site.locality.clone(), Proximity::OtherRegion);
+        let cluster = RemoteCluster { name: west.clone(), locality, proximity, gateways: Default::default() };
+        view.clusters.insert(west.clone(), Arc::new(cluster));
+        let label = |text: &str| text.parse::<Label>().expect("valid");
+        for (sni, meaning) in [
+            ("reviews.shop.svc.us-west.acme.mesh", SniTarget::Elsewhere(west.clone(), None)),
+            ("gw-2.gateway.us-west.acme.mesh", SniTarget::Elsewhere(west, Some(label("gw-2")))),
+            ("7-ab.gw-1.relay.us-east.acme.mesh", SniTarget::DialBack(label("gw-1"), label("7-ab"))),
+            ("gateway.us-west.acme.mesh", SniTarget::Unknown),
+            ("7-ab.gw-1.relay.us-west.acme.mesh", SniTarget::Unknown),
+            ("reviews.shop.svc.eu.acme.mesh", SniTarget::Unknown),
+        ] {
+            assert_eq!(SniTarget::from_server_name(sni, &view), meaning, "{sni}");
+        }
     }
 
     #[test]

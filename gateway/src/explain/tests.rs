@@ -24,6 +24,7 @@ fn proxy() -> Proxy {
 
 fn question(to: &str, port: Option<u16>) -> ExplainRequest {
     ExplainRequest {
+        host: None,
         from: "shop/productpage".parse().expect("valid"),
         to: to.parse().expect("valid"),
         port,

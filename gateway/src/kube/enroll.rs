@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use isthmus_config::GatewayConfig;
 use isthmus_config::kube::{FOUNDER_MAP, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause, server_time};
+use isthmus_federation::Addresses;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
 use isthmus_identity::BearerToken;
@@ -16,10 +18,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use kube::{Api, Error};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{InPod, LastFailure};
-use crate::east_west::connector;
+use crate::east_west::Connector;
+use crate::paths::advertise::first_address;
 
 /// The label of Secrets with which gateways ask for a token.
 pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";
@@ -29,6 +32,8 @@ const FOUNDER_KEY: &str = "founder-key";
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a refused join, because the contacted gateway counts failed attempts.
 const REFUSED_PAUSE: Duration = Duration::from_secs(15);
+/// How long a join waits for the load balancer's address. Without one, the gateway is reached through relays for a start.
+const ADDRESS_WITHIN: Duration = Duration::from_secs(5);
 /// The lifetime of a token that one gateway creates for another.
 pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
 /// The time after which an unanswered request is recreated: the other gateways had no quorum when they saw it.
@@ -47,18 +52,22 @@ impl InPod {
     ///
     /// # Errors
     /// When the data directory cannot be used.
-    pub async fn enroll(
+    pub(crate) async fn enroll(
         &self,
         name: &GatewayName,
         data: &DataDir,
-        may_found: bool,
-        patience: Patience,
+        config: &GatewayConfig,
+        (patience, connector): (Patience, &Connector),
     ) -> Result<Member, EnrollError> {
         let mut last = LastFailure::default();
         loop {
-            let (reason, pause) = match self.next_step(name, data, may_found).await {
+            let (reason, pause) = match self.next_step(name, data, config.found).await {
                 Ok(Step::Found) => return member::found(name, data),
-                Ok(Step::Join(secret, token)) => match self.join(name, data, &token, patience).await {
+                Ok(Step::Join(..)) if config.east_west.relayed == Some(false) && self.outside.borrow().is_none() => (
+                    "with `east_west.relayed: false`, the join waits for an address of the Service".to_owned(),
+                    LOOK_INTERVAL,
+                ),
+                Ok(Step::Join(secret, token)) => match self.join(name, data, &token, patience, connector).await {
                     Ok(member) => {
                         self.delete(&secret).await;
                         return Ok(member);
@@ -84,11 +93,6 @@ impl InPod {
             return Ok(Step::Found);
         }
         if is_first && let Some(secret) = self.secrets().get_opt(JOIN_SECRET).await? {
-            if self.outside.borrow().is_none() {
-                return Ok(Step::Wait(
-                    "the join waits for an address at which other clusters reach this gateway".to_owned(),
-                ));
-            }
             return Ok(with_token(JOIN_SECRET.to_owned(), &secret));
         }
         let own = request_name(&self.pod.name);
@@ -132,10 +136,14 @@ impl InPod {
         data: &DataDir,
         token: &BearerToken,
         patience: Patience,
+        connector: &Connector,
     ) -> Result<Member, EnrollError> {
-        let outside = *self.outside.borrow();
-        let name = GatewayName { east_west: outside.unwrap_or(name.east_west), ..name.clone() };
-        member::join(&name, data, token, patience, &connector()).await
+        let _ = timeout(ADDRESS_WITHIN, self.outside.clone().wait_for(Option::is_some)).await;
+        let hosts = self.outside.borrow().clone().unwrap_or_default();
+        let first = first_address(&hosts, None, connector.allows_loopback).await;
+        let Addresses { east_west, advertised } = Addresses::new(first, hosts);
+        let name = GatewayName { east_west, advertised, ..name.clone() };
+        member::join(&name, data, token, patience, &connector.for_join()).await
     }
 
     fn secrets(&self) -> Api<Secret> {

@@ -10,19 +10,23 @@ mod exports;
 mod objects;
 mod plan;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use isthmus_config::kube::{MANAGER, NAMESPACE, OWNED};
-use isthmus_model::name::ServiceName;
-use isthmus_model::view::View;
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::decision::plan::plan as plan_calls;
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::exports::Exports;
+use isthmus_model::view::{Service, View};
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 pub(crate) use objects::OWNER_LABEL;
-use plan::{Assigned, Headless, Kind, Place, PlanInputs, Wanted};
+use plan::{Assigned, Diverted, Headless, INSTANCE_PREFIX, INSTANCES_MAX, Kind, Place, PlanInputs, Wanted};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::status::served;
@@ -36,7 +40,10 @@ const DISCOVER_EVERY: Duration = Duration::from_secs(30);
 /// The most concurrent requests to the API server.
 const WRITES_AT_ONCE: usize = 16;
 /// How long a service's address stays after its last export: a client that still calls it must not reach another service.
-const ADDRESS_REST: Duration = Duration::from_secs(600);
+/// The cluster's DNS may serve it for 50 minutes.
+const ADDRESS_REST: Duration = Duration::from_secs(3600);
+/// The most addresses of instances that stay so, besides those that an export names. Pods without a host name leave one behind with each restart.
+const RESTING_INSTANCES_MAX: usize = 256;
 
 /// The objects that were written, and those to delete.
 #[derive(Default)]
@@ -61,11 +68,18 @@ impl Written {
     fn differences(&mut self, wanted: BTreeMap<Place, Wanted>, now: Instant) -> (Vec<Place>, Vec<(Place, Wanted)>) {
         let resting = &mut self.resting;
         resting.retain(|place, _| !wanted.contains_key(place));
-        let unwanted = self.objects.keys().filter(|place| !wanted.contains_key(*place));
-        let gone = unwanted.filter(|place| {
-            place.kind != Kind::Service || *resting.entry((*place).clone()).or_insert(now + ADDRESS_REST) <= now
-        });
-        let gone = gone.cloned().collect();
+        let unwanted = || self.objects.keys().filter(|place| !wanted.contains_key(*place));
+        for place in unwanted().filter(|place| place.kind == Kind::Service) {
+            resting.entry(place.clone()).or_insert(now + ADDRESS_REST);
+        }
+        let instances = resting.iter_mut().filter(|(place, _)| place.name.starts_with(INSTANCE_PREFIX));
+        let (named, mut instances): (Vec<_>, Vec<_>) =
+            instances.partition(|(place, _)| self.assigned.named.contains(&place.name));
+        named.into_iter().take(INSTANCES_MAX).for_each(|(_, until)| *until = now + ADDRESS_REST);
+        instances.sort_by_key(|(_, until)| Reverse(**until));
+        let kept = if self.assigned.is_crowded { 0 } else { RESTING_INSTANCES_MAX };
+        instances.into_iter().skip(kept).for_each(|(_, until)| *until = now);
+        let gone = unwanted().filter(|place| resting.get(*place).is_none_or(|until| *until <= now)).cloned().collect();
         let is_written = |place: &Place, wanted: &Wanted| {
             self.objects.get(place).is_some_and(|known| known.as_ref() == Some(wanted))
         };
@@ -81,10 +95,12 @@ impl Written {
 /// The instances of headless services.
 fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
     let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());
-    let names: BTreeSet<&ServiceName> = view.offered_instances.keys().chain(elsewhere).collect();
+    let names: BTreeSet<&ServiceName> =
+        view.offered_instances.keys().chain(elsewhere).chain(view.aliasing.keys()).collect();
     let services = names.into_iter().filter_map(|name| view.services.get(name));
     let headless = services.map(|service| {
-        let mut headless = Headless { hidden: service.instances().count(), ..Headless::default() };
+        let mut headless =
+            Headless { hidden: service.instances().count(), aliased: service.aliased.clone(), ..Headless::default() };
         for (cluster, instance) in view.distinct_instances(service) {
             headless.instances.entry(cluster.clone()).or_default().push(instance.clone());
             headless.hidden -= 1;
@@ -92,6 +108,44 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
         (service.name.clone(), headless)
     });
     headless.collect()
+}
+
+/// The Services that fail over, in the namespaces where the operator lets gateways add themselves to their endpoints.
+fn diverted(view: &View, catalog: &LocalCatalog) -> BTreeMap<ServiceName, Diverted> {
+    let Some(imports) = catalog.imports.as_ref().filter(|imports| !imports.divertible.is_empty()) else {
+        return BTreeMap::new();
+    };
+    let has_share_elsewhere = |service: &Service, port: u16| {
+        let mut levels = plan_calls(service, port, None, |_| true).levels.into_iter();
+        levels.any(|level| level.share > 0 && level.destinations.iter().any(|one| one.cluster().is_some()))
+    };
+    let failing_over = catalog.services.iter().filter(|(name, local)| {
+        local.fails_over && !local.cluster_ips.is_empty() && imports.divertible.contains(&name.namespace)
+    });
+    let diverted = failing_over.filter_map(|(name, local)| {
+        let service = view.services.get(name).filter(|service| !service.remotes.is_empty())?;
+        let is_steered =
+            || service.leaves_cluster() && local.ports.iter().any(|port| has_share_elsewhere(service, port.port));
+        Some((
+            name.clone(),
+            Diverted { ports: local.ports.clone(), is_active: service.has_failed_over() || is_steered() },
+        ))
+    });
+    diverted.collect()
+}
+
+/// The exports of the federation, and those that a drain has withdrawn from this cluster.
+fn with_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
+    let mut exports = registry.exports().clone();
+    if registry.draining_since(cluster).is_some() {
+        for name in catalog.services.keys() {
+            catalog
+                .drained_export(cluster, registry, name)
+                .into_iter()
+                .for_each(|own| exports.insert(cluster, name, own));
+        }
+    }
+    exports
 }
 
 impl InPod {
@@ -109,16 +163,14 @@ impl InPod {
             gateways.retain(|ip| lost.values().all(|lost| lost.ip() != *ip));
             gateways.insert(self.pod.ip);
             let view = inputs.view.borrow_and_update().clone();
-            let headless = headless(&view);
             // Nothing is deleted on the basis of possibly stale state.
             let is_current = view.agreement.stale_since.is_none() && source.stale_since.is_none();
-            let seen = (registry, imports, gateways, headless, is_current);
-            let is_done = done.as_ref().is_some_and(|(registry, imports, gateways, headless, is_current)| {
-                Arc::ptr_eq(registry, &seen.0)
-                    && (imports, gateways, headless, is_current) == (&seen.1, &seen.2, &seen.3, &seen.4)
-            });
-            let is_due = !is_done && paused_until <= Instant::now();
-            if let (Some(imports), true, true) = (&seen.1, seen.0.federation().is_some(), is_due) {
+            let exports = with_drained(&registry, &inputs.cluster, &source.catalog);
+            let seen = (exports, imports, gateways, headless(&view), diverted(&view, &source.catalog), is_current);
+            let is_due = done.as_ref() != Some(&seen) && paused_until <= Instant::now();
+            if let ((exports, Some(imports), gateways, headless, diverted, _), true) =
+                (&seen, is_due && registry.federation().is_some())
+            {
                 let result = async {
                     if again <= Instant::now() {
                         written.imports = self.served_imports().await;
@@ -127,8 +179,7 @@ impl InPod {
                     } else if written.imports.is_none() {
                         written.imports = self.served_imports().await;
                     }
-                    let (exports, gateways, headless) = (seen.0.exports(), &seen.2, &seen.3);
-                    let known = PlanInputs { exports, imports, gateways, headless };
+                    let known = PlanInputs { exports, imports, gateways, headless, diverted };
                     let mut wanted = plan::objects(known, &mut written.assigned);
                     wanted.retain(|place, _| place.kind != Kind::ServiceImport || written.imports.is_some());
                     self.write_changes(wanted, &mut written, is_current).await
@@ -258,4 +309,25 @@ fn resource(kind: Kind, imports: Option<&ApiResource>) -> Option<ApiResource> {
         Kind::ServiceImport => return imports.cloned(),
     };
     Some(ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_instance_keeps_its_address_while_an_export_names_it() {
+        let place = |name: &str| Place {
+            kind: Kind::Service,
+            namespace: NAMESPACE.to_owned(),
+            name: format!("{INSTANCE_PREFIX}{name}"),
+        };
+        let (mut written, now) = (Written::default(), Instant::now());
+        written.found([(place("named"), None), (place("other"), None)].into());
+        written.assigned.named.insert(place("named").name);
+        assert_eq!(written.differences(BTreeMap::new(), now).0, []);
+        written.assigned.is_crowded = true;
+        assert_eq!(written.differences(BTreeMap::new(), now).0, [place("other")]);
+        assert_eq!(written.differences(BTreeMap::new(), now + 2 * ADDRESS_REST).0, [place("other")]);
+    }
 }

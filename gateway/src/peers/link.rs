@@ -15,11 +15,13 @@ use isthmus_wire::peer::link_client::LinkClient;
 use isthmus_wire::peer::{Filler, Throughput, link_server};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
-/// The pause between two measurements of the round trip.
+use crate::paths::ping;
+
+/// The pause between two measurements of the round trip, and that on a quiet path that works.
 const PING_PAUSE: Duration = Duration::from_secs(1);
+const QUIET_PING_PAUSE: Duration = Duration::from_secs(60);
 /// How long a test sends in each direction. Only the second half counts, after TCP's slow start.
 const TRANSFER_FOR: Duration = Duration::from_secs(4);
 /// How long a gateway sends to a peer that does not end the download itself.
@@ -41,17 +43,8 @@ pub(super) async fn measure_round_trips(dialer: &Dialer, peer: &PeerAddress) {
             dialer.path(peer).record(took);
         }
         if std::mem::replace(&mut was_open, pinged.is_some()) || !was_open {
-            sleep(PING_PAUSE).await;
+            sleep(if was_open && dialer.path(peer).is_quiet() { QUIET_PING_PAUSE } else { PING_PAUSE }).await;
         }
-    }
-}
-
-async fn ping(channel: Channel) -> Result<Duration, Status> {
-    let sent = Instant::now();
-    match LinkClient::new(channel).ping(Filler::default()).await {
-        // A gateway of protocol 4 takes as long to say that it knows no pings.
-        Err(status) if status.code() != Code::Unimplemented => Err(status),
-        _ => Ok(sent.elapsed()),
     }
 }
 

@@ -1,12 +1,14 @@
 //! The sending side of the health stream.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use isthmus_federation::caller;
 use isthmus_federation::raft::protocol::LATEST;
 use isthmus_model::decision::drain;
+use isthmus_model::health::Links;
 use isthmus_model::name::ServiceName;
+use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::service::Capacity;
 use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
@@ -18,37 +20,32 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_wire::health::{self, Offered};
 use isthmus_wire::peer::{HealthRequest, HealthUpdate, health_server};
-use isthmus_wire::quota;
+use isthmus_wire::{links, quota};
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{HEARTBEAT, Watchers};
+use super::{HEARTBEAT, QUIET_HEARTBEAT, Watchers};
+use crate::paths::PathState;
 use crate::quotas::Quotas;
+use crate::sidecars::SidecarSources;
 
 /// The most updates queued for a slow peer. Further changes are merged while the queue is full.
 const WAITING_MAX: usize = 4;
 
-/// Reports this cluster's capacity to other gateways.
-pub struct HealthService {
-    view: watch::Receiver<Arc<View>>,
-    quotas: Quotas,
-    watchers: Watchers,
-    shutdown: CancellationToken,
-}
-
-impl HealthService {
-    /// Creates a service that reports `view` and `quotas` until `shutdown`, and counts its streams in `watchers`.
-    #[must_use]
-    pub fn new(
-        view: watch::Receiver<Arc<View>>,
-        quotas: Quotas,
-        watchers: Watchers,
-        shutdown: CancellationToken,
-    ) -> Self {
-        Self { view, quotas, watchers, shutdown }
-    }
+/// Reports this cluster's capacity, and this gateway's links, to other gateways.
+#[derive(Clone)]
+pub(crate) struct HealthService {
+    pub(crate) view: watch::Receiver<Arc<View>>,
+    pub(crate) quotas: Quotas,
+    pub(crate) paths: PathState,
+    /// Reported only to the gateways of this cluster.
+    pub(crate) sources: SidecarSources,
+    /// Counts the streams.
+    pub(crate) watchers: Watchers,
+    pub(crate) shutdown: CancellationToken,
 }
 
 /// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
@@ -102,36 +99,66 @@ fn within_limit<T>(
     all.iter().filter(|(name, _)| admitted.contains(name)).map(|(name, part)| (name.clone(), part.clone())).collect()
 }
 
+/// Returns `current` unless it is `last`, which it then becomes.
+fn if_changed<T>(last: &mut Option<Arc<T>>, current: Arc<T>) -> Option<Arc<T>> {
+    last.replace(current.clone()).is_none_or(|last| !Arc::ptr_eq(&last, &current)).then_some(current)
+}
+
+/// Returns the part of `links` that concerns one watcher.
+fn for_watcher(links: &Links, watcher: NodeId) -> Links {
+    Links { undialed: links.undialed.get(&watcher).copied().into_iter().collect(), ..links.clone() }
+}
+
+/// The next whole second of the clock. Quiet streams look for usage then, all in one wake-up.
+fn next_second() -> Instant {
+    let millis = UnixMillis::from(SystemTime::now()).0;
+    Instant::now() + Duration::from_millis(1_000 - millis % 1_000)
+}
+
+/// Changes of links and sources wait for the next update, so that many of them cost one message.
 async fn send_updates(
-    mut view: watch::Receiver<Arc<View>>,
-    quotas: Quotas,
+    service: HealthService,
+    (request, is_sibling): (HealthRequest, bool),
     updates: mpsc::Sender<Result<HealthUpdate, Status>>,
-    shutdown: CancellationToken,
 ) {
-    let mut last_sent = Offered::default();
+    let HealthService { mut view, quotas, paths, sources, shutdown, .. } = service;
+    let (mut last_sent, mut last_links, mut last_sources) = (Offered::default(), None, None);
+    let (mut due_at, mut was_stale, mut had_usage) = (Instant::now(), false, false);
     loop {
         let current = view.borrow_and_update().clone();
-        let limits = quota::encode(&quotas.local_usage());
-        let update = HealthUpdate { limits, ..next_update(&current, &mut last_sent) };
-        if updates.send(Ok(update)).await.is_err() {
-            return;
+        let offered = offered_services(&current, SystemTime::now().into());
+        let change = health::changes(&std::mem::replace(&mut last_sent, offered), &last_sent);
+        let (stale, limits) = (current.agreement.stale_since.is_some(), quota::encode(&quotas.local_usage()));
+        let is_news = change.is_some() || stale != was_stale;
+        // Usage and a drain change without a new view.
+        let is_quiet = request.is_quiet && limits.is_empty() && !had_usage && current.draining.is_none();
+        if is_news || !is_quiet || Instant::now() >= due_at {
+            (was_stale, had_usage) = (stale, !limits.is_empty());
+            due_at = Instant::now() + if is_quiet { QUIET_HEARTBEAT } else { HEARTBEAT };
+            let sources = is_sibling.then(|| if_changed(&mut last_sources, sources.all())).flatten();
+            let update = HealthUpdate {
+                stale,
+                protocol: LATEST,
+                keeps_clients: true,
+                knows_sidecars: true,
+                clock: UnixMillis::from(SystemTime::now()).0,
+                limits,
+                links: if_changed(&mut last_links, paths.links())
+                    .map(|links| links::encode(&for_watcher(&links, request.node))),
+                sidecar_sources: sources.map(|sources| links::encode_sources(&sources)),
+                ..change.unwrap_or_else(health::heartbeat)
+            };
+            if updates.send(Ok(update)).await.is_err() {
+                return;
+            }
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = updates.closed() => return,
-            () = tokio::time::sleep(HEARTBEAT) => {}
+            () = sleep_until(if is_quiet { next_second() } else { due_at }) => {}
             changed = view.changed() => if changed.is_err() { return },
         }
     }
-}
-
-/// Returns the changes since `last_sent`, or a heartbeat if there are none.
-fn next_update(view: &View, last_sent: &mut Offered) -> HealthUpdate {
-    let current = offered_services(view, SystemTime::now().into());
-    let change = health::changes(last_sent, &current).unwrap_or_else(health::heartbeat);
-    *last_sent = current;
-    let (stale, clock) = (view.agreement.stale_since.is_some(), UnixMillis::from(SystemTime::now()).0);
-    HealthUpdate { stale, protocol: LATEST, keeps_clients: true, knows_sidecars: true, clock, ..change }
 }
 
 #[tonic::async_trait]
@@ -139,10 +166,11 @@ impl health_server::Health for HealthService {
     type WatchStream = ReceiverStream<Result<HealthUpdate, Status>>;
 
     async fn watch(&self, request: Request<HealthRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let watching =
-            self.watchers.register_watcher(caller::calling_gateway(&request)?.id().trust_domain.cluster.clone());
+        let cluster = caller::calling_gateway(&request)?.cluster().clone();
+        let is_sibling = cluster == self.view.borrow().site.cluster;
+        let watching = self.watchers.register_watcher(cluster);
         let (updates, stream) = mpsc::channel(WAITING_MAX);
-        let sending = send_updates(self.view.clone(), self.quotas.clone(), updates, self.shutdown.clone());
+        let sending = send_updates(self.clone(), (request.into_inner(), is_sibling), updates);
         tokio::spawn(async move {
             sending.await;
             drop(watching);
@@ -164,7 +192,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_gateway_reports_a_lost_quorum_until_it_returns() {
+    async fn a_gateway_reports_a_lost_quorum_at_once_also_on_a_quiet_path() {
+        for (is_quiet, heartbeat) in [(false, HEARTBEAT), (true, QUIET_HEARTBEAT)] {
+            let began = Instant::now();
+            loses_its_quorum_for_one_heartbeat(HealthRequest { node: 2, is_quiet }).await;
+            assert!((heartbeat..=heartbeat + heartbeat / 10).contains(&began.elapsed()), "{:?}", began.elapsed());
+        }
+    }
+
+    async fn loses_its_quorum_for_one_heartbeat(request: HealthRequest) {
         let agreed = |stale_since| {
             let agreement = Agreement { leader: None, stale_since };
             Arc::new(View { agreement, ..View::empty(site(), Coverage::Complete) })
@@ -172,7 +208,9 @@ mod tests {
         let (view, watched) = watch::channel(agreed(None));
         let (updates, mut receiver) = mpsc::channel(WAITING_MAX);
         let quotas = Quotas::new(watch::Sender::default().subscribe());
-        tokio::spawn(send_updates(watched, quotas, updates, CancellationToken::new()));
+        let (paths, sources, watchers, shutdown) = Default::default();
+        let service = HealthService { view: watched, quotas, paths, sources, watchers, shutdown };
+        tokio::spawn(send_updates(service, (request, false), updates));
         let mut next = async || receiver.recv().await.expect("an update").expect("no error").stale;
         assert!(!next().await, "the first word");
         view.send_replace(agreed(Some(UnixMillis(1))));

@@ -1,6 +1,6 @@
 //! The receiving side of the health stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,14 +13,15 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::WireError;
 use isthmus_wire::health::{self, Offered, Updates};
-use isthmus_wire::peer::HealthUpdate;
+use isthmus_wire::links;
+use isthmus_wire::peer::{HealthRequest, HealthUpdate};
 use isthmus_wire::quota::{self, LIMITS_PER_GATEWAY_MAX};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::SILENCE_MIN;
 use super::link::measure_round_trips;
+use super::{QUIET_HEARTBEAT, SILENCE_MIN};
 use crate::quotas::Quotas;
 
 /// The silence after which a stream is given up although its connection lives. A large update on a slow link takes long.
@@ -61,6 +62,7 @@ impl PeerWatcher {
     pub async fn run(self, shutdown: CancellationToken) {
         let mut registry = self.handle.registry();
         let mut watched: BTreeMap<NodeId, (PeerAddress, CancellationToken)> = BTreeMap::new();
+        let relayed = watch::Sender::default();
         loop {
             let wanted: BTreeMap<NodeId, PeerAddress> = {
                 let registry = registry.borrow_and_update().clone();
@@ -78,8 +80,11 @@ impl PeerWatcher {
                 watched.entry(*id).or_insert_with(|| {
                     let stop = shutdown.child_token();
                     let (table, quotas) = (self.table.clone(), self.quotas.clone());
+                    let (dialer, is_sibling) =
+                        (self.handle.dialer().clone(), address.cluster == *self.handle.cluster());
+                    let (own, relayed) = (self.own, relayed.clone());
                     let peer =
-                        Peer { id: *id, address: address.clone(), dialer: self.handle.dialer().clone(), table, quotas };
+                        Peer { own, id: *id, address: address.clone(), is_sibling, dialer, table, relayed, quotas };
                     let watching = async move {
                         tokio::join!(peer.watch_peer(), measure_round_trips(&peer.dialer, &peer.address))
                     };
@@ -114,10 +119,15 @@ enum Ended {
 
 /// One other gateway.
 struct Peer {
+    own: NodeId,
     id: NodeId,
     address: PeerAddress,
+    /// Whether it is of this gateway's cluster.
+    is_sibling: bool,
     dialer: Dialer,
     table: watch::Sender<Arc<PeerTable>>,
+    /// The gateways that a live relay hears.
+    relayed: watch::Sender<BTreeSet<NodeId>>,
     quotas: Quotas,
 }
 
@@ -146,8 +156,13 @@ impl Peer {
         // The remaining attempts to open the stream that may fail before the gateway counts as down.
         let mut lenient = 0;
         loop {
-            match self.wait_for(health::watch(self.dialer.channel(&self.address)), 3, "it does not answer").await {
-                Some(Ok(stream)) => match self.read_stream(stream).await {
+            let is_quiet = || self.dialer.path(&self.address).is_quiet();
+            let request = HealthRequest { node: self.own, is_quiet: is_quiet() };
+            let opening = health::watch(self.dialer.channel(&self.address), request);
+            match self.wait_for(opening, 3, "it does not answer").await {
+                // The path was found while the stream opened.
+                Some(Ok(_)) if request.is_quiet != is_quiet() => continue,
+                Some(Ok(stream)) => match self.read_stream(stream, request.is_quiet).await {
                     // A gateway closes connections with a certificate of a retired root, but accepts new ones.
                     Ended::Broken { after_update: true, .. } => {
                         lenient = REOPENINGS;
@@ -172,12 +187,35 @@ impl Peer {
         }
     }
 
+    /// Waits for the next message on a quiet path. Meanwhile the gateway is up while a relay hears it.
+    async fn wait_quietly<T>(&self, message: impl Future<Output = T>) -> Option<T> {
+        let (mut relayed, mut is_heard) = (self.relayed.subscribe(), true);
+        let follow_relays = async {
+            while relayed.wait_for(|all| all.contains(&self.id) != is_heard).await.is_ok() {
+                is_heard = !is_heard;
+                let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
+                match is_heard {
+                    true => self.publish_health(PeerHealth { reach: Reach::Up, ..known }, true),
+                    false => self.mark_down("its relays do not hear it"),
+                }
+            }
+        };
+        tokio::select! {
+            message = timeout(3 * QUIET_HEARTBEAT, message) => message.ok(),
+            () = follow_relays => None,
+        }
+    }
+
     /// Reads a stream to its end, and returns how it ended.
-    async fn read_stream(&self, mut stream: Updates) -> Ended {
+    async fn read_stream(&self, mut stream: Updates, is_quiet: bool) -> Ended {
         const STOPPED: &str = "its health reports stopped";
         let mut first = true;
         loop {
-            match self.wait_for(stream.message(), 0, STOPPED).await {
+            let message = match is_quiet && !first {
+                true => self.wait_quietly(stream.message()).await,
+                false => self.wait_for(stream.message(), 0, STOPPED).await,
+            };
+            match message {
                 Some(Ok(Some(update))) => {
                     if let Err(error) = update.and_then(|update| self.apply_update(update, first)) {
                         return Ended::Invalid(error);
@@ -203,6 +241,9 @@ impl Peer {
         health::apply(&mut offered, &update)?;
         self.quotas.record_peer_usage(self.id, quota::decode(&update.limits, LIMITS_PER_GATEWAY_MAX)?);
         let Offered { services, instances, variants, sidecars } = offered;
+        let links = update.links.as_ref().map(links::decode).transpose()?.map(Arc::new);
+        let sources =
+            update.sidecar_sources.as_ref().filter(|_| self.is_sibling).map(links::decode_sources).transpose()?;
         let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, clock, .. } = update;
         let now = UnixMillis::from(SystemTime::now());
         let health = PeerHealth {
@@ -216,7 +257,8 @@ impl Peer {
             keeps_clients,
             knows_sidecars,
             protocol,
-            moved_to: self.dialer.moved_to(&self.address),
+            links: links.or_else(|| known.links.clone().filter(|_| !first)),
+            sidecar_sources: sources.map_or_else(|| known.sidecar_sources.clone(), Arc::new),
             round_trip: self.dialer.path(&self.address).round_trip().usual(),
             clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),
         };
@@ -238,8 +280,15 @@ impl Peer {
     }
 
     fn publish_health(&self, health: PeerHealth, news: bool) {
+        let is_relay = |peer: &PeerHealth| peer.links.as_ref().is_some_and(|links| !links.attached.is_empty());
         self.table.send_if_modified(|table| {
-            Arc::make_mut(table).insert(self.id, health);
+            let is_one = is_relay(&health);
+            let was_one = Arc::make_mut(table).insert(self.id, health).as_ref().is_some_and(is_relay);
+            if news && (is_one || was_one) {
+                let live = table.values().filter(|peer| peer.reach == Reach::Up).filter_map(|peer| peer.links.as_ref());
+                let heard = live.flat_map(|links| links.attached.keys().filter(|id| !links.absent.contains(id)));
+                self.relayed.send_replace(heard.copied().collect());
+            }
             news
         });
     }

@@ -3,9 +3,12 @@
 mod availability;
 mod clusters;
 mod exports;
+mod instances;
 mod issuance;
+mod paths;
 mod replicas;
 mod services;
+mod steering;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,6 +35,7 @@ use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
 
 use super::{AdminState, ReplicasReader};
 use crate::fetch::problems::Problem;
+use crate::paths::Report;
 use crate::vips::BoundListeners;
 
 /// The problem text for a service that was called and has no instance.
@@ -54,6 +58,7 @@ pub(crate) struct GatewaySnapshot {
     empty_services: Vec<ServiceName>,
     /// Clusters that answer this gateway but cannot connect to it.
     unreaching: BTreeSet<ClusterName>,
+    paths: Arc<Report>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
@@ -82,6 +87,7 @@ impl AdminState {
             now,
             refused: self.refused.reasons(),
             unreaching: self.unreaching.borrow().clone(),
+            paths: self.paths.report(),
             istiod: self.istiod.as_ref().and_then(Istiod::failure),
             plaintext: self.plaintext.recent_clients(),
             unfetched: self.fetched.problems.all(),
@@ -191,19 +197,13 @@ impl GatewaySnapshot {
         let refused = refused.map(|(workload, why)| problem(format!("sidecar of {workload}"), "error", why));
         let empty = self.empty_services.iter();
         let empty = empty.map(|name| problem(format!("service {name}"), "warning", WITHOUT_INSTANCES));
-        let own = self.registry.nodes().get(&self.status.node).map(|node| node.east_west.to_string());
-        let own = own.unwrap_or_else(|| "its address".to_owned());
-        let why = format!(
-            "its gateways answer this one, and cannot connect to it at {own}: check the load balancer, firewalls and `advertise`"
-        );
-        let unreaching = self.unreaching.iter().map(|name| problem(format!("cluster {name}"), "error", &why));
         let clocks = self.clocks_apart().into_iter().map(|(name, ahead)| {
             let why = format!("the clock of its gateway is {} this one's: set both by NTP", apart(ahead));
             problem(format!("cluster {name}"), "warning", &why)
         });
         let others = registry
             .chain(self.outages())
-            .chain(unreaching)
+            .chain(self.unreached())
             .chain(clocks)
             .chain(refused)
             .chain(empty)
@@ -212,7 +212,8 @@ impl GatewaySnapshot {
             let why = format!("this gateway gets no certificate for its calls to Istio's sidecars: {why}");
             problem("istiod".to_owned(), "error", &why)
         });
-        let others = others.chain(self.forbidden_exports()).chain(istiod);
+        let others = others.chain(self.forbidden_exports()).chain(self.steering_problems()).chain(istiod);
+        let others = others.chain(self.instance_problems());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
             about: is_api.then(|| "kubernetes".to_owned()),
@@ -226,7 +227,8 @@ impl GatewaySnapshot {
             reason: problem.reason.clone(),
             since: None,
         });
-        let problems = others.chain(manifests).chain(self.missing_keepers()).chain(self.shared_exports()).collect();
+        let problems = others.chain(manifests).chain(self.missing_keepers()).chain(self.shared_exports());
+        let problems = problems.chain(self.conflicts()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
 

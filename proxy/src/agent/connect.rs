@@ -13,10 +13,11 @@ use std::time::Duration;
 use isthmus_identity::{Expected, IdentityError, LiveIdentity, VerifyError, pinned_client_config};
 use isthmus_model::name::NameError;
 use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::traffic::Keepalive;
 use isthmus_wire::WireError;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::view::UPDATE_BYTES_MAX;
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
@@ -26,6 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::attempts::{ControlAddr, Proof};
 use super::{AgentConfig, Introduction};
 use crate::net::grpc::{self, Connection};
+use crate::net::socket::new_socket;
 
 /// The timeout from the first SYN to the end of the TLS handshake; it allows for two retransmissions in either step.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -112,15 +114,14 @@ fn tls_config(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Ar
 /// Connects to the gateway. On loopback, binds to the workload's address first: the gateway reports refused sidecars by
 /// source address, which would otherwise be 127.0.0.1 for every workload.
 async fn connect_from(own: IpAddr, gateway: SocketAddr) -> io::Result<TcpStream> {
+    let socket = new_socket(gateway, Keepalive::DEFAULT)?;
     if let (IpAddr::V4(own), IpAddr::V4(to)) = (own, gateway.ip())
         && own.is_loopback()
         && to.is_loopback()
     {
-        let socket = TcpSocket::new_v4()?;
         socket.bind((own, 0).into())?;
-        return socket.connect(gateway).await;
     }
-    TcpStream::connect(gateway).await
+    socket.connect(gateway).await
 }
 
 async fn handshake(

@@ -113,12 +113,12 @@ fn by_token(
     source: TokenSource,
     gateways: Option<Vec<Located<SocketAddr>>>,
 ) -> Option<Introduced> {
-    if gateways.is_none() && token.contacts.is_empty() {
+    if gateways.is_none() && token.addresses().next().is_none() {
         let problem = "no gateways: list the control ports (15012) of the cluster's gateways";
         top.report(top.line(), problem.to_owned());
     }
     let listed = gateways.map(|gateways| gateways.into_iter().map(|gateway| gateway.value).collect());
-    let gateways = listed.unwrap_or_else(|| token.contacts.clone());
+    let gateways = listed.unwrap_or_else(|| token.addresses().collect());
     let Some(cluster) = &token.cluster else {
         let problem = "the token names no cluster: it is no workload token of `isthmus token create --workload …`";
         top.report(top.line(), problem.to_owned());

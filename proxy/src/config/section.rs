@@ -202,6 +202,11 @@ impl Section<'_> {
         self.fields.iter().any(|(key, node)| key.value == name && !self.is_absent(&node.value))
     }
 
+    /// Whether the field is a list and has not been read yet.
+    pub fn has_list(&self, name: &str) -> bool {
+        self.fields.iter().any(|(key, node)| key.value == name && matches!(node.value, Value::List(_)))
+    }
+
     fn note(&mut self, name: &'static str) {
         if !self.known.contains(&name) {
             self.known.push(name);

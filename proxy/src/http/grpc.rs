@@ -1,9 +1,16 @@
-//! The framing of gRPC messages in a body.
+//! The framing of gRPC messages in a body, and the trailers of a stream that is lost.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The length of a message's prefix: the compression flag and the message length.
 const PREFIX_LEN: usize = 5;
+
+/// The trailers for a stream whose connection has failed: UNAVAILABLE, which a client without a proxy would report.
+pub(crate) fn connection_lost() -> HeaderMap {
+    let fields = [("grpc-status", "14"), ("grpc-message", "the connection to the server was lost")];
+    fields.into_iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
+}
 
 /// The body with one message.
 pub(crate) fn framed(message: &[u8]) -> Bytes {

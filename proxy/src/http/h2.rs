@@ -3,12 +3,15 @@
 //! The task that sends a message also sends its body: a request needs no task besides the one that waits for its
 //! response.
 
+mod authority;
 mod body;
 pub(crate) mod client;
 mod data;
 pub(crate) mod flow;
+mod frames;
 pub(crate) mod ping;
 pub(crate) mod server;
+pub(crate) mod signals;
 mod transport;
 mod tunnel;
 

@@ -15,6 +15,7 @@ use http_body_util::BodyExt;
 use tokio::time::timeout;
 
 use super::body::BodyError;
+use super::held::{Held, Inert};
 use super::server::SHARED_FRAME_MAX;
 use super::{Body, Received};
 use crate::net::flow_control::STREAM_WINDOW;
@@ -50,8 +51,17 @@ pub enum Replay {
 /// A body that is read while it is sent.
 pub struct Source {
     state: Mutex<State>,
-    /// The client broke off or sent an invalid body: not the upstream's fault.
-    broke: AtomicBool,
+    broke: Broke,
+}
+
+/// Whether the client broke off or sent an invalid body, which is not the upstream's fault. Clones share the flag.
+#[derive(Clone, Default)]
+pub(crate) struct Broke(Arc<AtomicBool>);
+
+impl Broke {
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 struct State {
@@ -155,7 +165,7 @@ pub struct AttemptBody {
 pub(crate) struct Upload(Weak<Source>);
 
 impl Upload {
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.0.upgrade().is_some_and(|source| source.lock().received.as_ref().is_some_and(|rest| !rest.is_end_stream()))
     }
 }
@@ -205,7 +215,11 @@ impl AttemptBody {
         let frame = ready!(Pin::new(received).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) => state.kept.add(frame),
-            Some(Err(_)) => self.source.broke.store(true, Ordering::Relaxed),
+            Some(Err(_)) => {
+                self.source.broke.0.store(true, Ordering::Relaxed);
+                // The part that was read would pass for the whole body in another attempt.
+                state.kept.forget();
+            }
             None => {}
         }
         Poll::Ready(frame)
@@ -267,7 +281,7 @@ impl Replay {
         }
         let state =
             State { received: Some(received), kept: Kept::new(most), attempt: 0, is_lent: false, held: Vec::new() };
-        Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: AtomicBool::new(false) }))
+        Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: Broke::default() }))
     }
 
     /// Buffers more of the body, because the peer may accept more before it has found an application for the request.
@@ -309,7 +323,12 @@ impl Replay {
     /// Whether an attempt failed because the client broke off or sent an invalid body.
     #[must_use]
     pub fn broke(&self) -> bool {
-        matches!(self, Self::Streamed(source) if source.broke.load(Ordering::Relaxed))
+        matches!(self, Self::Streamed(source) if source.broke.is_set())
+    }
+
+    /// A handle that tells the same later. `None` if the body is complete.
+    pub(crate) fn watch_broke(&self) -> Option<Broke> {
+        if let Self::Streamed(source) = self { Some(source.broke.clone()) } else { None }
     }
 
     /// The body for one attempt.
@@ -333,15 +352,15 @@ impl Replay {
 
     /// The last attempt's response body, which holds `held` until it has ended, and `place` until both bodies have.
     #[must_use]
-    pub fn keep(&self, answer: Body, held: impl Send + 'static, place: impl Send + Sync + 'static) -> Body {
-        let Self::Streamed(source) = self else { return answer.holding((held, place)) };
+    pub(crate) fn keep(&self, answer: Body, held: impl Held, place: impl Send + Sync + 'static) -> Body {
+        let Self::Streamed(source) = self else { return answer.telling((held, Inert(place))) };
         let place = Arc::new(place);
         let mut state = source.lock();
         if state.is_lent {
             state.held.push(place.clone());
         }
         drop(state);
-        answer.holding((held, place))
+        answer.telling((held, Inert(place)))
     }
 }
 
@@ -387,6 +406,15 @@ mod tests {
         let last = third.frame().await.expect("trailers").expect("unbroken");
         assert!(last.trailers_ref().is_some_and(|trailers| trailers.contains_key("etag")));
         assert!(third.frame().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_body_that_broke_is_not_replayed_as_complete() {
+        let frames = [Ok(Frame::data(Bytes::from(vec![0; PIECE]))), Err(BodyError::Broken("reset".into()))];
+        let received = Received::made(Made::new(Box::pin(stream::iter(frames)), None), None);
+        let replay = Replay::prepare(received).await.expect("a body");
+        assert!(replay.lend().collect().await.is_err());
+        assert!(replay.broke() && !replay.is_intact());
     }
 
     #[tokio::test]

@@ -20,7 +20,7 @@ use super::for_others::is_tunnel;
 use super::head::has_body;
 use super::spelling::Spelling;
 use crate::net::accept::Lifetime;
-use crate::net::copy::{IDLE_MAX, copy_both};
+use crate::net::copy::{Until, copy};
 use crate::net::socket::Stream;
 
 /// The status of a success that did not switch protocols, where a success status would mean that it did.
@@ -136,9 +136,15 @@ impl PendingUpgrade {
         })
     }
 
-    /// The response to the client. If the upstream accepted, the two streams are joined until both end, and `held` is dropped
-    /// after.
-    pub fn answer(self, mut response: Response<Body>, life: &Lifetime, held: impl Send + 'static) -> Response<Body> {
+    /// The response to the client. If the upstream accepted, the two streams are joined until both end or `until` says so, and
+    /// `held` is dropped after.
+    pub(crate) fn answer(
+        self,
+        mut response: Response<Body>,
+        life: &Lifetime,
+        until: Until,
+        held: impl Send + 'static,
+    ) -> Response<Body> {
         if !is_accepted(&response) {
             // Any success would tell the client that the tunnel is open.
             if self.is_tunnel && response.status().is_success() {
@@ -161,7 +167,7 @@ impl PendingUpgrade {
         let (mut parts, body) = response.into_parts();
         life.spawn(async move {
             let joined = match tokio::try_join!(self.client.stream(), upstream.stream()) {
-                Ok((client, upstream)) => copy_both(client, upstream, IDLE_MAX).await,
+                Ok((mut client, mut upstream)) => copy(&mut client, &mut upstream, until, None).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = joined {

@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_model::view::{Service, View};
 use tokio::io::AsyncReadExt;
@@ -60,7 +61,7 @@ impl Listener {
         let addresses = [original];
         let as_it_is = |call: Option<ExternalCall>| {
             let called = call.map_or(Called::Passthrough, |call| Called::External(call.name()));
-            Server { called, addresses: &addresses, tls: None }
+            Server { called, addresses: &addresses, tls: None, tcp: TcpSettings::default() }
         };
         // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that speaks first.
         let (is_listed, is_free) = (view.outside.has_port(original.port()), !is_restricted && rules.is_none());
@@ -140,8 +141,8 @@ impl Listener {
         }
         // A client that speaks TLS itself gets no second layer.
         let tls = if is_tls { None } else { call.tls_connector(plane)? };
-        let server =
-            Server { called: Called::External(call.name()), addresses: &call.resolve_addresses(plane).await?, tls };
+        let addresses = &call.resolve_addresses(plane).await?;
+        let server = Server { called: Called::External(call.name()), addresses, tls, tcp: call.tcp() };
         self.passthrough.forward(plane.observer(), flow, server, stream).await;
         Ok(())
     }

@@ -1,32 +1,40 @@
 //! Connection handling for each kind of listener, until requests enter the pipeline.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, StatusCode};
+use ipnet::IpNet;
 use isthmus_model::decision::membership::services_at;
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
+use isthmus_model::view::Extent;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::istio;
+use super::{INBOUND_PORT, istio};
+use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
+use crate::http::h2::signals::{MOVE_ALPN, Signals};
 use crate::http::server::{Answering, DISTANT_SILENCE_MAX, PeerKind, SHARED_RECORDS_MAX};
 use crate::http::{Received, h2, reply};
 use crate::metrics::{LastCount, Reason, ReasonLabels};
 use crate::net::accept::{Accepted, Lifetime, Tasks};
 use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
+use crate::net::movable::Movable;
 use crate::net::send_queue;
-use crate::net::socket::{cut_when_revoked, original_destination, set_user_timeout};
+use crate::net::socket::{Stream, connect, cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::LastPair;
+use crate::on_wake::OnWake;
 use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
 use crate::pipeline::drain::belongs_elsewhere;
 use crate::pipeline::identify::{Peer, PeerSession};
 use crate::pipeline::listener::{Listener, Role, UNREAD_PEER_MAX};
+use crate::pipeline::moves::Moves;
 use crate::pipeline::resolve::{LastDestination, ServiceDestination, destination_from_lookup};
 use crate::pipeline::tunnel::{self, Serving};
 use crate::pipeline::{Connection, Scope, plaintext, run};
@@ -35,6 +43,8 @@ use crate::upstream::private::PrivateUpstream;
 /// The timeout of a handshake once the listener drains. The client may have sent requests already. A completed
 /// handshake allows a graceful close, which shows the client that none of them was read.
 const LAST_HANDSHAKE_WITHIN: Duration = Duration::from_secs(1);
+/// The time in which the kernel of a pod in the same cluster accepts a connection.
+const NEIGHBOUR_WITHIN: Duration = Duration::from_millis(250);
 
 impl Listener {
     pub(super) fn new_connection(
@@ -86,12 +96,17 @@ impl Listener {
                 let connection = self.new_connection(plane, client, Scope::Authority, life, Arc::new(permit));
                 connection.serve_http(Box::new(stream))
             }
-            Role::Service { name, port } => {
-                let (name, port) = (name.clone(), *port);
+            Role::Service { name, port, extent } => {
+                let (name, port, extent) = (name.clone(), *port, *extent);
                 Box::pin(async move {
-                    let found = plane.find_service(&name, port).await;
+                    let found = match extent {
+                        Extent::Instance(address) => {
+                            plane.view().find_remote_instance(&name, SocketAddr::new(address, port))
+                        }
+                        _ => plane.find_service(&name, port).await,
+                    };
                     match destination_from_lookup(&plane, found, &|| name.host(), port) {
-                        Ok(destination) => self.for_service(plane, client, destination, accepted).await,
+                        Ok(found) => self.for_service(plane, client, found.for_extent(extent), accepted).await,
                         Err(error) => tracing::debug!(%error, peer = %accepted.peer, "connection closed"),
                     }
                 })
@@ -122,14 +137,21 @@ impl Listener {
 
     /// Serves an outbound connection that was redirected here from `original`.
     async fn serve_redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
-        match plane.find_address(original, self.role.answer_within(original.ip())).await {
+        let mut found = plane.find_address(original, self.role.answer_within(original.ip())).await;
+        let mut is_in_mesh = self.role.has_services_at(original.ip());
+        if matches!(found, Lookup::NotRequested(_))
+            && !is_in_mesh
+            && Box::pin(has_sidecar(original.ip(), accepted.peer.ip())).await
+        {
+            (found, is_in_mesh) = (plane.find_address(original, ANSWER_WITHIN).await, true);
+        }
+        match found {
             Lookup::Service(service, port) => {
                 let extent = service.extent_of(original.ip());
-                let destination =
-                    ServiceDestination { service: service.for_extent(extent), port, extent, external: None };
+                let destination = ServiceDestination { service, port, extent, external: None }.for_extent(extent);
                 self.for_service(plane, Peer::OwnWorkload, destination, accepted).await;
             }
-            Lookup::NotRequested(_) if self.role.has_services_at(original.ip()) => {
+            Lookup::NotRequested(_) if is_in_mesh => {
                 tracing::warn!(%original, "no gateway says how to reach this service: connection closed");
             }
             // A gateway that does not answer must not cut a workload off from everything else.
@@ -195,37 +217,50 @@ impl Listener {
             tokio::time::sleep(LAST_HANDSHAKE_WITHIN).await;
         };
         let handshake = tokio::select! {
-            handshake = handshake::accept_new(&tls, stream, handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
+            handshake = handshake::accept_new(&tls, Movable::new(stream), handshake::HANDSHAKE_WITHIN, permit.mark_pending(), plane.metrics()) => handshake,
             () = late => return,
         };
         let Some(tls) = handshake else { return };
         let (site, permit) = (LandingSite::Workload(workload), Some(Arc::new(permit)));
+        let source = peer.ip().to_canonical();
         let serving = async move {
-            let Some((tls, session)) = authenticate(tls, &plane, peer).await else { return };
-            if is_distant(&session, &plane) {
-                set_user_timeout(tls.get_ref().0, DISTANT_SILENCE_MAX);
-                send_queue::tune(tls.get_ref().0);
+            let tune = |tls: &TlsStream<Movable<TcpStream>>| {
+                set_user_timeout(tls.get_ref().0.get_ref(), DISTANT_SILENCE_MAX);
+                send_queue::tune(tls.get_ref().0.get_ref());
+            };
+            if tls.get_ref().1.alpn_protocol() == Some(MOVE_ALPN) {
+                tune(&tls);
+                return Box::pin(self.offers.redeem(&plane, tls, source)).await;
             }
-            self.serve_session((tls, session), plane, site, life, permit, peer).await;
+            let Some((mut tls, session)) = authenticate(tls, &plane, peer).await else { return };
+            if !is_distant(&session, &plane) {
+                return self.serve_session((guarded(tls, &session), session), plane, site, life, permit, peer).await;
+            }
+            tune(&tls);
+            let switch = tls.get_mut().0.switch();
+            let (stream, signals) = Signals::on(guarded(tls, &session), true);
+            let moves =
+                Moves { listener: &self, plane: &plane, session: &session, own: workload.address, signals, switch };
+            tokio::select! {
+                biased;
+                () = self.clone().serve_session((stream, session.clone()), plane.clone(), site, life, permit, peer) => {}
+                never = OnWake::new(moves.run(source)) => match never {},
+            }
         };
         // Boxed, so that an unauthenticated connection costs no more than its handshake.
         Box::pin(serving).await;
     }
 
     /// Serves a peer's HTTP/2 session after the TLS handshake.
-    async fn serve_session<S>(
+    async fn serve_session(
         self: Arc<Self>,
-        (mut tls, session): (TlsStream<S>, Arc<PeerSession>),
+        (stream, session): (Stream, Arc<PeerSession>),
         plane: DataPlane,
         site: LandingSite,
         life: Lifetime,
         permit: Option<Arc<ConnectionPermit>>,
         address: SocketAddr,
-    ) where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
-        let tls = cut_when_revoked(tls, session.peer.clone());
+    ) {
         let (drain, ending, source) = (life.drain.clone(), session.clone(), address.ip().to_canonical());
         let is_elsewhere = is_distant(&session, &plane);
         let (listener, own, view_of) = (self.clone(), plane.identity().id(), plane.clone());
@@ -258,8 +293,23 @@ impl Listener {
             Box::pin(run(connection.clone(), request))
         };
         let carries = if is_elsewhere { PeerKind::Distant } else { PeerKind::Near };
-        h2::server::serve(Box::new(tls), carries, ends, Arc::new(handle)).await;
+        h2::server::serve(stream, carries, ends, Arc::new(handle)).await;
     }
+}
+
+/// Whether a neighbour of the workload at `own` accepts connections at a sidecar's port. While no gateway answers, this is
+/// the only way to tell a pod that expects mutual TLS from a database. Public hosts outside the own /8 or /32 are not asked.
+async fn has_sidecar(address: IpAddr, own: IpAddr) -> bool {
+    let own = own.to_canonical();
+    let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
+    let is_private = match address {
+        // Also the shared addresses of RFC 6598, which clouds use for pods.
+        IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
+        IpAddr::V6(address) => address.is_unique_local(),
+    };
+    (is_near || is_private)
+        && address != own
+        && connect(SocketAddr::new(address, INBOUND_PORT), NEIGHBOUR_WITHIN).await.is_ok()
 }
 
 /// Checks the peer and the server name of a session, and closes it if they are refused.
@@ -284,6 +334,12 @@ where
     None
 }
 
+/// Returns the stream of a session, which breaks when its peer's key is denied.
+fn guarded<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(mut tls: TlsStream<S>, session: &PeerSession) -> Stream {
+    tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
+    Box::new(cut_when_revoked(tls, session.peer.clone()))
+}
+
 fn is_distant(session: &PeerSession, plane: &DataPlane) -> bool {
     session.peer.id().trust_domain.cluster != plane.view().site.cluster
 }
@@ -295,7 +351,8 @@ pub async fn serve_terminated<S>(tls: TlsStream<S>, plane: DataPlane, peer: Sock
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let Some(session) = authenticate(tls, &plane, peer).await else { return };
+    let Some((tls, session)) = authenticate(tls, &plane, peer).await else { return };
+    let session = (guarded(tls, &session), session);
     let role = Role::Inbound(Workload::at_address(peer.ip()));
     let listener = Arc::new(Listener::new(&plane, role, Vec::new(), 0));
     let tasks = Tasks::new(shutdown);

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 
+use isthmus_model::rules::traffic::Keepalive;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, unix};
@@ -15,8 +16,9 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::metrics::{Direction, Metrics, ReasonLabels};
+use crate::metrics::{Direction, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use crate::net::socket::keep_alive;
 use crate::on_wake::OnWake;
 
 /// Pause after an accept that failed for lack of resources (file descriptors, memory), so that the loop
@@ -214,9 +216,7 @@ impl Accepting {
                     let accepted = Accepted { stream, peer, life: tasks.life().clone(), permit };
                     tasks.life().spawn(handle(accepted));
                 }
-                Err(reason) => {
-                    metrics.refused.get_or_create(&ReasonLabels { reason }).inc();
-                }
+                Err(reason) => metrics.refuse(reason),
             }
             std::future::ready(())
         })
@@ -376,6 +376,7 @@ fn listen(address: SocketAddr, owner: Owner) -> io::Result<TcpListener> {
     }
     // Requests and responses are written whole: Nagle's algorithm only adds delay. Connections inherit this option.
     socket.set_tcp_nodelay(true)?;
+    keep_alive(&socket, Keepalive::DEFAULT);
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -11,6 +11,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::metrics::{Metrics, Reason};
 use crate::net::limits::PendingConnection;
+use crate::net::movable::Movable;
 use crate::net::socket::Prefixed;
 
 /// Time limit of a handshake with a client from outside, which may be on a mobile network: as in nginx.
@@ -41,6 +42,12 @@ pub trait Unread {
 impl Unread for TcpStream {
     async fn begins(&self) -> bool {
         matches!(self.peek(&mut [0]).await, Ok(1..))
+    }
+}
+
+impl Unread for Movable<TcpStream> {
+    async fn begins(&self) -> bool {
+        self.get_ref().begins().await
     }
 }
 

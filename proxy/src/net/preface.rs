@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::client_hello::{self, CLIENT_HELLO_MAX, sni};
 use super::proxy_protocol;
-use crate::metrics::{Metrics, Reason, ReasonLabels};
+use crate::metrics::{Metrics, Reason};
 use crate::net::limits::ConnectionPermit;
 
 /// Size of the first read: the common ClientHello fits, including a key share for X25519MLKEM768.
@@ -214,7 +214,7 @@ impl LoadBalancers {
         // A load balancer's own health check keeps its address.
         let Some(client) = usable(parsed_header, Reason::ProxyHeader, peer, metrics)? else { return Some(peer) };
         if let Err(reason) = entry.move_to(client.ip()) {
-            metrics.refused.get_or_create(&ReasonLabels { reason }).inc();
+            metrics.refuse(reason);
             return None;
         }
         Some(client)

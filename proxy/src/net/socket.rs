@@ -3,9 +3,10 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -13,8 +14,10 @@ use futures_util::future::select_all;
 use isthmus_identity::Peer;
 use isthmus_identity::tls::Guarded;
 use isthmus_identity::tls::race::{SMALL_SEGMENT, Segments};
-use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use isthmus_model::rules::traffic::Keepalive;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
@@ -24,7 +27,24 @@ use tokio_rustls::server::TlsStream;
 /// # Errors
 /// The system's error, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(address: SocketAddr, within: Duration) -> io::Result<TcpStream> {
-    timeout(within, connect_with(address, Segments::Full)).await?
+    connect_probed(address, Keepalive::DEFAULT, within).await
+}
+
+/// Like [`connect`], with the probes of a traffic policy.
+pub(crate) async fn connect_probed(
+    address: SocketAddr,
+    keepalive: Keepalive,
+    within: Duration,
+) -> io::Result<TcpStream> {
+    timeout(within, new_socket(address, keepalive)?.connect(address)).await?
+}
+
+/// A socket for a connection to `address`, without Nagle's delay.
+pub(crate) fn new_socket(address: SocketAddr, keepalive: Keepalive) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_nodelay(true)?;
+    keep_alive(&socket, keepalive);
+    Ok(socket)
 }
 
 /// Connects without a timeout and without Nagle's delay.
@@ -32,8 +52,7 @@ pub async fn connect(address: SocketAddr, within: Duration) -> io::Result<TcpStr
 /// # Errors
 /// The system's error.
 pub async fn connect_with(address: SocketAddr, segments: Segments) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_nodelay(true)?;
+    let socket = new_socket(address, Keepalive::DEFAULT)?;
     if segments == Segments::Small {
         SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
     }
@@ -97,55 +116,106 @@ pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
     }
 }
 
+/// Sends TCP keepalive probes while `socket` is idle, so that NATs keep their entry and a peer that has vanished is noticed.
+/// The connections of a listener inherit this.
+pub fn keep_alive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, probes }: Keepalive) {
+    let [time, interval] = [time_secs, interval_secs].map(|seconds| Duration::from_secs(seconds.into()));
+    let probes = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(probes.into());
+    if let Err(error) = SockRef::from(socket).set_tcp_keepalive(&probes) {
+        tracing::debug!(%error, "cannot set SO_KEEPALIVE");
+    }
+}
+
+/// Makes the peer read a reset instead of the stream's end, when `socket` is closed. Unsent data is lost.
+pub(crate) fn reset_on_close(socket: Option<&TcpStream>) {
+    if let Some(Err(error)) = socket.map(|socket| SockRef::from(socket).set_linger(Some(Duration::ZERO))) {
+        tracing::debug!(%error, "cannot set SO_LINGER");
+    }
+}
+
+/// Ready when the kernel has sent all that was written, or the connection is broken.
+fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    // With this threshold, a socket is writable only without unsent data. The runtime's readiness may be older.
+    SockRef::from(socket).set_tcp_notsent_lowat(1)?;
+    loop {
+        ready!(socket.poll_write_ready(cx))?;
+        let is_writable = || match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&Timespec::default()))? {
+            0 => Err(io::ErrorKind::WouldBlock.into()),
+            _ => Ok(()),
+        };
+        match socket.try_io(Interest::WRITABLE, is_writable) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            sent => return Poll::Ready(sent),
+        }
+    }
+}
+
 /// A stream. One boxed type for all kinds: servers would be compiled again for each, which costs a hundred kilobytes of memory in every
 /// sidecar. An indirect call is cheap beside the read or write itself.
 pub type Stream = Box<dyn ByteStream>;
 
 /// The trait of a [`Stream`].
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
-    /// Breaks when the peer does not take written data within `after`.
-    fn set_user_timeout(&self, after: Duration);
+    /// The TCP connection that carries only this stream.
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+
+    /// Prepares a reset that follows the written data. Once this is ready, dropping the stream loses none of it.
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if ready!(Pin::new(&mut *self).poll_flush(cx)).is_ok()
+            && let Some(socket) = self.socket()
+            && ready!(poll_sent(socket, cx)).is_ok()
+        {
+            reset_on_close(Some(socket));
+        }
+        Poll::Ready(())
+    }
 }
 
 impl ByteStream for Stream {
-    fn set_user_timeout(&self, after: Duration) {
-        (**self).set_user_timeout(after);
+    fn socket(&self) -> Option<&TcpStream> {
+        (**self).socket()
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        (**self).poll_reset(cx)
     }
 }
 
 impl ByteStream for TcpStream {
-    fn set_user_timeout(&self, after: Duration) {
-        set_user_timeout(self, after);
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
     }
 }
 
 impl<S: ByteStream> ByteStream for Prefixed<S> {
-    fn set_user_timeout(&self, after: Duration) {
-        self.get_ref().set_user_timeout(after);
+    fn socket(&self) -> Option<&TcpStream> {
+        self.stream.socket()
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.stream.poll_reset(cx)
     }
 }
 
 impl<S: ByteStream> ByteStream for TlsStream<S> {
-    fn set_user_timeout(&self, after: Duration) {
-        self.get_ref().0.set_user_timeout(after);
+    fn socket(&self) -> Option<&TcpStream> {
+        self.get_ref().0.socket()
     }
 }
 
 impl<S: ByteStream> ByteStream for tokio_rustls::client::TlsStream<S> {
-    fn set_user_timeout(&self, after: Duration) {
-        self.get_ref().0.set_user_timeout(after);
+    fn socket(&self) -> Option<&TcpStream> {
+        self.get_ref().0.socket()
     }
 }
 
 #[cfg(test)]
-impl ByteStream for tokio::io::DuplexStream {
-    fn set_user_timeout(&self, _: Duration) {}
-}
+impl ByteStream for tokio::io::DuplexStream {}
 
-/// A session of data planes, which has its own timeouts.
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for Guarded<S> {
-    fn set_user_timeout(&self, _: Duration) {}
-}
+/// A session of data planes, which carries many streams.
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for Guarded<S> {}
 
 /// Reads `prefix` first, then the stream.
 #[derive(Debug)]

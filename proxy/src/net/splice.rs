@@ -10,14 +10,17 @@ use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::Notify;
 
 use crate::metrics::Metrics;
 use crate::net::copy::{IDLE_MAX, Progress};
@@ -31,6 +34,9 @@ const PIECE: usize = 4 * 1024;
 const LAST_PIECES: usize = 4;
 /// Bytes per splice: the default capacity of a pipe (pipe(7)). A larger pipe is no faster.
 const CHUNK: usize = 64 * 1024;
+/// The silence after which a session is cut once the upstream has closed: a client whose handshake was refused must not
+/// keep its place.
+const HALF_CLOSED_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Bytes relayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,7 +51,7 @@ pub struct Relayed {
 /// other continues. Counts the bytes in `metrics`.
 ///
 /// # Errors
-/// The first I/O error, or [`io::ErrorKind::TimedOut`] when nothing moved for [`IDLE_MAX`].
+/// The first I/O error, or [`io::ErrorKind::TimedOut`] when nothing moved for [`IDLE_MAX`], or for seconds after the upstream closed.
 pub async fn relay(
     mut client: TcpStream,
     read: Bytes,
@@ -74,17 +80,24 @@ pub async fn relay(
         lags: AtomicBool::default(),
         metrics,
     };
+    let has_closed = Notify::new();
     let both = async {
-        let both = tokio::try_join!(there.run(), back.run());
+        let both = tokio::try_join!(there.run(), back.run().inspect(|_| has_closed.notify_one()));
         if both.is_err() {
             there.forward_remaining();
             back.forward_remaining();
         }
         both
     };
+    let idle = async {
+        tokio::select! {
+            () = moved.stalled(IDLE_MAX) => {}
+            () = has_closed.notified() => moved.stalled(HALF_CLOSED_IDLE_MAX).await,
+        }
+    };
     let (from_client, to_client) = tokio::select! {
         both = both => both?,
-        () = moved.stalled(IDLE_MAX) => return Err(io::ErrorKind::TimedOut.into()),
+        () = idle => return Err(io::ErrorKind::TimedOut.into()),
     };
     Ok(Relayed { to_upstream: first + from_client, to_client })
 }

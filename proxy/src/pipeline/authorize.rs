@@ -14,7 +14,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(crate) use application_port::ApplicationPort;
 use http::{HeaderMap, Request, StatusCode};
@@ -39,6 +38,7 @@ use super::{Connection, Scope};
 use crate::http::Received;
 use crate::http::fields::{DeliveryStatus, client_address};
 use crate::http::head::{Authority, HTTP_PORT};
+use crate::upstream::application::Pooling;
 use crate::upstream::istio::IstioServer;
 
 /// Which callers a sidecar admits.
@@ -97,8 +97,7 @@ pub(super) struct LocalEndpoints {
     pub(super) protocol: AppProtocol,
     /// The TLS settings, if the application speaks TLS, as one without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
-    /// How long an idle connection to the application is kept, if a rule says so.
-    pub(super) idle_timeout: Option<Duration>,
+    pub(super) pooling: Pooling,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: BTreeMap<SocketAddr, IstioServer>,
     /// The policies' remaining requirements: the normalized path, external checks and auditing.
@@ -259,9 +258,9 @@ impl Call<'_> {
         let known = known.ok_or_else(|| membership::Denial::NoSuchPort(service.clone(), port))?;
         let at_gateway = called.filter(|_| site == LandingSite::Gateway);
         let tls = at_gateway.and_then(|service| service.traffic_policy(port).tls.clone());
-        let idle_timeout = called.and_then(|service| service.traffic_policy(port).idle_timeout);
+        let pooling = called.map(|service| Pooling::of(service.traffic_policy(port))).unwrap_or_default();
         let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
-        Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, idle_timeout, istio, permitted })
+        Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, pooling, istio, permitted })
     }
 
     /// Authorizes a call of a service that the workload has just left: by `last`, the last view that had it there, and

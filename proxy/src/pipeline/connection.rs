@@ -27,7 +27,7 @@ use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_
 use crate::metrics::LastCount;
 use crate::net::accept::Lifetime;
 use crate::net::limits::ConnectionPermit;
-use crate::net::socket::{Prefixed, Stream};
+use crate::net::socket::{ByteStream, Prefixed, Stream, set_user_timeout};
 use crate::observe::pairs::LastPair;
 use crate::upstream::private::PrivateUpstream;
 
@@ -188,8 +188,8 @@ impl Connection {
     /// Serves the requests of a client that speaks `protocol`.
     pub(crate) fn serve(self, protocol: Protocol, stream: Prefixed<Stream>) -> Serving {
         Box::pin(async move {
-            if protocol == Protocol::Http2 {
-                stream.get_ref().set_user_timeout(UNREAD_HTTP2_MAX);
+            if let Some(socket) = stream.socket().filter(|_| protocol == Protocol::Http2) {
+                set_user_timeout(socket, UNREAD_HTTP2_MAX);
             }
             let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
             let connection = Arc::new(self);

@@ -156,6 +156,15 @@ impl SessionDrain {
         }
     }
 
+    /// Resolves at the next shutdown notice from the gateway at `source`.
+    pub(crate) async fn wait_for_notice(&self, source: IpAddr) {
+        let mut presence = self.presence.subscribe();
+        let before = presence.borrow_and_update().stopped.get(&source).copied();
+        if presence.wait_for(|presence| presence.stopped.get(&source).copied() != before).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Records a gateway's shutdown notice, which ends the sessions from `source`. Returns whether `request` is one.
     pub(crate) fn take_notice<B>(
         &self,

@@ -135,9 +135,12 @@ impl DataPlane {
         let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
         let mut head = build_request(&name, port, dry_run)?;
-        let found = destination_from_lookup(self, self.find_service(&name, port).await, &|| name.host(), port)?;
+        let found = match dry_run.host.as_str() {
+            "" => destination_from_lookup(self, self.find_service(&name, port).await, &|| name.host(), port)?,
+            host => destination_from_lookup(self, self.find_host(host, port).await, &|| host.to_owned(), port)?,
+        };
         // A cluster-local name reaches only local instances.
-        let is_local = dry_run.is_local || !found.service.federated;
+        let is_local = dry_run.is_local || (dry_run.host.is_empty() && !found.service.federated);
         let found = if is_local { found.for_extent(Extent::Cluster) } else { found };
         let Some((destination, depends)) = self.follow_route(&found, &mut head).await? else {
             return Ok(StatusCode::OK);

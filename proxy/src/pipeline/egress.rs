@@ -87,13 +87,7 @@ async fn connect(
     let addresses = call.resolve_addresses(plane).await?;
     record.set_application(addresses[0]);
     let tls = call.tls_connector(plane)?;
-    tunnel::connect_to_address(
-        connection,
-        &addresses,
-        AppProtocol::Tcp,
-        &|_| tls.clone(),
-        exchange,
-        record.workload_pair(),
-    )
-    .await
+    let server =
+        tunnel::Server { addresses: &addresses, protocol: AppProtocol::Tcp, tls: &|_| tls.clone(), tcp: call.tcp() };
+    tunnel::connect_to_address(connection, server, exchange, record.workload_pair()).await
 }

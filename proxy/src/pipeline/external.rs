@@ -16,7 +16,7 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::external::{
     ADDRESSES_MAX, ExternalHost, ExternalHosts, ExternalPort, Permission, is_external,
 };
-use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::rules::traffic::{TcpSettings, TrafficPolicy};
 use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
 use isthmus_model::view::{Extent, Service};
 
@@ -87,6 +87,11 @@ impl ExternalCall {
     pub(crate) fn tls_connector(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
         let tls = self.port.tls.as_ref().map(|tls| plane.tls_applications().pool_for_host(tls, &self.host));
         tls.transpose().map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))
+    }
+
+    /// The settings of connections to the host.
+    pub(crate) fn tcp(&self) -> TcpSettings {
+        self.port.traffic.as_ref().map(|traffic| traffic.tcp).unwrap_or_default()
     }
 
     /// Returns the protocol in which the host gets requests.

@@ -14,11 +14,11 @@ mod hedge;
 mod mirror;
 mod outgoing;
 mod own_request;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use attempt::{Attempt, AttemptError, Ended};
 use hedge::Hedge;
@@ -33,6 +33,7 @@ use isthmus_model::view::{Service, Site};
 use mirror::Origin;
 use outgoing::{Outgoing, speaks_http2};
 pub(super) use own_request::OwnRequest;
+use watch::Responding;
 
 use super::authorize::{client_of, unread};
 use super::observe::{OtherEnd, Record};
@@ -49,9 +50,11 @@ use crate::http::for_others::strip_response;
 use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
+use crate::upstream::application::Pooling;
 use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::attempts::{Attempts, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
+use crate::upstream::balance::ending::Ending;
 use crate::upstream::balance::{Pick, PortBalancer};
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
@@ -139,6 +142,7 @@ async fn send_with_retries(
     attempts.prefer(outgoing.private.and_then(PrivateUpstream::destination));
     attempts.apply_retry_policy(outgoing.retry);
     attempts.set_affinity(outgoing.client);
+    attempts.set_request(outgoing.head);
     attempts.use_open(plane.sessions());
     if dry_run::is_dry_run(outgoing.head) {
         attempts.ignore_failures();
@@ -169,22 +173,20 @@ async fn send_with_retries(
         other.record_end(cluster_of(&pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {
-                let status = response.status();
-                attempts.record_status(&pick, status);
+                let responding = Responding::new(pick, &response, outgoing, &attempts);
                 if !outgoing.is_retried(&response) || !outgoing.body.is_intact() || !attempts.take_retry() {
-                    let load = pick.into_load();
-                    return Ok(response.map(|body| outgoing.body.keep(body, load, permit)));
+                    return Ok(response.map(|body| outgoing.body.keep(body, responding, permit)));
                 }
-                attempts.record_failure(&pick, Delivery::Delivered, None);
-                outgoing.note_failure(status.as_u16(), "");
-                (last, answered) = (None, Some(Box::new((response, pick.into_load()))));
+                attempts.record_tried(&responding.pick, Delivery::Delivered);
+                outgoing.note_failure(response.status().as_u16(), "");
+                (last, answered) = (None, Some(Box::new((response, responding))));
             }
             Err(error) => last = worse(last, record_error(error, &pick, &mut attempts, outgoing, service, other)?),
         }
     }
     let Some(answered) = answered else { return Err(no_response_error(plane, service, last)) };
-    let (response, load) = *answered;
-    Ok(response.map(|body| outgoing.body.keep(body, load, permit)))
+    let (response, responding) = *answered;
+    Ok(response.map(|body| outgoing.body.keep(body, responding, permit)))
 }
 
 /// Records an attempt that got no response, and ends the attempts if the request may not be repeated.
@@ -199,18 +201,18 @@ fn record_error(
     service: &Service,
     other: &mut OtherEnd,
 ) -> Result<Failed, Error> {
-    let (delivery, status, fault, reason) = match error {
+    let (delivery, status, ending, reason) = match error {
         AttemptError::Refused(error) => {
-            pick.record_success(Instant::now());
+            attempts.record_ending(pick, Ending::Refused);
             return Err(error);
         }
-        AttemptError::Failed { delivery, status, fault, reason, cause } => {
+        AttemptError::Failed { delivery, status, ending, reason, cause } => {
             other.failed_at = cause;
-            (delivery, status, fault, reason)
+            (delivery, status, ending, reason)
         }
     };
     let is_clients_fault = outgoing.body.broke();
-    attempts.record_failure(pick, delivery, fault.filter(|_| !is_clients_fault));
+    attempts.record_failure(pick, delivery, if is_clients_fault { Ending::ClientFailed } else { ending });
     tracing::debug!(service = %service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
     outgoing.note_failure(0, &reason);
     if is_clients_fault {
@@ -265,7 +267,7 @@ pub(super) struct Servers<'a> {
     pub(super) addresses: &'a [SocketAddr],
     pub(super) protocol: AppProtocol,
     pub(super) tls: Option<&'a Arc<ServerTls>>,
-    pub(super) idle_timeout: Option<Duration>,
+    pub(super) pooling: Pooling,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: Option<&'a BTreeMap<SocketAddr, IstioServer>>,
 }
@@ -273,7 +275,7 @@ pub(super) struct Servers<'a> {
 impl<'a> Servers<'a> {
     /// Servers that are called in plaintext.
     pub(super) fn in_plaintext(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
-        Self { addresses, protocol, tls: None, idle_timeout: None, istio: None }
+        Self { addresses, protocol, tls: None, pooling: Pooling::default(), istio: None }
     }
 
     /// Returns the connections to `address`, if it has a sidecar of Istio.
@@ -289,7 +291,7 @@ pub(super) async fn to_application(
     exchange: &mut Exchange,
     host: &(dyn Fn() -> String + Sync),
 ) -> Result<Response<Body>, Error> {
-    let Servers { addresses, protocol, tls, idle_timeout, .. } = *servers;
+    let Servers { addresses, protocol, tls, pooling, .. } = *servers;
     let (mut outgoing, received) = Outgoing::new(connection, exchange, protocol, host);
     let over_tls = outgoing.over_tls(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
@@ -308,7 +310,7 @@ pub(super) async fn to_application(
         let istio = servers.istio_pool(&connection.plane, *address);
         let applications = istio.as_ref().unwrap_or(applications);
         match applications
-            .send(*address, *is_http2, outgoing.reuse_conditions(idle_timeout), body, &|| outgoing.build_request())
+            .send(*address, *is_http2, outgoing.reuse_conditions(pooling), body, &|| outgoing.build_request())
             .await
         {
             Ok(mut response) => {

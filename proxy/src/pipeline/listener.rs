@@ -10,7 +10,7 @@ use isthmus_identity::tls::ClientAuth;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::view::View;
+use isthmus_model::view::{Extent, View};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_rustls::TlsAcceptor;
@@ -19,13 +19,17 @@ use super::authorize::Workload;
 use super::drain::SessionDrain;
 use super::identify::{ClientSources, Peer};
 use super::ingress_port::Security;
+use super::moves::Offers;
 use super::passthrough::Passthrough;
 use super::respond::Error;
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
+use crate::http::h2::signals::MOVE_ALPN;
 use crate::metrics::{Direction, DirectionLabels};
+use crate::net::copy::IDLE_MAX;
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
 use crate::net::preface::LoadBalancers;
+use crate::net::source::CallerAddresses;
 
 /// How long a workload or a client without a sidecar may leave its response unread: Envoy's stream idle timeout.
 const UNREAD_MAX: Duration = Duration::from_secs(300);
@@ -68,8 +72,10 @@ pub enum Role {
     Service {
         /// The service.
         name: ServiceName,
-        /// Its port.
+        /// Its port, or with [`Extent::Instance`] the instance's.
         port: u16,
+        /// The instances that the address means.
+        extent: Extent,
     },
     /// The sidecar's workload, for peers, and in permissive mode for plaintext clients.
     Inbound(Workload),
@@ -132,6 +138,9 @@ pub(crate) struct Listener {
     pub(crate) passthrough: Passthrough,
     /// The services that the sidecar's workload has left.
     pub(crate) drain: SessionDrain,
+    /// The sessions that may move to another connection at present.
+    pub(crate) offers: Offers,
+    pub(crate) callers: CallerAddresses,
     /// Time from a request to its response headers.
     pub(crate) latency: Histogram,
 }
@@ -139,14 +148,15 @@ pub(crate) struct Listener {
 impl Listener {
     pub(crate) fn new(plane: &DataPlane, role: Role, trusted_proxies: Vec<IpNet>, port: u16) -> Self {
         let is_inbound = matches!(role, Role::Inbound(_));
-        let tls = is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[b"h2"]));
+        let tls = is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[b"h2", MOVE_ALPN]));
         let requests = role.security().map(|security| match security {
             Security::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
             _ => ConnectionLimit::new(Limits::ingress_requests(plane.client_limits()), Gauge::default()),
         });
         let (tls, passthrough, drain) = (tls.map(TlsAcceptor::from), Passthrough::default(), SessionDrain::default());
         let latency = plane.metrics().latency.get_or_create(&DirectionLabels { direction: role.direction() }).clone();
-        Self { role, port, trusted_proxies, tls, requests, logged: Mutex::default(), passthrough, drain, latency }
+        let (logged, offers, callers) = Default::default();
+        Self { role, port, trusted_proxies, tls, requests, logged, passthrough, drain, offers, callers, latency }
     }
 
     pub(crate) fn direction(&self) -> Direction {
@@ -163,6 +173,12 @@ impl Listener {
             Role::Ingress { idle_timeout, .. } => Some(*idle_timeout),
             _ => None,
         }
+    }
+
+    /// The idle timeout of a connection whose bytes pass unread. Only the ingress has one: within the mesh, keepalive tells
+    /// a dead connection from an idle one.
+    pub(crate) fn bytes_idle_max(&self) -> Option<Duration> {
+        matches!(self.role, Role::Ingress { .. }).then_some(IDLE_MAX)
     }
 
     /// The scheme that its clients use.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use futures_util::future::BoxFuture;
 use http::header::UPGRADE;
 use http::{Method, Request, Response, Version};
 use http_body::Body as _;
@@ -170,6 +171,14 @@ impl Record {
     /// Records the address of the application that gets the request.
     pub(super) fn set_application(&mut self, address: SocketAddr) {
         (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
+    }
+
+    /// The [departure](crate::data_plane::DataPlane::departure) of the local instance that has answered.
+    pub(super) fn departure(&self) -> Option<BoxFuture<'static, ()>> {
+        let (Called::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
+        let is_landing = matches!(self.connection.scope, Scope::Session(..) | Scope::Application(_));
+        let is_local = is_landing || self.other.cluster.as_ref() == Some(&plane.view().site.cluster);
+        plane.departure(service, self.other.upstream.filter(|_| is_local)?.ip())
     }
 
     /// Records the called external host, by its name in the ServiceEntry if it has one.

@@ -12,11 +12,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use isthmus_model::rules::traffic::TcpSettings;
 
 use crate::http::server::Protocol as Content;
-use crate::net::copy::{IDLE_MAX, copy_counted};
-use crate::net::socket::connect;
+use crate::net::copy::{Until, copy};
+use crate::net::socket::{ByteStream, connect_probed, reset_on_close};
 use crate::observe::Observer;
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Protocol};
@@ -53,6 +53,7 @@ pub(crate) struct Server<'a> {
     pub(crate) addresses: &'a [SocketAddr],
     /// The TLS settings, if the client's bytes are sent within TLS.
     pub(crate) tls: Option<Pool>,
+    pub(crate) tcp: TcpSettings,
 }
 
 /// The owner of a flow's socket.
@@ -72,48 +73,48 @@ struct Noted<'a> {
 impl Passthrough {
     /// Connects to the first address of `server` that accepts, and copies until both sides ended. `flow` has the
     /// addresses of `client`.
-    pub(crate) async fn forward<S>(&self, observer: &Observer, flow: Flow, server: Server<'_>, client: S)
-    where
-        S: AsyncRead + AsyncWrite + Send,
-    {
+    pub(crate) async fn forward(
+        &self,
+        observer: &Observer,
+        flow: Flow,
+        server: Server<'_>,
+        mut client: impl ByteStream,
+    ) {
         let Flow { source: peer, original } = flow;
         let pair = observer.outgoing(Protocol::Tcp, server.called.clone(), End::default());
         let (telemetry, source) = (observer.telemetry().clone(), Some(peer.ip()));
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
-        if let Err(error) = self.copy(flow, &server, client, ends).await {
+        if let Err(error) = self.copy(flow, &server, &mut client, ends).await {
             tracing::debug!(%error, %original, %peer, "redirected connection ended");
         }
     }
 
-    async fn copy<S>(
+    async fn copy(
         &self,
         flow: Flow,
-        Server { addresses, tls, .. }: &Server<'_>,
-        client: S,
+        Server { addresses, tls, tcp, .. }: &Server<'_>,
+        client: &mut dyn ByteStream,
         ends: ConnectionEnds,
-    ) -> io::Result<()>
-    where
-        S: AsyncRead + AsyncWrite + Send,
-    {
+    ) -> io::Result<()> {
         let _client = self.register_flow(Side::Client, flow)?;
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in *addresses {
             let within = if addresses.len() == 1 { REDIRECTED_WITHIN } else { CONNECT_WITHIN };
-            match connect(*address, within).await {
+            match connect_probed(*address, tcp.keepalive, within).await {
                 Ok(upstream) => {
                     let _own = self.register_flow(Side::Own, Flow::new(upstream.local_addr()?, *address))?;
                     let counted = ConnectionEnds { upstream: Some(*address), ..ends }.begin();
-                    return match tls {
-                        None => copy_counted(client, upstream, IDLE_MAX, counted.bytes()).await,
-                        Some(tls) => {
-                            let upstream = tls.start_tls(upstream, Content::Bytes).await?;
-                            Box::pin(copy_counted(client, upstream, IDLE_MAX, counted.bytes())).await
-                        }
+                    let mut upstream = match tls {
+                        None => Box::new(upstream),
+                        Some(tls) => tls.start_tls(upstream, Content::Bytes).await?,
                     };
+                    let until = Until { idle: tcp.idle_timeout, cut: None };
+                    return copy(client, &mut upstream, until, Some(counted.bytes())).await;
                 }
                 Err(error) => last = error,
             }
         }
+        reset_on_close(client.socket());
         Err(last)
     }
 

@@ -5,6 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::{FutureExt, select};
+use isthmus_model::rules::traffic::Keepalive;
 use isthmus_model::service::AppProtocol;
 use tokio::net::TcpStream;
 
@@ -13,8 +15,8 @@ use super::authorize::{ApplicationPort, LocalEndpoints};
 use super::classify::{Detected, Detector, guard_stream, only_tls};
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
-use crate::net::copy::{IDLE_MAX, copy_counted};
-use crate::net::socket::{Prefixed, Stream, connect};
+use crate::net::copy::{Until, copy};
+use crate::net::socket::{Prefixed, Stream, reset_on_close};
 use crate::observe::pairs::{Called, Protocol as CallProtocol};
 use crate::upstream::application::CONNECT_WITHIN;
 
@@ -57,7 +59,9 @@ async fn copy_bytes(
     let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
     let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.calling_end(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
-    copy_counted(client, Prefixed::new(said, application), IDLE_MAX, flow.bytes()).await
+    let departures = target.services.iter().filter_map(|service| connection.plane.departure(service, target.address));
+    let cut = departures.reduce(|one, other| select(one, other).map(drop).boxed());
+    copy(&mut client, &mut Prefixed::new(said, application), Until { idle: None, cut }, Some(flow.bytes())).await
 }
 
 /// Detects the client's protocol unless the port declares it. Connects to the application if the traffic may be opaque
@@ -92,7 +96,9 @@ async fn detect_protocol(
         plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     })?;
-    let mut application = connect(target.application, CONNECT_WITHIN).await?;
+    let (callers, caller) = (&connection.listener.callers, connection.peer.other_end());
+    let application = callers.connect(caller, target.application, Keepalive::DEFAULT, CONNECT_WITHIN).await;
+    let mut application = application.inspect_err(|_| reset_on_close(stream.socket()))?;
     if is_undeclared {
         detector.read_both(stream, &mut application).await?;
     }

@@ -52,7 +52,9 @@ pub(crate) struct ServiceDestination {
 impl ServiceDestination {
     /// Restricts the destination to `extent`.
     pub(crate) fn for_extent(self, extent: Extent) -> Self {
-        Self { service: self.service.for_extent(extent), extent, ..self }
+        let service = self.service.for_extent(extent);
+        let port = if service.contested_ports.is_empty() { None } else { service.called_port(self.port.port) };
+        Self { port: port.unwrap_or(self.port), service, extent, ..self }
     }
 
     /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
@@ -72,7 +74,7 @@ impl ServiceDestination {
         if Arc::ptr_eq(&present, &self.service) {
             return None;
         }
-        Some(Self { port: present.port(self.port.port)?.clone(), service: present, ..self.clone() })
+        Some(Self { port: present.called_port(self.port.port)?, service: present, ..self.clone() })
     }
 }
 
@@ -198,7 +200,7 @@ pub(crate) fn destination_from_lookup(
     let not_found = |reason| Err(Error::new(StatusCode::NOT_FOUND, reason));
     match found {
         Lookup::Service(service, port) => {
-            let extent = service.instance.map_or(Extent::Clusterset, Extent::Instance);
+            let extent = service.instance.map(Extent::Instance).or(service.alias).unwrap_or(Extent::Clusterset);
             Ok(ServiceDestination { service, port, extent, external: None })
         }
         Lookup::NoSuchPort(service) => {
@@ -206,12 +208,34 @@ pub(crate) fn destination_from_lookup(
             let ports: Vec<String> = others.map(|port| port.port.to_string()).collect();
             not_found(format!("{} has no port {port}; it has {}", service.name, ports.join(", ")))
         }
-        Lookup::NotFound => not_found(format!("no cluster exports {:?}; check `isthmus service list`", host())),
+        Lookup::NotFound => not_found(unknown_host(&plane.view(), &host())),
         Lookup::NotOurs => Err(not_ours(&host())),
         Lookup::NotRequested(_) => {
             let reason = plane.failure_reason("this cluster's gateway does not answer; check the gateway");
             Err(Error::unavailable(format!("{:?} has not been used here before, and {reason}", host())))
         }
+    }
+}
+
+/// Says why a name of the federation leads to no service.
+fn unknown_host(view: &View, host: &str) -> String {
+    let (name, cluster) = match ServiceName::from_host_in(host) {
+        Some((name, cluster)) => (Some(name), Some(cluster)),
+        None => (ServiceName::from_host(host), None),
+    };
+    match (name, cluster) {
+        (Some(name), _) if view.unimported.contains_key(&name) => {
+            format!(
+                "{host:?} is exported, but this cluster lacks its namespace: kubectl create namespace {}",
+                name.namespace
+            )
+        }
+        (Some(name), Some(cluster)) => {
+            format!(
+                "{cluster} does not export {name} with a name of its own: its export needs isthmus.dev/cluster-name"
+            )
+        }
+        _ => format!("no cluster exports {host:?}; check `isthmus service list`"),
     }
 }
 

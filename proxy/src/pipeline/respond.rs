@@ -8,11 +8,11 @@
 //! | no rule or service for it | 404 | 12 UNIMPLEMENTED | `NR` |
 //! | a rule or backend that is not valid | 500 | 13 INTERNAL | `NC` |
 //! | too many requests of one client, or for a rate limit | 429 | 8 RESOURCE_EXHAUSTED | `RL` |
-//! | delivered, without a response | 502 | 2 UNKNOWN | `UC` |
+//! | delivered, without a response | 502 | 14 UNAVAILABLE | `UC` |
 //! | not delivered: no instance, none reached, no capacity | 503 | 14 UNAVAILABLE | `UH`, `UF`, `UO` |
 //! | client too slow / service too slow | 408 / 504 | 4 DEADLINE_EXCEEDED | `SI` / `UT` |
 //!
-//! gRPC clients get 200 with `grpc-status`, because a bare 503 makes them repeat calls that may have run. Clients outside the mesh do not
+//! gRPC clients get 200 with `grpc-status`, so that they see the reason. Clients outside the mesh do not
 //! learn the internal cause. The calling data plane gets the cause in `x-isthmus-outcome`.
 
 use std::borrow::Cow;
@@ -176,8 +176,7 @@ pub(super) fn grpc_code(status: StatusCode) -> u8 {
         StatusCode::FORBIDDEN => 7,
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => 12,
         StatusCode::TOO_MANY_REQUESTS => 8,
-        StatusCode::BAD_GATEWAY => 2,
-        StatusCode::SERVICE_UNAVAILABLE | StatusCode::MISDIRECTED_REQUEST => 14,
+        StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::MISDIRECTED_REQUEST => 14,
         StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => 4,
         _ => 13,
     }
@@ -221,7 +220,7 @@ mod tests {
         for (error, code, message) in [
             (Error::denied("a 100 % no"), "7", "a 100 %25 no"),
             (Error::unavailable("no ä"), "14", "no %C3%A4"),
-            (Error::no_response("broke"), "2", "broke"),
+            (Error::no_response("broke"), "14", "broke"),
             (Error::new(StatusCode::NOT_FOUND, "no route matches"), "12", "no route matches"),
             (Error::idle_timeout(true), "4", "the service does not answer"),
         ] {

@@ -3,6 +3,7 @@
 //! On the caller's side, bytes go through one CONNECT stream to the first upstream that accepts it.
 
 mod open;
+mod watch;
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,11 +13,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Response, StatusCode, Version};
 use isthmus_model::rules::http::{Backend, Routes};
+use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
 use open::{Opened, open, open_with};
 use tokio::net::TcpStream;
 
+use super::authorize::LandingSite;
 use super::classify::{Detected, Detector, guard_stream, is_tls, no_bytes, only_tls};
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
@@ -28,10 +31,10 @@ use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
 use crate::metrics::ReasonLabels;
-use crate::net::copy::{IDLE_MAX, copy_counted};
+use crate::net::copy::{Until, copy};
 use crate::net::limits::ConnectionPermit;
 use crate::net::preface::Preface;
-use crate::net::socket::{Prefixed, Stream, connect};
+use crate::net::socket::{Prefixed, Stream, reset_on_close};
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::upstream::application::{CONNECT_WITHIN, Pool};
 
@@ -63,6 +66,8 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
                     let called = Called::Service(destination.service.name.clone());
                     let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, End::default());
                     connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
+                    // The client's connect has succeeded, so a reset is the nearest thing to a refusal.
+                    reset_on_close(stream.socket());
                     Err(io::Error::other(error))
                 }
             };
@@ -147,7 +152,7 @@ pub(crate) async fn pass_on(connection: Connection, routes: Routes, stream: Stre
         let ingress = Some(authorize::ingress::peer_header(&plane.view(), gateways));
         let fields = PeerFields { client: connection.peer.address(), ingress, ..PeerFields::default() };
         drop(routes);
-        let opened = open_with(plane, &destination, &fields).await?;
+        let opened = open_with(plane, &destination, &fields).await?.with_idle_max(connection.listener.bytes_idle_max());
         Ok::<_, Error>(opened.copy(Bytes::new(), stream).await)
     };
     if let Err(error) = copied.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -188,7 +193,10 @@ fn detect_and_serve(
         };
         let opened = match connection.while_detecting(detecting).await {
             Some(Ok(opened)) => opened,
-            Some(Err(error)) => return log_end(&destination, Err(error)),
+            Some(Err(error)) => {
+                reset_on_close(stream.socket());
+                return log_end(&destination, Err(error));
+            }
             None => return,
         };
         let Detected { protocol, read, said } = detector.into_detected();
@@ -266,20 +274,33 @@ pub(super) async fn connect_to_service(
     Ok(reply::empty(StatusCode::OK))
 }
 
-/// Answers a CONNECT for the first of `addresses` that can be connected to: an application at the landing side, or an external host. The
-/// connection is counted in `pair`. `tls` returns the TLS that an address expects.
+/// An application at the landing side, or an external host.
+pub(super) struct Server<'a> {
+    /// Best first.
+    pub(super) addresses: &'a [SocketAddr],
+    pub(super) protocol: AppProtocol,
+    /// Returns the TLS that an address expects.
+    pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<Pool> + Sync),
+    pub(super) tcp: TcpSettings,
+}
+
+/// Answers a CONNECT for the first address of a server that can be connected to. The connection is counted in `pair`.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
-    addresses: &[SocketAddr],
-    protocol: AppProtocol,
-    tls: &(dyn Fn(SocketAddr) -> Option<Pool> + Sync),
+    Server { addresses, protocol, tls, tcp }: Server<'_>,
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
     let permit = own_permit(connection, exchange)?;
+    // The departure of a sidecar's workload is watched by its callers, and by the gateway that passes their sessions.
+    let (caller, watched) = match &connection.scope {
+        Scope::Session(_, LandingSite::Workload(_)) => (connection.peer.other_end(), None),
+        Scope::Session(session, LandingSite::Gateway) => (None, Some(&session.service)),
+        _ => (None, None),
+    };
     let mut last = Error::unavailable("no address");
     for address in addresses {
-        let stream = match connect(*address, CONNECT_WITHIN).await {
+        let stream = match connection.listener.callers.connect(caller, *address, tcp.keepalive, CONNECT_WITHIN).await {
             Ok(stream) => stream,
             Err(error) => {
                 last = Error::unavailable(format!("cannot connect to {address}: {error}"));
@@ -288,34 +309,26 @@ pub(super) async fn connect_to_address(
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
         let ends = connection.connection_ends(pair, Some(address), address.port());
-        let tls = tls(address);
+        let cut = watched.and_then(|service| connection.plane.departure(service, address.ip()));
+        let (tls, until) = (tls(address), Until { idle: tcp.idle_timeout, cut });
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();
-            let copied = match client.stream().await {
-                Ok(mut client) => {
-                    if let Some(connection) = undeclared {
-                        client = match connection.is_http_only(address) {
-                            true => no_bytes(client, address.port()),
-                            false => guard_stream(client, &connection, address.port()),
-                        };
-                    } else if protocol.is_http() {
-                        client = only_tls(client);
-                    }
-                    match tls {
-                        None => copy_counted(client, stream, IDLE_MAX, flow.bytes()).await,
-                        Some(tls) => {
-                            let copying = async {
-                                let (client, stream) = within_tls(client, stream, &tls).await?;
-                                copy_counted(client, stream, IDLE_MAX, flow.bytes()).await
-                            };
-                            Box::pin(copying).await
-                        }
-                    }
-                }
-                Err(error) => Err(error),
+            let copying = async {
+                let client = client.stream().await?;
+                let client = match undeclared {
+                    Some(connection) if connection.is_http_only(address) => no_bytes(client, address.port()),
+                    Some(connection) => guard_stream(client, &connection, address.port()),
+                    None if protocol.is_http() => only_tls(client),
+                    None => client,
+                };
+                let (mut client, mut stream) = match tls {
+                    None => (client, Box::new(stream) as Stream),
+                    Some(tls) => Box::pin(within_tls(client, stream, &tls)).await?,
+                };
+                copy(&mut client, &mut stream, until, Some(flow.bytes())).await
             };
-            if let Err(error) = copied {
+            if let Err(error) = copying.await {
                 tracing::debug!(%address, %error, "a tunnel ended");
             }
             drop(permit);

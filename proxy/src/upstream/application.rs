@@ -16,6 +16,7 @@ use h2::ext::Protocol;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, WWW_AUTHENTICATE};
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 use tokio::net::TcpStream;
 
 use super::istio::IstioClient;
@@ -31,7 +32,7 @@ use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
 use crate::http::server::Protocol as Content;
 use crate::http::{Body, upgrade};
-use crate::net::socket::{Stream, connect};
+use crate::net::socket::{Stream, connect_probed};
 use crate::upstream::session::SendError;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
@@ -79,13 +80,26 @@ enum Http1Outcome {
     Http2Only,
 }
 
+/// A service's settings for the connections that carry its requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Pooling {
+    /// How long an idle HTTP/1 connection is kept, if a rule says so.
+    idle_timeout: Option<Duration>,
+    pub(crate) keepalive: Keepalive,
+}
+
+impl Pooling {
+    pub(crate) fn of(policy: &TrafficPolicy) -> Self {
+        Self { idle_timeout: policy.idle_timeout, keepalive: policy.tcp.keepalive }
+    }
+}
+
 /// The conditions under which a request uses an HTTP/1 connection again.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Reuse<'a> {
     /// The client's own connection, which replaces the pool.
     pub(crate) private: Option<&'a PrivateUpstream>,
-    /// The service's idle timeout.
-    pub(crate) idle_timeout: Option<Duration>,
+    pub(crate) pooling: Pooling,
     /// Whether the request may be sent again if the application closes the connection at that moment.
     pub(crate) is_repeatable: bool,
     /// Whether a route counts the attempts, and decides about the next one itself.
@@ -126,12 +140,13 @@ impl Pool {
     /// If connecting fails, or the address has too many connections.
     pub(crate) async fn try_connect(&self, address: SocketAddr) -> Result<(), AppError> {
         let _slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        self.connect(address, Content::Http1).await.map(drop)
+        self.connect(address, Keepalive::DEFAULT, Content::Http1).await.map(drop)
     }
 
-    async fn connect(&self, address: SocketAddr, content: Content) -> Result<Stream, AppError> {
+    async fn connect(&self, address: SocketAddr, keepalive: Keepalive, content: Content) -> Result<Stream, AppError> {
         let failed = |error| AppError::Connect(address, error);
-        self.start_tls(connect(address, CONNECT_WITHIN).await.map_err(failed)?, content).await.map_err(failed)
+        let stream = connect_probed(address, keepalive, CONNECT_WITHIN).await.map_err(failed)?;
+        self.start_tls(stream, content).await.map_err(failed)
     }
 
     /// Begins TLS on `stream`, if the pool's applications speak it.
@@ -156,8 +171,9 @@ impl Pool {
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
+        let keepalive = reuse.pooling.keepalive;
         if http2 {
-            match Box::pin(self.send_http2(address, body, attempt)).await {
+            match Box::pin(self.send_http2(address, keepalive, body, attempt)).await {
                 Err(AppError::Http1Only(_)) if body.is_intact() => {}
                 done => return done,
             }
@@ -170,9 +186,9 @@ impl Pool {
                 Ok(response)
             }
             Http1Outcome::Refused(response) => {
-                Ok(Box::pin(self.send_translated(address, body, attempt)).await.unwrap_or(response))
+                Ok(Box::pin(self.send_translated(address, keepalive, body, attempt)).await.unwrap_or(response))
             }
-            Http1Outcome::Http2Only => Box::pin(self.send_translated(address, body, attempt))
+            Http1Outcome::Http2Only => Box::pin(self.send_translated(address, keepalive, body, attempt))
                 .await
                 .inspect(|_| self.0.set_only(address, Version::HTTP_2)),
         }
@@ -182,6 +198,7 @@ impl Pool {
     async fn send_translated(
         &self,
         address: SocketAddr,
+        keepalive: Keepalive,
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
@@ -189,27 +206,28 @@ impl Pool {
             return Err(AppError::Exchange(address, SendError::Broken(NoResponse::Http2.into())));
         }
         let Some(translation) = Translation::of(attempt().headers()) else {
-            return self.send_http2(address, body, attempt).await;
+            return self.send_http2(address, keepalive, body, attempt).await;
         };
-        let sent = self.send_http2(address, body, &|| translation.request(attempt())).await;
+        let sent = self.send_http2(address, keepalive, body, &|| translation.request(attempt())).await;
         sent.map(|response| translation.response(response))
     }
 
     async fn send_http2(
         &self,
         address: SocketAddr,
+        keepalive: Keepalive,
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
         for _ in 0..REFUSED_RETRIES_MAX {
-            match self.try_http2(address, body, attempt()).await {
+            match self.try_http2(address, keepalive, body, attempt()).await {
                 Err(AppError::Exchange(_, SendError::NotSent(error))) if body.is_intact() => {
                     tracing::debug!(%address, %error, "the application turned a request away; sent again");
                 }
                 done => return done,
             }
         }
-        self.try_http2(address, body, attempt()).await
+        self.try_http2(address, keepalive, body, attempt()).await
     }
 
     async fn send_http1(
@@ -219,7 +237,7 @@ impl Pool {
         body: &Replay,
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Http1Outcome, AppError> {
-        let idle_max = reuse.idle_timeout.unwrap_or(IDLE_MAX);
+        let idle_max = reuse.pooling.idle_timeout.unwrap_or(IDLE_MAX);
         let mut occupied = match reuse.private {
             Some(private) => Some(private.lock_application().await),
             None => None,
@@ -234,7 +252,7 @@ impl Pool {
             let mut used = match kept.take() {
                 Some(kept) => kept,
                 None if self.0.speaks_only(address, Version::HTTP_2) => return Ok(Http1Outcome::Http2Only),
-                None => Box::pin(self.open_http1(address)).await?,
+                None => Box::pin(self.open_http1(address, reuse.pooling.keepalive)).await?,
             };
             let (protocol, logs_in, may_resend, sending) = {
                 let request = attempt();
@@ -283,15 +301,16 @@ impl Pool {
         last.connection.is_ready().then_some(last)
     }
 
-    async fn open_http1(&self, address: SocketAddr) -> Result<Http1, AppError> {
+    async fn open_http1(&self, address: SocketAddr, keepalive: Keepalive) -> Result<Http1, AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        let connection = Connection::new(self.connect(address, Content::Http1).await?);
+        let connection = Connection::new(self.connect(address, keepalive, Content::Http1).await?);
         Ok(Http1 { connection, pool: self.pool_id(), _slot: slot })
     }
 
     async fn try_http2(
         &self,
         address: SocketAddr,
+        keepalive: Keepalive,
         body: &Replay,
         request: Request<Body>,
     ) -> Result<Response<Body>, AppError> {
@@ -300,7 +319,7 @@ impl Pool {
         let (sender, place) = match self.0.reserve_stream(address) {
             Some(shared) => shared,
             None if self.0.speaks_only(address, Version::HTTP_11) => return Err(AppError::Http1Only(address)),
-            None => self.open_http2(address).await?,
+            None => self.open_http2(address, keepalive).await?,
         };
         let sent = match sender.send(request) {
             Ok(exchange) => exchange.await,
@@ -315,9 +334,13 @@ impl Pool {
         Ok(response.map(|answer| body.keep(answer, (), place)))
     }
 
-    async fn open_http2(&self, address: SocketAddr) -> Result<(Sender, streams::Stream), AppError> {
+    async fn open_http2(
+        &self,
+        address: SocketAddr,
+        keepalive: Keepalive,
+    ) -> Result<(Sender, streams::Stream), AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        let stream = self.connect(address, Content::Http2).await?;
+        let stream = self.connect(address, keepalive, Content::Http2).await?;
         let streams_max = self.0.streams_max(address);
         let opened = Sender::open(stream, Server::Application, |builder| {
             builder.initial_max_send_streams(streams_max);

@@ -1,16 +1,18 @@
 //! Load balancing: chooses the upstream for a request.
 //!
 //! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
-//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail are ejected for a while
-//! ([`outliers`]). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
+//! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a while
+//! (`ending`, [`outliers`], `silence`). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
 //! a failed request is retried.
 
 pub mod attempts;
 mod candidates;
 pub mod circuit_breaker;
+pub(crate) mod ending;
 mod load;
 mod locality;
 pub mod outliers;
+pub(crate) mod silence;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -25,8 +27,8 @@ pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Place;
-use isthmus_model::view::Service;
-pub use load::Load;
+use isthmus_model::value::map::DiffItem;
+use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
 pub use locality::{Pick, PortBalancer};
 
@@ -94,6 +96,25 @@ impl Balancer {
             Arc::new(PortBalancer::new(service, port, place, seed, self.metrics.clone()))
         };
         all.entry(key.clone()).or_insert_with(new).clone()
+    }
+
+    /// Tells the balancers when their services changed between two views.
+    pub(crate) fn note_changes(&self, before: &View, after: &View, now: Instant) {
+        for change in before.services.diff(&after.services) {
+            let DiffItem::Update { new: (name, service), .. } = change else { continue };
+            if let Some(whole) = self.services.read().unwrap_or_else(PoisonError::into_inner).get(name) {
+                whole.note_version(service, now);
+            }
+            let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
+            for ((_, subset, _), part) in
+                parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name)
+            {
+                part.note_version(
+                    subset.as_ref().and_then(|subset| service.subsets.get(subset)).unwrap_or(service),
+                    now,
+                );
+            }
+        }
     }
 
     /// Lists the ejected destinations, each with its remaining ejection time.

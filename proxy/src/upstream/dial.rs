@@ -4,7 +4,9 @@
 //! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
 //! refusal wait for the SETTINGS, see [`Lease::wait_for_settings`](super::session::Lease::wait_for_settings).
 
+mod fallback;
 mod first_word;
+mod moves;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -14,32 +16,40 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use fallback::Fallbacks;
 use first_word::FirstWord;
 pub(super) use first_word::Word;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, race};
+use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, race};
 use isthmus_identity::{Peer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_model::view::{Site, View};
+pub(super) use moves::Moves;
+use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::balance::outliers::Failure;
+use super::balance::ending::Ending;
 use super::suspicion::{Doubt, Path};
 use crate::http::h2::client::{Connection, Sender, Server};
 use crate::http::h2::flow::{Flow, LastLong};
+use crate::http::h2::signals::Signals;
 use crate::http::server::{SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{Metrics, Reason};
+use crate::net::handshake::HANDSHAKE_WITHIN;
+use crate::net::movable::Movable;
 use crate::net::send_queue::Refilled;
-use crate::net::socket::{connect_balanced, connect_with, cut_when_revoked};
+use crate::net::socket::{Stream, connect_balanced, connect_with, cut_when_revoked};
 use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
@@ -81,13 +91,12 @@ impl DialError {
         matches!(self, Self::Silent(..) | Self::SilentInstance(_))
     }
 
-    /// The failure to charge to the destination, if any.
-    #[must_use]
-    pub fn outlier_failure(&self) -> Option<Failure> {
+    /// The ending of an attempt that fails with this error.
+    pub(crate) fn ending(&self) -> Ending {
         match self {
-            Self::Connect(..) | Self::Silent(..) => Some(Failure::Address),
-            Self::Tls(..) | Self::Identity(_) | Self::SilentInstance(_) => Some(Failure::Connect),
-            Self::PoolFull | Self::Abandoned => None,
+            Self::Connect(..) | Self::Silent(..) => Ending::AddressSilent,
+            Self::Tls(..) | Self::Identity(_) | Self::SilentInstance(_) => Ending::Unreachable,
+            Self::PoolFull | Self::Abandoned => Ending::NoCapacity,
         }
     }
 
@@ -125,6 +134,7 @@ pub(super) struct Dial {
     site: Arc<Site>,
     path: Arc<Path>,
     last_long: Arc<LastLong>,
+    fallbacks: Arc<Fallbacks>,
     progress: Progress,
 }
 
@@ -141,6 +151,10 @@ pub(super) struct Opened {
     pub(super) round_trip: RoundTrip,
     /// Set for a session to another cluster.
     pub(super) flow: Option<Arc<Flow>>,
+    /// The gateway that passes the session on because the destination's address did not accept it.
+    pub(super) fallback: Option<SocketAddr>,
+    /// Set for a session to a sidecar of another cluster.
+    pub(super) moves: Option<Box<Moves>>,
 }
 
 impl Dial {
@@ -151,6 +165,7 @@ impl Dial {
         site: Arc<Site>,
         path: Arc<Path>,
         last_long: Arc<LastLong>,
+        fallbacks: Arc<Fallbacks>,
     ) -> Self {
         let (cluster, address, selection) = match key {
             UpstreamKey::Local(address) => (&site.cluster, *address, None),
@@ -171,6 +186,7 @@ impl Dial {
             site,
             path,
             last_long,
+            fallbacks,
             progress: Progress::default(),
         }
     }
@@ -183,12 +199,12 @@ impl Dial {
         metrics: &Metrics,
         mut on_doubt: impl FnMut(Option<Doubt>),
     ) -> Result<Opened, DialError> {
-        let mut opened = self.open_in_time(identity, &mut on_doubt).await;
+        let mut opened = self.open_in_time(identity, &view, &mut on_doubt).await;
         if let Err(DialError::Tls(_, error)) = &opened
             && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
-            && self.is_introduced(stranger, view).await
+            && self.is_introduced(stranger, view.clone()).await
         {
-            opened = self.open_in_time(identity, &mut on_doubt).await;
+            opened = self.open_in_time(identity, &view, &mut on_doubt).await;
         }
         if let Err(error) = &opened {
             metrics.handshake_failed(error.reason());
@@ -228,12 +244,13 @@ impl Dial {
     async fn open_in_time(
         &self,
         identity: &LiveIdentity,
+        view: &watch::Receiver<Arc<View>>,
         on_doubt: &mut impl FnMut(Option<Doubt>),
     ) -> Result<Opened, DialError> {
         let began = Instant::now();
         let opened = tokio::select! {
             biased;
-            opened = timeout(OPEN_WITHIN, Box::pin(self.open(identity))) => opened,
+            opened = timeout(OPEN_WITHIN, Box::pin(self.open(identity, view))) => opened,
             never = self.report_doubt(began, on_doubt) => match never {},
         };
         opened.unwrap_or_else(|_| match self.path.has_answered_since(began) && self.progress.connected_in().is_some() {
@@ -267,15 +284,25 @@ impl Dial {
                 took
             }
         };
-        patience = took + self.path.patience(RoundTrip::of(took));
+        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min(None));
         sleep_until(began + patience).await;
         self.path.record_silence(began);
         on_doubt(Some(Doubt::new(began, patience)));
         pending().await
     }
 
-    async fn open(&self, identity: &LiveIdentity) -> Result<Opened, DialError> {
-        let (renewals, address) = (identity.renewals(), self.address);
+    fn handshake_patience_min(&self, fallback: Option<SocketAddr>) -> Duration {
+        let is_relayed = fallback.is_some() || self.destination.gateway().is_some_and(|gateway| gateway.is_indirect);
+        if is_relayed { RELAYED_PATIENCE_MIN } else { self.path.patience_min }
+    }
+
+    /// Opens TLS at the destination's address, or at a `fallback`. Also returns the duration of the handshake.
+    async fn open_tls(
+        &self,
+        identity: &LiveIdentity,
+        fallback: Option<SocketAddr>,
+    ) -> Result<(Tls, RoundTrip), DialError> {
+        let (address, unwatched) = (fallback.unwrap_or(self.address), Progress::default());
         let connect = |segments| async move {
             let connected = match self.destination.is_behind_load_balancer() {
                 true => connect_balanced(address, segments).await,
@@ -285,38 +312,92 @@ impl Dial {
         };
         let handshake = |tcp| async move {
             let began = Instant::now();
-            let tls = self.handshake(identity, tcp).await.map_err(|error| DialError::Tls(address, Arc::new(error)))?;
-            Ok((tls, RoundTrip::of(began.elapsed())))
+            let failed = |error| DialError::Tls(address, Arc::new(error));
+            let mut tls = self.handshake(identity, tcp).await.map_err(failed)?;
+            let took = began.elapsed();
+            // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
+            if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await.map_err(failed)?.is_empty() {
+                return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+            }
+            Ok((tls, RoundTrip::of(took)))
         };
-        let (mut tls, round_trip) = race(address, connect, handshake, self.path.patience_min, &self.progress).await?;
+        let progress = if fallback.is_some() { &unwatched } else { &self.progress };
+        race(&address, connect, handshake, self.handshake_patience_min(fallback), progress).await
+    }
+
+    async fn open(&self, identity: &LiveIdentity, view: &watch::Receiver<Arc<View>>) -> Result<Opened, DialError> {
+        let (renewals, address) = (identity.renewals(), self.address);
+        // A gateway that the own one does not hear would not answer there either.
+        let gateway = self.destination.gateway().filter(|gateway| gateway.reach == Reach::Up);
+        let open_at = |fallback| Box::pin(self.open_tls(identity, fallback));
+        let moved = async {
+            let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
+            else {
+                return pending().await;
+            };
+            fallback::follow((&backend.cluster, gateway), view.clone(), &self.progress, &open_at).await
+        };
+        let ((mut tls, round_trip), fallback) = tokio::select! {
+            biased;
+            opened = self.fallbacks.open(gateway, &self.progress, &open_at) => opened?,
+            opened = moved => opened,
+        };
         self.progress.connected_in().into_iter().for_each(|took| self.path.record_connect(took));
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let peer = peer.filter(|peer| may_answer(&self.destination, &self.site, peer.id()));
         let peer = peer.ok_or(DialError::Identity(address))?;
         let flow = matches!(self.destination, Upstream::Remote { .. }).then(|| {
-            tls.get_mut().0.tune();
+            tls.get_mut().0.get_mut().tune();
             Arc::new(Flow::reporting_to(self.last_long.clone()))
         });
+        let switch = (flow.is_some() && !peer.id().is_gateway()).then(|| tls.get_mut().0.switch());
         let (stream, heard) = FirstWord::new(tls);
-        let stream = Box::new(cut_when_revoked(stream, peer.clone()));
+        let stream: Stream = Box::new(cut_when_revoked(stream, peer.clone()));
+        let (stream, moves) = match switch {
+            Some(switch) => {
+                let ((stream, signals), way) = (Signals::on(stream, false), fallback.unwrap_or(address));
+                let (identity, view, peer, service) =
+                    (identity.clone(), view.clone(), peer.id().clone(), self.service.clone());
+                (stream, Some(Box::new(Moves { identity, view, peer, service, way, signals, switch })))
+            }
+            None => (stream, None),
+        };
         let opened = Sender::open(stream, flow.clone().map_or(Server::Near, Server::Distant), |builder| {
             builder.max_frame_size(SHARED_FRAME_MAX);
         });
         let (sender, connection) =
             opened.await.map_err(|error| DialError::Tls(address, Arc::new(io::Error::other(error))))?;
-        Ok(Opened { sender, connection, peer, renewals, heard, path: self.path.clone(), round_trip, flow })
+        Ok(Opened {
+            sender,
+            connection,
+            peer,
+            renewals,
+            heard,
+            path: self.path.clone(),
+            round_trip,
+            flow,
+            fallback,
+            moves,
+        })
     }
 
-    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<TlsStream<Refilled>> {
+    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<Tls> {
         let (destination, site) = (self.destination.clone(), self.site.clone());
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
-        let config = identity.client_config(expected, &[b"h2"]);
-        let name = ServerName::try_from(self.sni.clone()).map_err(io::Error::other)?;
-        let mut tls = TlsConnector::from(config).connect(name, Refilled::new(tcp)).await?;
-        tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
-        if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(io::Error::other("the peer does not speak HTTP/2"));
-        }
-        Ok(tls)
+        handshake(identity.client_config(expected, &[b"h2"]), &self.sni, tcp).await
     }
+}
+
+/// The TLS of a session.
+type Tls = TlsStream<Movable<Refilled>>;
+
+/// Completes a handshake in which the peer takes one of the protocols of `config`.
+async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::Result<Tls> {
+    let name = ServerName::try_from(sni.to_owned()).map_err(io::Error::other)?;
+    let mut tls = TlsConnector::from(config).connect(name, Movable::new(Refilled::new(tcp))).await?;
+    tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
+    if tls.get_ref().1.alpn_protocol().is_none() {
+        return Err(io::Error::other("the peer does not speak HTTP/2"));
+    }
+    Ok(tls)
 }

@@ -26,7 +26,7 @@ use slots::{Choice, Slots};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::dial::{self, Dial, DialError};
+use super::dial::{self, Dial, DialError, Fallbacks};
 use super::suspicion::{Doubt, Suspicion};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
@@ -88,6 +88,7 @@ struct PoolState {
     slots: Mutex<Slots>,
     /// Sidecars of other clusters that have refused a session.
     refusals: Mutex<VecDeque<Key>>,
+    fallbacks: Arc<Fallbacks>,
 }
 
 /// A session that is in no pool, because it carries the requests of one client's connection only.
@@ -120,7 +121,8 @@ impl Pool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
-        Self(Arc::new(PoolState { view, identity, metrics, slots: Mutex::default(), refusals: Mutex::default() }))
+        let (slots, refusals, fallbacks) = Default::default();
+        Self(Arc::new(PoolState { view, identity, metrics, slots, refusals, fallbacks }))
     }
 
     /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports to
@@ -156,7 +158,7 @@ impl Pool {
             match dialing {
                 Dialing::Running(doubt) => {
                     // New connections may hang while the open ones work.
-                    let is_alive = |doubt: &Doubt| self.has_answered_since(callee.key.address(), doubt.since);
+                    let is_alive = |doubt: &Doubt| self.has_answered_since(callee.key, doubt.since);
                     let is_unneeded = wait.has_others && doubt.as_ref().is_some_and(is_alive);
                     if is_unneeded
                         && let Pooled::Place(lease) = self.pooled_or_dialing(callee, false)?
@@ -255,14 +257,14 @@ impl Pool {
         }
     }
 
-    /// Whether any session to `address` has heard its peer since `since`.
-    pub(crate) fn has_answered_since(&self, address: SocketAddr, since: Instant) -> bool {
-        self.0.lock_slots().known_path(address).is_some_and(|path| path.has_answered_since(since))
+    /// Whether any session on the path to `destination` has heard its peer since `since`.
+    pub(crate) fn has_answered_since(&self, destination: &UpstreamKey, since: Instant) -> bool {
+        self.0.lock_slots().known_path(destination).is_some_and(|path| path.has_answered_since(since))
     }
 
-    /// The usual round trip to `address`, while there are sessions to it.
-    pub(crate) fn round_trip(&self, address: SocketAddr) -> Option<Duration> {
-        self.0.lock_slots().known_path(address)?.round_trip().usual()
+    /// The usual round trip to `destination`, while there are sessions on its path.
+    pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
+        self.0.lock_slots().known_path(destination)?.round_trip().usual()
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
@@ -383,14 +385,17 @@ impl PoolState {
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
-        Dial::new(destination.clone(), unnamed.as_ref().unwrap_or(key), service, site.clone(), path, last_long)
+        let key = unnamed.as_ref().unwrap_or(key);
+        Dial::new(destination.clone(), key, service, site.clone(), path, last_long, self.fallbacks.clone())
     }
 
-    /// Whether requests should avoid this destination: its gateway, or the sidecar, is gone.
-    fn is_gateway_down(&self, (destination, service): &Key) -> bool {
+    /// Whether requests should avoid a session: its gateway, the `fallback` that it passes, or the sidecar is gone.
+    fn is_gateway_down(&self, (destination, service): &Key, fallback: Option<SocketAddr>) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();
+        let gateways = || view.clusters.get(cluster).into_iter().flat_map(|cluster| cluster.up_at(*east_west));
         view.is_gateway_down(cluster, *east_west)
+            || fallback.is_some_and(|used| !gateways().any(|gateway| gateway.fallbacks.contains(&used)))
             || matches!(selection, Selection::Sidecar { id, .. } if view.is_sidecar_gone(*id, cluster, service))
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use isthmus_model::service::AppProtocol;
-use isthmus_model::view::Service;
+use isthmus_model::view::{Extent, Service};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
 use isthmus_tests::harness::wait_until;
@@ -87,7 +87,8 @@ async fn a_client_that_reads_nothing_is_closed_on_an_undeclared_port_too() {
     let mut unsaid = reviews(vec![endpoint("shop/legacy", app().await, echo().await, None)], vec![]);
     unsaid.ports.iter_mut().for_each(|port| port.protocol = AppProtocol::Detect);
     let east = federation.outbound("us-east", unsaid).await;
-    let address = federation.listen_as(&east, Role::Service { name: service(), port: HTTP });
+    let address =
+        federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
     is_given_up(&east, address).await;
 }
 
@@ -130,22 +131,25 @@ async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_ha
     let limits = CircuitBreaker { connections: most, ..CircuitBreaker::default() };
     let traffic = Arc::new(TrafficPolicy { limits, ..TrafficPolicy::default() });
     let east = federation.outbound("us-east", Service { traffic, ..reviews(vec![bare], vec![]) }).await;
-    let bytes = federation.listen_as(&east, Role::Service { name: service(), port: TCP });
-    let requests = federation.listen_as(&east, Role::Service { name: service(), port: HTTP });
+    let bytes = federation.listen_as(&east, Role::Service { name: service(), port: TCP, extent: Extent::Clusterset });
+    let requests =
+        federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
     let mut silent = Vec::new();
     for _ in 0..most {
         silent.push(TcpStream::connect(bytes).await.expect("connected"));
     }
     say(&mut silent).await;
-    let mut surplus = TcpStream::connect(bytes).await.expect("connected");
-    assert!(timeout(SOON, surplus.read_u8()).await.expect("in time").is_err(), "closed");
+    // The reset may arrive before the connect has returned.
+    let surplus = async { TcpStream::connect(bytes).await?.read_u8().await };
+    let refusal = timeout(SOON, surplus).await.expect("in time").expect_err("refused");
+    assert_eq!(refusal.kind(), std::io::ErrorKind::ConnectionReset);
     // Requests have a separate limit.
     let asked = format!("GET /small HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\n\r\n");
     assert_eq!(status(&exchange(requests, &asked).await), "200");
     drop(silent.pop());
     let again = async {
         loop {
-            let mut stream = TcpStream::connect(bytes).await.expect("connected");
+            let Ok(mut stream) = TcpStream::connect(bytes).await else { continue };
             if stream.write_all(b"x").await.is_ok() && stream.read_u8().await.is_ok() {
                 return;
             }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::Role;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -99,8 +100,10 @@ async fn a_login_applies_only_to_its_clients_connection() {
         ("through a gateway that has a choice", reviews(vec![], vec![by_gateway])),
     ] {
         let east = federation.outbound("us-east", service).await;
-        let virtual_address =
-            federation.listen_as(&east, Role::Service { name: crate::federation::service(), port: HTTP });
+        let virtual_address = federation.listen_as(
+            &east,
+            Role::Service { name: crate::federation::service(), port: HTTP, extent: Extent::Clusterset },
+        );
         for entrance in [east.address, virtual_address, federation.ingress(&east)] {
             let mut alice = TcpStream::connect(entrance).await.expect("connected");
             let mut stranger = TcpStream::connect(entrance).await.expect("connected");

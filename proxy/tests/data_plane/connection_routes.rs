@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use isthmus_model::rules::http::{Action, Backend, Match, Rule, ServiceRoute, ServiceRoutes};
-use isthmus_model::view::{Service, View};
+use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::listeners::Role;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -38,10 +38,13 @@ fn hello(name: &str) -> Vec<u8> {
 
 /// Returns the name of the application that answers a client which sends `first`.
 async fn answered(address: SocketAddr, first: &[u8]) -> String {
-    let mut client = TcpStream::connect(address).await.expect("connected");
-    client.write_all(first).await.expect("written");
     let mut answer = String::new();
-    let _ = client.read_to_string(&mut answer).await;
+    // A refusal is a reset, which any of these steps may see.
+    if let Ok(mut client) = TcpStream::connect(address).await
+        && client.write_all(first).await.is_ok()
+    {
+        let _ = client.read_to_string(&mut answer).await;
+    }
     answer
 }
 
@@ -75,7 +78,8 @@ async fn connections_follow_the_routes_of_their_port() {
     let next = Service { name: name("shop/next"), ..at("next").await };
     let other = Service { name: name("shop/other"), ..at("other").await };
     client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([next, other])));
-    let address = federation.listen_as(&client, Role::Service { name: name(SERVICE), port: TCP });
+    let address =
+        federation.listen_as(&client, Role::Service { name: name(SERVICE), port: TCP, extent: Extent::Clusterset });
     let by_name = vec![to("shop/next", &["www.example.com"]), to("shop/other", &["*.example.com"])];
     let (www, below, org) = (hello("www.example.com"), hello("a.example.com"), hello("example.org"));
     for (routes, first, expected) in [

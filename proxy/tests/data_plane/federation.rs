@@ -318,6 +318,8 @@ fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> 
         reach: Reach::Up,
         keeps_clients: false,
         knows_sidecars: false,
+        fallbacks: Vec::new(),
+        is_indirect: false,
     };
     Arc::new(RemoteCluster {
         name: name.parse().expect("valid"),

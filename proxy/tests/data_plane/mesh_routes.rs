@@ -22,7 +22,7 @@ use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{Coverage, Service, View};
+use isthmus_model::view::{Coverage, Extent, Service, View};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{CalledService, Direction, KnownCluster, RequestLabels, ServiceLabels};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -348,7 +348,8 @@ async fn a_gateway_goes_by_the_routes_for_its_clients() {
     let canary = Match { headers: vec![has("x-canary", "1")], ..Match::default() };
     route(&client, vec![rule(Match::default(), to(&[(SERVICE, 1)])), rule(canary, to(&[(NEXT, 1)]))]);
     let egress = federation.listen_as(&client, Role::ForwardProxy { sources: Arc::default() });
-    let vip = federation.listen_as(&client, Role::Service { name: name(SERVICE), port: HTTP });
+    let vip =
+        federation.listen_as(&client, Role::Service { name: name(SERVICE), port: HTTP, extent: Extent::Clusterset });
     for (fields, expected) in [("x-canary: 1\r\n", "next"), ("", "now")] {
         let response = get(egress, "/", fields).await;
         assert_eq!(answered(&response).0, expected, "{response}");

@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
 use isthmus_model::view::Service;
-use tokio::net::{TcpListener, TcpStream};
+use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -148,4 +149,41 @@ async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
     let east = federation.outbound("us-east", reviews(local, vec![offer])).await;
     let response = request(east.address, "POST", "/", "", "body").await;
     assert!(response.contains("\r\n\r\nwest|"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let west = federation.workload("us-west", app("west").await, echo().await).await;
+    // It passes each ClientHello on, and holds back the answers.
+    let (late, freeze) = gateway(west.address).await;
+    freeze.send_replace(true);
+    let east = federation.outbound("us-east", reviews(vec![], vec![remote("us-west", OtherRegion, late)])).await;
+    let thaw = async {
+        sleep(HANDSHAKE_WITHIN + Duration::from_millis(200)).await;
+        freeze.send_replace(false);
+    };
+    let (response, ()) = tokio::join!(request(east.address, "POST", "/", "", "once"), thaw);
+    assert_eq!(status(&response), "200", "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_follows_a_gateway_to_the_address_that_is_found_meanwhile() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let west = federation.workload("us-west", app("west").await, echo().await).await;
+    // A listener whose queue is full drops further connections, as a firewall does.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(ANY_PORT).expect("bound");
+    let full = socket.listen(0).expect("listening");
+    let hidden = full.local_addr().expect("bound");
+    let _queued = TcpStream::connect(hidden).await.expect("connected");
+    let through = |gateway| reviews(vec![], vec![remote("us-west", OtherRegion, gateway)]);
+    let east = federation.outbound("us-east", through(hidden)).await;
+    let found = Arc::new(federation.view("us-east", through(splicing_gateway(west.address).await)));
+    let announce = async {
+        sleep(Duration::from_millis(500)).await;
+        east.view.send_replace(found);
+    };
+    let (response, ()) = tokio::join!(request(east.address, "POST", "/", "", "once"), announce);
+    assert_eq!(status(&response), "200", "{response}");
 }

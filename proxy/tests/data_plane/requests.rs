@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use isthmus_identity::tls::race::OPEN_WITHIN;
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
-use isthmus_model::view::{Coverage, Service};
+use isthmus_model::view::{Coverage, Extent, Service};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics;
 use isthmus_proxy::net::accept::raise_file_limit;
@@ -432,7 +432,10 @@ async fn a_virtual_address_is_one_service_whatever_the_client_calls_it() {
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
-    let vip = |port| federation.listen_as(&east, Role::Service { name: crate::federation::service(), port });
+    let vip = |port| {
+        federation
+            .listen_as(&east, Role::Service { name: crate::federation::service(), port, extent: Extent::Clusterset })
+    };
     let (http, tcp) = (vip(HTTP), vip(TCP));
     for (host, expected) in [("10.0.0.1:9080", "200"), (HOST, "200"), ("other.shop.svc.clusterset.local", "200")] {
         let text = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use isthmus_identity::LiveIdentity;
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::view::View;
+use isthmus_model::view::{Extent, View};
 use isthmus_proxy::listeners::{self, Role, serve_plaintext};
 use isthmus_proxy::metrics::Direction;
 use isthmus_proxy::net::accept::Accepting;
@@ -143,14 +143,16 @@ impl Surfaces {
         let gateway = splicing_gateway(west.address).await;
         let east = federation.outbound("us-east", reviews(vec![], vec![remote("us-west", OtherRegion, gateway)])).await;
         let egress = federation.listen_as(&east, Role::ForwardProxy { sources: Arc::default() });
-        let vip = federation.listen_as(&east, Role::Service { name: service(), port: HTTP });
+        let vip =
+            federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
         let ingress = federation.ingress(&east);
         let balanced = federation.ingress_behind(&east, &[LOOPBACK.into()]);
         let unsaid = federation.workload("us-west", recorder.address(), tcp).await;
         unsaid.unsay();
         let detecting = remote("us-west", OtherRegion, splicing_gateway(unsaid.address).await);
         let detecting = federation.outbound("us-east", federation::unsaid(reviews(vec![], vec![detecting]))).await;
-        let detected = federation.listen_as(&detecting, Role::Service { name: service(), port: HTTP });
+        let detected =
+            federation.listen_as(&detecting, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
         let [clear, clear_detected] = [&west, &unsaid].map(|west| in_the_clear(&federation, west, recorder.address()));
         let bare = endpoint("shop/reviews", recorder.address(), tcp, None);
         let terminating = federation.terminating("us-west", reviews(vec![bare], vec![])).await;

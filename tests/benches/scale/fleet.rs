@@ -40,7 +40,7 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;
         let begun = Instant::now();
         let member =
-            member::join(&place.name, &place.data(), &token, PATIENCE, &isthmus_federation::dial::Connect::tcp())
+            member::join(&place.name, &place.data(), &token, PATIENCE, &[isthmus_federation::route::Connect::tcp()])
                 .await
                 .map_err(io::Error::other)?;
         let gateway = Gateway::run_at(Timing::default(), member, listener).await;

@@ -64,6 +64,7 @@ fn introduction(number: usize) -> Introduction {
         east_west: ([127, 9, high, low], 15443).into(),
         sealing_key: SealingKey(key(number, 3)),
         requests,
+        advertised: Vec::new(),
     }
 }
 
@@ -119,8 +120,10 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         vip_range: Some("10.0.0.0/15".parse().expect("valid")),
         ingress: None,
         pod_networks: Arc::default(),
+        has_flat_network: false,
         forwarders: Arc::default(),
         agreement: Agreement::default(),
+        targets: Default::default(),
     }
 }
 

@@ -148,7 +148,7 @@ async fn three() -> io::Result<(Vec<Place>, Vec<Gateway>)> {
         let (place, listener) = Place::new(cluster).await;
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;
         let member =
-            member::join(&place.name, &place.data(), &token, PATIENCE, &isthmus_federation::dial::Connect::tcp())
+            member::join(&place.name, &place.data(), &token, PATIENCE, &[isthmus_federation::route::Connect::tcp()])
                 .await
                 .map_err(io::Error::other)?;
         gateways.push(Gateway::run_at(Timing::default(), member, listener).await);

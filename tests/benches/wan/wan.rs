@@ -1,13 +1,17 @@
 //! Throughput and fairness between two clusters, beside plain TCP and a pair of Envoys on the same line. Needs root.
 //!
-//! `--bench wan -- 1 9` measures only these rows.
+//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a relay of 100 gateways.
 
 #[path = "../peers/config.rs"]
 mod config;
+mod crowd;
 mod envoy;
 #[path = "../peers/installed.rs"]
 #[expect(dead_code, reason = "only Envoy is needed")]
 mod installed;
+#[path = "../peers/processor.rs"]
+mod processor;
+mod relayed;
 #[path = "../peers/trust.rs"]
 #[expect(dead_code, reason = "only Envoy's certificates are needed")]
 mod trust;
@@ -71,11 +75,28 @@ const ROWS: [Row; 9] = [
 ];
 
 fn main() -> ExitCode {
-    // Before the runtime starts, so that its threads are at the near site too.
-    match Pair::enter(Path::new(env!("CARGO_BIN_EXE_isthmus"))) {
-        Ok(pair) => run("wan", Box::pin(wan(pair))),
+    let binary = Path::new(env!("CARGO_BIN_EXE_isthmus"));
+    let codes = [
+        (1..=ROWS.len()).any(is_chosen).then(|| on_network("wan", Pair::enter(binary), wan)),
+        is_chosen(10).then(|| on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
+        is_chosen(11)
+            .then(|| on_network("wan, crowd", crowd::network(), async |wan| crowd::measure(&wan, binary).await)),
+    ];
+    codes.into_iter().flatten().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
+}
+
+/// Whether the row with this number is to be measured.
+fn is_chosen(row: usize) -> bool {
+    let chosen: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
+    chosen.is_empty() || chosen.contains(&row)
+}
+
+/// The network is entered before the runtime starts, so that the runtime's threads are in it too.
+fn on_network<N>(name: &str, network: Result<N, String>, bench: impl AsyncFnOnce(N) -> io::Result<Report>) -> ExitCode {
+    match network {
+        Ok(network) => run(name, Box::pin(bench(network))),
         Err(why) => {
-            println!("wan is left out, because it needs root, ip, iptables and /dev/net/tun: {why}");
+            println!("{name} is left out, because it needs root, ip, iptables and /dev/net/tun: {why}");
             ExitCode::SUCCESS
         }
     }
@@ -87,10 +108,9 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
     if programs.envoy.found().is_none() {
         println!("  Envoy is not installed and left out; ENVOY names its binary");
     }
-    let chosen: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
     let mut report = Report::default();
     println!("| line and load | direct | sidecars | gateways | Envoy |\n| --- | ---: | ---: | ---: | ---: |");
-    for (number, row) in ROWS.iter().enumerate().filter(|(at, _)| chosen.is_empty() || chosen.contains(&(at + 1))) {
+    for (number, row) in ROWS.iter().enumerate().filter(|(at, _)| is_chosen(at + 1)) {
         pair.line().set(row.line);
         if row.line.loss > 0.0 {
             pair.wan.sysctl("net.ipv4.tcp_congestion_control=reno").map_err(io::Error::other)?;
@@ -108,7 +128,11 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
         if let Some(program) = programs.envoy.found() {
             // New ones for each row, because a connection keeps its congestion control.
             let _envoys = Envoys::start(program, &pair).await?;
-            measured.push(measure(&pair, Envoys::route(&pair, port), row).await?);
+            match measure(&pair, Envoys::route(&pair, port), row).await {
+                Ok(figures) => measured.push(figures),
+                // With loss, some of its downloads get no response for 30 s.
+                Err(error) => println!("  Envoy has no figure: {error}"),
+            }
         }
         judge(&mut report, row, &measured);
     }

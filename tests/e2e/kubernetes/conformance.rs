@@ -268,13 +268,20 @@ async fn headless(east: &Kubernetes, west: &Kubernetes) {
     for cluster in [east, west] {
         let import = cluster.import("pods", "is headless", |import| import["spec"]["type"] == "Headless").await;
         assert!(import["spec"]["ips"].is_null(), "{import}");
-        wait_until(SOON, "all instances", async || cluster.resolve("A", &name).await == servers).await;
-        wait_until(SOON, "their slices", async || cluster.slices("pods").await == servers).await;
+        wait_until(SOON, "all instances", async || cluster.resolve("A", &name).await.len() == 2).await;
+        let addresses = cluster.resolve("A", &name).await;
+        assert_eq!(
+            addresses == servers,
+            cluster.context == east.context,
+            "other clusters give them addresses of their own"
+        );
+        wait_until(SOON, "their slices", async || cluster.slices("pods").await == addresses).await;
         let records = cluster.in_client(&format!("dig +short SRV {name}")).await;
         for pod in ["hello-0", "hello-1"] {
             let address = east.get("mcs", &format!("pod/{pod}"), ".status.podIP").await;
             let name = format!("{pod}.us-east.{name}");
-            assert_eq!(cluster.resolve("A", &name).await, [address]);
+            let connect = format!("python3 -c '{CONNECT}' {name} 42 || true");
+            wait_until(SOON, &name, async || cluster.in_client(&connect).await == [address.as_str(); 10]).await;
             assert!(records.contains(&format!("{name}.")), "{records:?}");
         }
         assert_eq!(records.len(), 8, "one for TCP and UDP: {records:?}");

@@ -81,7 +81,11 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
 }
 
 pub(super) async fn join(east: &Kubernetes, west: &Kubernetes) {
-    west.isthmus(["install", "--cluster", "us-west", "--join-via", &east.context]).await;
+    join_with(east, west, &[]).await;
+}
+
+async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
+    west.isthmus([&["install", "--cluster", "us-west", "--join-via", &east.context], options].concat()).await;
     let reload_dns = async |cluster: &Kubernetes| {
         wait_until(SOON, "a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
         // It would read the change within a minute and a half.
@@ -133,8 +137,46 @@ async fn both_clusters_hear_of_a_disagreement_and_the_older_export_counts() {
     wait_until(SOON, "an end of it", agrees).await;
 }
 
+/// The paths to the gateways of us-west, and its role.
+async fn west_as_seen_by(east: &Kubernetes) -> (Value, Value) {
+    let all: Value = serde_json::from_str(&east.isthmus(["cluster", "list", "-o", "json"]).await).expect("JSON");
+    let west = &all["clusters"][1];
+    let paths = west["gateways"].as_array().into_iter().flatten().map(|gateway| gateway["path"].clone());
+    (paths.collect(), west["role"].clone())
+}
+
+/// Each cluster exports a service with sidecars, which the other calls from pods with and without one.
+async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
+    let namespace = |name: &str, inject: &str| {
+        format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: {name}, labels: {{isthmus.dev/inject: {inject}}}}}")
+    };
+    let client = REVIEWS.rsplit("---").next().expect("a pod").replace("shop", "plain");
+    let run = async |cluster: &Kubernetes, own: &str, other: &str, name: &str| {
+        cluster.apply(&format!("{}\n---\n{}", namespace(own, "enabled"), namespace("plain", "disabled"))).await;
+        cluster
+            .apply(&format!(
+                "{}\n---\n{}",
+                namespace(other, "disabled"),
+                service_export("reviews").replace("shop", own)
+            ))
+            .await;
+        cluster.run_reviews(own).await;
+        cluster.apply(&client).await;
+        cluster.kubectl(["-n", "plain", "wait", "--for=condition=ready", "pod/client", "--timeout=60s"], "").await;
+        let url = format!("http://{}:9080/", host("reviews").replace("shop", other));
+        let answer = cluster.call(own, &url).await;
+        assert!(answer.contains(&format!("spiffe://{name}.{DOMAIN}/ns/{own}/sa/default")), "{answer}");
+        let answer = cluster.call("plain", &url).await;
+        assert!(answer.contains(&format!("spiffe://{name}.{DOMAIN}/gateway/")), "{answer}");
+    };
+    tokio::join!(run(east, "hub", "laptop", "us-east"), run(west, "laptop", "hub", "us-west"));
+    for cluster in [east, west] {
+        cluster.kubectl(["delete", "namespace", "hub", "laptop", "plain", "--wait=false"], "").await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_leaves_nothing_behind_and_may_come_back() {
+async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port() {
     let Some(Clusters { east, west, dns, .. }) = &Clusters::joined().await else { return };
     // Sidecars need their gateways.
     west.kubectl(["-n", "pods", "delete", "pods", "--all"], "").await;
@@ -142,7 +184,16 @@ async fn a_cluster_leaves_nothing_behind_and_may_come_back() {
     let left = (west.dns().await, west.kubectl(["get", "clusterproperties", "-o", "name"], "").await);
     let members = east.isthmus(["clusters", "-o", "json"]).await;
     west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "--timeout=120s"], "").await;
-    join(east, west).await;
+    // Nothing serves this class, so the Service stays without an address, as in kind.
+    join_with(east, west, &["--set", "eastWest.loadBalancerClass=example.com/none"]).await;
+    call_both_ways(east, west).await;
+    assert_eq!(west_as_seen_by(east).await, (["direct (dial-back)"; 2].into(), "guest".into()));
+    // The class of a Service cannot change.
+    west.isthmus(["install", "--set", "eastWest.withoutService=true", "--set", "eastWest.loadBalancerClass=null"])
+        .await;
+    west.isthmus(["install", "--set", "eastWest.withoutService=null"]).await;
+    let is_dialed = async || west_as_seen_by(east).await == (["direct"; 2].into(), "keeper".into());
+    wait_until(SOON, "us-west to be dialed, and to get its role", is_dialed).await;
     assert_eq!(left, ((*dns).to_owned(), String::new()), "it is as it was");
     let members: Value = serde_json::from_str(&members).expect("JSON");
     assert_eq!(members["clusters"].as_array().map(Vec::len), Some(1), "{members:#}");

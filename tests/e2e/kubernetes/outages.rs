@@ -72,3 +72,32 @@ async fn calls_go_on_without_the_api_server() {
     assert!(phases.len() <= 3 && by_sidecar.last().is_some_and(|last| last == "200"), "{by_sidecar:?}");
     east.unroute().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes two minutes: `just nightly` runs it"]
+async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    let (name, _) = clusters.with_reviews().await;
+    let east = clusters.east;
+    let curl = format!("curl -s -m 5 -o /dev/null -w '%{{http_code}}' http://{name}:9080/ || true");
+    wait_until(SOON, "the name to resolve", async || east.exec("mesh", "client", &curl).await == "200").await;
+    // Each replica of CoreDNS has its own cache.
+    east.exec("mesh", "client", &format!("for _ in $(seq 30); do {curl}; done")).await;
+    let gateways =
+        async |command: &[&str]| east.kubectl(["-n", "isthmus-system"].iter().chain(command).copied(), "").await;
+    gateways(&["scale", "statefulset/isthmus", "--replicas=0"]).await;
+    gateways(&["wait", "--for=delete", "pod/isthmus-0", "pod/isthmus-1", "--timeout=120s"]).await;
+    // Longer than the records' time to live.
+    for _ in 0..12 {
+        assert_eq!(east.exec("mesh", "client", &format!("sleep 1; {curl}")).await, "200");
+    }
+    let api = "curl -sk -m 5 https://kubernetes.default/version";
+    assert!(east.exec("mesh", "client", api).await.contains("gitVersion"));
+    // A pod with a sidecar that was never called must not be called in plaintext.
+    let pod = east.get("mesh", "endpointslices", ".items[0].endpoints[0].addresses[0]").await;
+    let answer = east.exec("mesh", "client", &format!("curl -s -m 10 http://{pod}:8080/ || true")).await;
+    assert!(answer.is_empty() || answer.contains("URI=spiffe://"), "{answer}");
+    gateways(&["scale", "statefulset/isthmus", "--replicas=2"]).await;
+    gateways(&["rollout", "status", "statefulset/isthmus"]).await;
+    east.call("mesh", "http://reviews:9080/").await;
+}

@@ -11,6 +11,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The directory of named namespaces (ip-netns(8)).
 const NAMED: &str = "/run/netns";
+/// The directory of the files that replace those in `/etc` for a namespace.
+const OWN_FILES: &str = "/etc/netns";
 
 /// A network namespace with its loopback up, deleted on drop.
 #[derive(Debug)]
@@ -43,6 +45,17 @@ impl Netns {
         run("ip", &[&["netns", "exec", &self.0, command], args].concat())
     }
 
+    /// Sets the `/etc/hosts` of the processes that `ip netns exec` starts. The file is overwritten in place, because they have
+    /// it mounted.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn set_hosts(&self, hosts: &str) -> io::Result<()> {
+        let directory = Path::new(OWN_FILES).join(&self.0);
+        std::fs::create_dir_all(&directory)?;
+        std::fs::write(directory.join("hosts"), hosts)
+    }
+
     /// Moves the calling thread into the namespace permanently. The thread's later sockets and processes are there too,
     /// so a test that uses this needs a single-threaded runtime.
     ///
@@ -67,6 +80,7 @@ impl Drop for Netns {
     fn drop(&mut self) {
         // A failure only leaves a name behind; the next run uses another.
         let _ = run("ip", &["netns", "del", &self.0]);
+        let _ = std::fs::remove_dir_all(Path::new(OWN_FILES).join(&self.0));
     }
 }
 

@@ -14,7 +14,8 @@ use crate::harness::dns::{self, RecordType};
 use crate::harness::{Process, Spawn, http, wait_for, wait_until};
 
 /// The sites and their clusters.
-const CLUSTERS: [&str; 2] = ["near", "far"];
+const CLUSTERS: [&str; 3] = ["near", "far", "relay"];
+const RELAY: u8 = 2;
 /// The host numbers of a site.
 const GATEWAY: u8 = 1;
 const MESHED: u8 = 10;
@@ -40,6 +41,8 @@ pub struct Pair {
     /// The far application.
     pub application: Application,
     binary: PathBuf,
+    /// The site that founds the federation: `near`, or the relay.
+    founder: u8,
     directory: TempDir,
     /// The network: site 0 is `near`, and site 1 is `far`.
     pub wan: RoutedWan,
@@ -56,13 +59,27 @@ impl Pair {
     /// # Errors
     /// The reason why this machine cannot set up the network.
     pub fn enter(binary: &Path) -> Result<Self, String> {
-        let wan = RoutedWan::enter_with_lines(2, &[1])?;
+        Self::new(RoutedWan::enter_with_lines(2, &[1])?, 0, binary)
+    }
+
+    /// As [`enter`](Self::enter). Both sites have a line to a third cluster, and only plain TCP passes it by.
+    ///
+    /// # Errors
+    /// The reason why this machine cannot set up the network.
+    pub fn enter_with_relay(binary: &Path) -> Result<Self, String> {
+        let wan = RoutedWan::enter_with_lines(3, &[0, 1])?;
+        wan.firewall(&format!("-A FORWARD ! -o site{RELAY} -p tcp --dport 15443 -j DROP"));
+        Self::new(wan, RELAY, binary)
+    }
+
+    fn new(wan: RoutedWan, founder: u8, binary: &Path) -> Result<Self, String> {
         wan.site(0).enter().map_err(|error| error.to_string())?;
         let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
         Ok(Self {
             processes: Vec::new(),
             application: Application::default(),
             binary: binary.to_owned(),
+            founder,
             directory,
             wan,
         })
@@ -97,9 +114,12 @@ impl Pair {
                 self.application.serve(self.wan.site(1).within(|| TcpListener::bind((address, port)))??);
             }
         }
-        self.gateway(0, &[]).await?;
-        let token = self.isthmus(0, &["token", "create", "--cluster", "far"]).await?;
-        self.gateway(1, &["--join", token.trim()]).await?;
+        let founder = self.founder;
+        self.gateway(founder, &[]).await?;
+        for site in (0..RELAY).filter(|site| *site != founder) {
+            let token = self.isthmus(founder, &["token", "create", "--cluster", CLUSTERS[usize::from(site)]]).await?;
+            self.gateway(site, &["--join", token.trim()]).await?;
+        }
         for (way, host) in [(Way::Sidecars, MESHED), (Way::Gateways, PLAIN)] {
             for name in (0..services).map(|number| service(way, number)) {
                 let (ports, ip) = (format!("{{http: {}, tcp: {}}}", Self::HTTP, Self::TCP), self.ip(1, host));

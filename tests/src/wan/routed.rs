@@ -5,7 +5,7 @@
 //! and packets are lost, so TCP itself has to detect a fault. Delay and loss need a [`Line`], because netem is not
 //! available everywhere. Requires root, `ip` and `iptables`.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::Line;
 use crate::harness::Netns;
@@ -87,14 +87,10 @@ impl RoutedWan {
     }
 
     /// Drops every packet from the sites `from` to the sites `to`.
-    ///
-    /// # Panics
-    /// When the rule cannot be set.
     pub fn deafen(&self, from: &[u8], to: &[u8]) {
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
             let (from, to) = (interface(*from), interface(*to));
-            let rule = ["-A", "FORWARD", "-i", &from, "-o", &to, "-j", "DROP"];
-            self.router.run("iptables", &rule).expect("a rule");
+            self.firewall(&format!("-A FORWARD -i {from} -o {to} -j DROP"));
         }
     }
 
@@ -104,18 +100,59 @@ impl RoutedWan {
         self.deafen(other, one);
     }
 
-    /// Lets all packets pass again.
+    /// Puts a site behind NAT: it opens connections from the router's address, and other sites open none to it.
+    pub fn hide(&self, site: u8) {
+        let (way, sources) = (interface(site), format!("{}/30", link_network(site)));
+        self.firewall(&format!("-A FORWARD -o {way} -m conntrack --ctstate NEW,INVALID -j DROP"));
+        self.firewall(&format!("-t nat -A POSTROUTING -s {sources} -j MASQUERADE"));
+    }
+
+    /// Runs `iptables` with these arguments at the router, whose interface to site N is `siteN`.
     ///
     /// # Panics
-    /// When the rules cannot be removed.
+    /// When the rule cannot be set.
+    pub fn firewall(&self, rule: &str) {
+        self.router.run("iptables", &rule.split(' ').collect::<Vec<_>>()).expect("a rule");
+    }
+
+    /// Sets the `/etc/hosts` of a site, also for its running processes if it was set before they started.
+    ///
+    /// # Panics
+    /// When the file cannot be written.
+    pub fn set_hosts(&self, site: u8, hosts: &str) {
+        self.site(site).set_hosts(hosts).expect("written");
+    }
+
+    /// Gives a site the IPv6 address `fd78:SITE::2`, and returns it.
+    ///
+    /// # Panics
+    /// When the machine has no IPv6.
+    pub fn add_ipv6(&self, site: u8) -> Ipv6Addr {
+        let (near, far) = (format!("fd78:{site}::1"), format!("fd78:{site}::2"));
+        let out = interface(site);
+        let at_router =
+            format!("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding; ip addr add {near}/64 dev {out} nodad");
+        self.router.run("sh", &["-ec", &at_router]).expect("IPv6");
+        let at_site = format!("ip addr add {far}/64 dev wan nodad; ip -6 route add default via {near}");
+        self.site(site).run("sh", &["-ec", &at_site]).expect("IPv6");
+        far.parse().expect("an address")
+    }
+
+    /// Lets all packets pass again.
     pub fn heal(&self) {
-        self.router.run("iptables", &["-F", "FORWARD"]).expect("no rules");
+        self.firewall("-F FORWARD");
     }
 }
 
 /// The router's interface to a site.
 fn interface(site: u8) -> String {
     format!("site{site}")
+}
+
+/// The network of a site's link, from which its processes connect.
+fn link_network(site: u8) -> Ipv4Addr {
+    let [first, second] = LINKS;
+    Ipv4Addr::new(first, second, site, 0)
 }
 
 /// Creates a site and its link to the router. Every address of the site's network is local without being configured

@@ -4,6 +4,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -178,9 +179,11 @@ impl Route {
             let running: Vec<_> = (0..streams).map(|_| scope.spawn(run)).collect();
             thread::sleep(warm_up);
             let (began, before) = (Instant::now(), arrived.load(Ordering::Relaxed));
-            let result = meanwhile();
+            // The transfers have to end also if it fails, or the scope would wait for ever.
+            let result = catch_unwind(AssertUnwindSafe(meanwhile));
             let mbit = (arrived.load(Ordering::Relaxed) - before) as f64 * 8e-6 / began.elapsed().as_secs_f64();
             over.get_or_init(|| ());
+            let result = result.unwrap_or_else(|panic| resume_unwind(panic));
             running.into_iter().try_for_each(|transfer| transfer.join().expect("a transfer does not panic"))?;
             Ok((mbit, result))
         })

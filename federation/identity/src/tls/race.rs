@@ -4,7 +4,7 @@
 //! that is not frozen. After a stuck handshake it also asks for small TCP segments: a handshake has a connection's first
 //! full-size packets, and some tunnels drop those without telling the sender (RFC 2923 §2.1).
 
-use std::net::SocketAddr;
+use std::fmt::Display;
 use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep_until};
 /// The time after which opening a connection has failed: enough for three lost SYNs, and less than the 10 s after which
 /// many clients give up without learning why. Callers of [`race`] apply it.
 pub const OPEN_WITHIN: Duration = Duration::from_secs(8);
+/// The least patience for a handshake that a gateway passes on. The connect to that gateway does not measure the path.
+pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
 /// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
@@ -70,7 +72,7 @@ impl Progress {
 /// # Errors
 /// When no attempt is running any more, the error of the one that began last: a server ends handshakes that take long.
 pub async fn race<C, T, E, Connecting, Handshake>(
-    address: SocketAddr,
+    address: &(dyn Display + Sync),
     connect: impl Fn(Segments) -> Connecting,
     handshake: impl Fn(C) -> Handshake,
     patience_min: Duration,
@@ -125,7 +127,7 @@ where
     }
 }
 
-fn report_small_segments(address: SocketAddr) {
+fn report_small_segments(address: &dyn Display) {
     static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
     if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
@@ -176,7 +178,7 @@ mod tests {
             sleep(Duration::from_millis(step(number).1)).await;
             if step(number).2 { Ok(number) } else { Err(number) }
         };
-        let (address, progress) = (SocketAddr::from(([192, 0, 2, 1], 15443)), Progress::default());
+        let (address, progress) = (&"192.0.2.1:15443", Progress::default());
         let ended = timeout(OPEN_WITHIN, race(address, connect, handshake, Duration::ZERO, &progress)).await;
         (ended.ok(), begun.into_inner())
     }

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn token(contacts: Vec<SocketAddr>) -> BearerToken {
+fn token(contacts: Vec<HostPort>) -> BearerToken {
     let federation = "acme.mesh".parse().expect("valid");
     BearerToken::mint(federation, Some("us-west".parse().expect("valid")), contacts, Digest([7; 32]))
 }
@@ -15,7 +15,7 @@ fn sample() -> BearerToken {
 fn tokens_round_trip_with_any_number_of_contacts() {
     for count in [0, 1, 2, CONTACTS_MAX, CONTACTS_MAX + 1] {
         let contacts = (0..count).map(|i| SocketAddr::from(([10, 0, 0, 1], 1000 + u16::try_from(i).expect("small"))));
-        let token = token(contacts.collect());
+        let token = token(contacts.map(HostPort::from).collect());
         assert_eq!(token.contacts.len(), count.min(CONTACTS_MAX));
         assert_eq!(token.to_string().parse(), Ok(token));
     }
@@ -37,6 +37,18 @@ fn the_longest_token_fits_its_bound() {
 }
 
 #[test]
+fn a_token_with_names_has_its_own_version_and_as_many_as_fit() {
+    let federation = format!("{}.{}", "a".repeat(27), "b".repeat(28)).parse().expect("valid");
+    let cluster: ClusterName = "c".repeat(63).parse().expect("valid");
+    let contacts = vec![format!("{}.example:443", "d".repeat(58)).parse().expect("valid"); CONTACTS_MAX];
+    let token = BearerToken::mint(federation, cluster, contacts, Digest([7; 32]));
+    assert_eq!(token.contacts.len(), 8);
+    let version = |token: &BearerToken| BASE64URL_NOPAD.decode(&token.to_string().as_bytes()[PREFIX.len()..]);
+    assert_eq!([&token, &sample()].map(|token| version(token).expect("base64")[0]), [2, 1]);
+    assert_eq!(token.to_string().parse(), Ok(token));
+}
+
+#[test]
 fn each_failure_says_what_it_is() {
     let text = sample().to_string();
     assert_eq!("hello".parse::<BearerToken>(), Err(TokenParseError::NotAToken));
@@ -45,7 +57,7 @@ fn each_failure_says_what_it_is() {
     assert_eq!(PREFIX.parse::<BearerToken>(), Err(TokenParseError::Damaged));
     let long = format!("{PREFIX}{}", "A".repeat(2 * TOKEN_LEN_MAX));
     assert_eq!(long.parse::<BearerToken>(), Err(TokenParseError::Damaged));
-    assert_eq!(with_payload(2, &[]).parse::<BearerToken>(), Err(TokenParseError::Version(2)));
+    assert_eq!(with_payload(3, &[]).parse::<BearerToken>(), Err(TokenParseError::Version(3)));
     assert_eq!(with_payload(VERSION, &[]).parse::<BearerToken>(), Err(TokenParseError::Malformed));
 }
 
@@ -81,6 +93,14 @@ fn secrets_compare_and_hash_by_content() {
     assert_eq!(same.hash(), token.secret.hash());
     assert_ne!(same, sample().secret);
     assert!(TokenSecret::from_slice(&[0; 31]).is_none());
+}
+
+#[test]
+fn a_token_whose_version_became_the_other_known_one_is_damaged() {
+    let named = token(vec!["gateway.example.com:15443".parse().expect("valid")]);
+    for (token, other) in [(sample(), VERSION_WITH_NAMES), (named, VERSION)] {
+        assert_eq!(with_payload(other, &token.encode_fields()).parse::<BearerToken>(), Err(TokenParseError::Damaged));
+    }
 }
 
 proptest! {

@@ -7,7 +7,6 @@ use super::LocalCatalog;
 use crate::name::ServiceName;
 use crate::registry::command::Command;
 use crate::registry::exports::{Exported, Offered};
-use crate::service::Export;
 use crate::value::map::key;
 
 impl LocalCatalog {
@@ -37,13 +36,12 @@ impl LocalCatalog {
     /// The command that makes the record of one service match the catalog, if they differ.
     fn command_for(&self, name: &ServiceName, known: Option<&Arc<Exported>>) -> Option<Command> {
         let service = name.clone();
-        let Some(local) = self.services.get(name).filter(|local| local.exported) else {
+        let Some(mut export) = self.export_of(name) else {
             return known.map(|_| Command::WithdrawExport { service });
         };
-        let mut export = Export { ports: self.ports_of(name, local), ..local.export() };
         match known {
             // Without endpoints, the recorded identities stay valid.
-            Some(known) if local.endpoints.is_empty() => {
+            Some(known) if self.services[name].endpoints.is_empty() => {
                 export.identities.clone_from(&known.export.identities);
                 export.terminated = known.export.terminated;
             }
@@ -62,7 +60,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::service::{AppProtocol, Endpoint, LocalService, ServicePort};
+    use crate::service::{AppProtocol, Endpoint, Export, LocalService, ServicePort};
     use crate::value::time::UnixMillis;
 
     fn catalog(exported: bool) -> LocalCatalog {

@@ -30,10 +30,10 @@ impl Shares {
     }
 }
 
-/// Limits the shares of the nearer levels in `plan` to the failback allowed `elapsed` after `before` was computed.
-/// Returns the resulting shares.
+/// Limits the shares of the nearer levels in `plan` to the failback that `elapsed` allows: the time since `before` was
+/// computed if those shares are moving, and otherwise since the recovery. Returns the resulting shares.
 pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, warmup: &Warmup) -> Shares {
-    let healthy_for = before.healthy_for.map_or(Duration::ZERO, |healthy| healthy + elapsed);
+    let healthy_for = before.healthy_for.unwrap_or_default() + elapsed;
     let gain = if before.levels.is_empty() { WHOLE } else { allowed_gain(healthy_for, elapsed, warmup) };
     let (mut wanted, mut assigned) = (0, 0);
     let (mut held, mut lost) = (false, false);
@@ -107,17 +107,22 @@ mod tests {
 
     #[test]
     fn a_recovered_level_gets_traffic_after_a_delay_and_gradually() {
-        let steps =
-            [(WELL, 0), (GONE, 60_000), (WELL, 60_000), (WELL, 1_999), (WELL, 501), (WELL, 4_500), (WELL, 5_000)];
+        let steps = [(WELL, 0), (GONE, 60_000), (WELL, 0), (WELL, 1_999), (WELL, 501), (WELL, 4_500), (WELL, 5_000)];
         assert_eq!(walk(&steps), [WHOLE, 0, 0, 0, 50, 500, WHOLE]);
     }
 
     #[test]
+    fn the_time_since_the_recovery_counts_without_requests() {
+        assert_eq!(walk(&[(WELL, 0), (GONE, 1), (WELL, 7_000)]), [WHOLE, 0, 500]);
+        assert_eq!(walk(&[(WELL, 0), (GONE, 1), (WELL, 12_000)]), [WHOLE, 0, WHOLE]);
+    }
+
+    #[test]
     fn a_relapse_starts_over() {
-        let steps = [(WELL, 0), (GONE, 1), (WELL, 1), (WELL, 5_000), (GONE, 1), (WELL, 1), (WELL, 1_900), (WELL, 600)];
+        let steps = [(WELL, 0), (GONE, 1), (WELL, 0), (WELL, 5_000), (GONE, 1), (WELL, 0), (WELL, 1_900), (WELL, 600)];
         assert_eq!(walk(&steps), [WHOLE, 0, 0, 300, 0, 0, 0, 50]);
         let spilling: &[(Proximity, u32)] = &[(NEAR, 400), (FAR, 600)];
-        assert_eq!(walk(&[(WELL, 0), (spilling, 1), (WELL, 1_000), (WELL, 3_000)]), [WHOLE, 400, 400, 500]);
+        assert_eq!(walk(&[(WELL, 0), (spilling, 1), (WELL, 0), (WELL, 3_000)]), [WHOLE, 400, 400, 500]);
     }
 
     #[test]

@@ -1,25 +1,30 @@
 //! Outbound routing: from the name or address that a client called to an ordered list of destinations.
 //!
-//! [`View::find_host`] and [`View::find_address`] find the service. [`plan`] decides, by locality and health, which
+//! A [`Lookup`] finds the service. [`plan`] decides, by locality and health, which
 //! share of requests goes to each priority level. A [`LocalityPlan`] is valid until the view or the set of ejected
 //! destinations changes, so a data plane caches it between requests. The balancer picks the destination within a level,
 //! because it knows the load.
 
+mod diagnosis;
+mod lookup;
 mod remote;
+mod steered;
 
 use std::hash::Hash;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+pub use diagnosis::{deciding_rule, why_no_instance};
+pub use lookup::{Lookup, LookupKey};
+
 use crate::decision::affinity::score;
+use crate::name::ClusterName;
 use crate::name::locality::{Locality, Proximity};
-use crate::name::{ClusterName, Label, ServiceName};
 use crate::registry::node::NodeId;
 use crate::rules::traffic::LocalityShare;
-use crate::service::headless::{InstanceName, NamedInstance};
 use crate::service::selection::Selection;
-use crate::service::{Endpoint, Preference, ServicePort};
-use crate::view::{Coverage, Extent, RemoteBackend, Service, View};
+use crate::service::{Endpoint, Preference};
+use crate::view::{Gateway, RemoteBackend, Service};
 
 /// Envoy's overprovisioning factor, in per mille: a level keeps all traffic until less than 1/1.4 of it is healthy, and
 /// then traffic spills to the next.
@@ -33,120 +38,6 @@ pub const WHOLE: u32 = 1_000;
 /// divided among its gateways without rounding to zero. Sums stay below 2^63: a thousand gateways that each claim 2^32
 /// instances, times this, times [`OVERPROVISIONING_PERMILLE`].
 const INSTANCE: u64 = 1_000;
-
-/// The result of looking up a name or an address in a view.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lookup {
-    /// A service of the federation with this port.
-    Service(Arc<Service>, ServicePort),
-    /// The service exists, the port does not.
-    NoSuchPort(Arc<Service>),
-    /// A federation name that no cluster exports, or an address that belongs to no service.
-    NotFound,
-    /// The view is partial and has not requested this name or address yet.
-    NotRequested(LookupKey),
-    /// Not a name of the federation at all.
-    NotOurs,
-}
-
-impl Lookup {
-    /// Restricts the result to exported ports, the only ones that a service's global name and address have.
-    fn if_offered(self) -> Self {
-        match self {
-            Self::Service(service, found) if service.offered_ports().all(|port| *port != found) => {
-                Self::NoSuchPort(service)
-            }
-            found => found,
-        }
-    }
-}
-
-/// A name or address that a partial view must request from its gateway.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum LookupKey {
-    /// A service by name.
-    Service(ServiceName),
-    /// A service by virtual address.
-    Address(IpAddr),
-}
-
-impl View {
-    /// Resolves `host`:`port` for a client in `namespace`. `host` has no port and no brackets. A service's federation
-    /// name exists only if a cluster exports it; its cluster-local names always exist.
-    #[must_use]
-    pub fn find_host(&self, host: &str, port: u16, namespace: Option<&Label>) -> Lookup {
-        if let Some(name) = ServiceName::from_host(host) {
-            return match self.find_service(&name, port) {
-                Lookup::Service(service, _) | Lookup::NoSuchPort(service) if !service.federated => Lookup::NotFound,
-                found => found.if_offered(),
-            };
-        }
-        if let Some(name) = InstanceName::from_host(host) {
-            return self.find_instance(&name, port);
-        }
-        match ServiceName::from_cluster_host(host, namespace).map(|name| self.find_service(&name, port)) {
-            // The name may belong to an external host.
-            None | Some(Lookup::NotFound) => Lookup::NotOurs,
-            Some(found) => found,
-        }
-    }
-
-    /// Returns the service narrowed to one instance. `port` is the instance's own port, as for clients that connect to
-    /// its address.
-    fn find_instance(&self, name: &InstanceName, port: u16) -> Lookup {
-        let found = self.find_service(&name.service, port);
-        let (Lookup::Service(service, _) | Lookup::NoSuchPort(service)) = found else { return found };
-        // Later stages identify the instance by its address alone, so the address must be unique.
-        let is_only = |instance: &&NamedInstance| {
-            service.instances().filter(|(_, other)| other.address == instance.address).count() == 1
-        };
-        let instance =
-            service.instance_named(&name.cluster, &name.hostname).filter(|_| service.federated).filter(is_only);
-        let Some(instance) = instance else { return Lookup::NotFound };
-        let service_port = instance.service_port(port).and_then(|port| service.port(port)).cloned();
-        let there = service.for_extent(Extent::Instance(instance.address));
-        match service_port {
-            Some(port) => Lookup::Service(there, port),
-            None => Lookup::NoSuchPort(there),
-        }
-    }
-
-    /// Looks up a service by name, exported or not.
-    #[must_use]
-    pub fn find_service(&self, name: &ServiceName, port: u16) -> Lookup {
-        match self.services.get(name) {
-            Some(service) => match service.port(port) {
-                Some(found) => Lookup::Service(service.clone(), found.clone()),
-                None => Lookup::NoSuchPort(service.clone()),
-            },
-            None => match &self.coverage {
-                Coverage::Partial { absent, .. } if !absent.contains(name) => {
-                    Lookup::NotRequested(LookupKey::Service(name.clone()))
-                }
-                _ => Lookup::NotFound,
-            },
-        }
-    }
-
-    /// Looks up a service by its virtual address, or by the address of an instance with a sidecar.
-    #[must_use]
-    pub fn find_address(&self, address: SocketAddr) -> Lookup {
-        if let Some(name) = self.vips.get(&address.ip()) {
-            let found = self.find_service(name, address.port());
-            let is_global = self.services.get(name).is_some_and(|service| service.vip == Some(address.ip()));
-            return if is_global { found.if_offered() } else { found };
-        }
-        match self.instance_at(address) {
-            Some((service, port)) => Lookup::Service(service.clone(), port.clone()),
-            None => match &self.coverage {
-                Coverage::Partial { absent_addresses, .. } if !absent_addresses.contains(&address.ip()) => {
-                    Lookup::NotRequested(LookupKey::Address(address.ip()))
-                }
-                _ => Lookup::NotFound,
-            },
-        }
-    }
-}
 
 /// A destination for requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,12 +68,25 @@ pub enum UpstreamKey {
     Remote(ClusterName, SocketAddr, Selection),
 }
 
+/// Identifies a network path. A relay's address leads to several clusters, which fail independently.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct PathKey(Option<ClusterName>, SocketAddr);
+
 impl UpstreamKey {
     /// Returns the address that is dialed.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         match self {
             Self::Local(address) | Self::Remote(_, address, _) => *address,
+        }
+    }
+
+    /// Returns the key of the network path to the destination.
+    #[must_use]
+    pub fn path(&self) -> PathKey {
+        match self {
+            Self::Local(address) => PathKey(None, *address),
+            Self::Remote(cluster, address, _) => PathKey(Some(cluster.clone()), *address),
         }
     }
 
@@ -235,9 +139,22 @@ impl Upstream {
     pub fn for_client(&self, hash: u64) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
         let selection = selection.for_clients(Selection::group_of(hash))?;
-        let keeps_clients = backend.cluster.gateways.get(node)?.keeps_clients;
+        let keeps_clients = self.gateway()?.keeps_clients;
         let (backend, node, east_west, instances) = (backend.clone(), *node, *east_west, *instances);
         keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
+    }
+
+    /// Returns the cluster of a destination that is not in the local one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<&ClusterName> {
+        if let Self::Remote { backend, .. } = self { Some(&backend.cluster.name) } else { None }
+    }
+
+    /// Returns the gateway of a destination in another cluster.
+    #[must_use]
+    pub fn gateway(&self) -> Option<&Gateway> {
+        let Self::Remote { backend, node, .. } = self else { return None };
+        backend.cluster.gateways.get(node)
     }
 
     /// Whether several gateways share the destination's address, so that a new connection may reach another one.
@@ -302,23 +219,32 @@ impl LocalityPlan {
 /// better than one that must.
 ///
 /// If a policy divides the requests among localities, each locality is planned separately. Traffic that one cannot take
-/// goes to the others, and ejections apply as long as any destination is left.
+/// goes to the others, and ejections apply as long as any destination is left. So it is with the service's steering.
 pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
-    let divided: Vec<u32> = service.locality_shares(port).iter().map(|share| share.permille).collect();
-    let shares = if divided.is_empty() { &[WHOLE][..] } else { &divided };
-    let plan = plan_by(&candidates(service, port, here, Probes::Count, &usable), shares, port, &usable);
+    let plan = plan_by(service, port, &candidates(service, port, here, Probes::Count, &usable), &usable);
     if plan.levels.is_empty() {
-        distribute_shares(&candidates(service, port, here, Probes::Ignored, &|_| true), shares, |_| true).0
+        distribute(service, port, &candidates(service, port, here, Probes::Ignored, &|_| true), &|_| true).0
     } else {
         plan
     }
 }
 
-fn plan_by(candidates: &[Candidate], shares: &[u32], port: u16, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
+/// Whether the operators fix the shares of clusters or localities, so that these do not follow the failback's pace.
+#[must_use]
+pub fn has_fixed_shares(service: &Service, port: u16) -> bool {
+    service.steering().is_some() || service.locality_shares(port).len() > 1
+}
+
+fn plan_by(
+    service: &Service,
+    port: u16,
+    candidates: &[Candidate],
+    usable: impl Fn(&UpstreamKey) -> bool,
+) -> LocalityPlan {
     let usable: Vec<bool> = candidates.iter().map(|candidate| usable(&candidate.destination.key(port))).collect();
     let well = |index: usize| candidates[index].reachable && usable[index];
-    let (plan, is_short) = distribute_shares(candidates, shares, well);
-    if !is_short || (shares.len() > 1 && !plan.levels.is_empty()) {
+    let (plan, is_short) = distribute(service, port, candidates, &well);
+    if !is_short || (has_fixed_shares(service, port) && !plan.levels.is_empty()) {
         return plan;
     }
     let panicking = panic_levels(candidates, &usable);
@@ -326,7 +252,31 @@ fn plan_by(candidates: &[Candidate], shares: &[u32], port: u16, usable: impl Fn(
         let candidate = &candidates[index];
         candidate.reachable && (usable[index] || panicking.contains(&candidate.proximity))
     };
-    distribute_shares(candidates, shares, healthy_or_panicking).0
+    distribute(service, port, candidates, &healthy_or_panicking).0
+}
+
+/// Distributes all requests among the candidates, of which `healthy` takes the index. Also returns whether the requests
+/// exceed their capacity.
+fn distribute(
+    service: &Service,
+    port: u16,
+    candidates: &[Candidate],
+    healthy: &dyn Fn(usize) -> bool,
+) -> (LocalityPlan, bool) {
+    let divided: Vec<u32> = service.locality_shares(port).iter().map(|share| share.permille).collect();
+    let (pool, shares) = (Pool { candidates, healthy }, if divided.is_empty() { &[WHOLE][..] } else { &divided });
+    let (levels, is_short) = match service.steering() {
+        None => pool.divide(shares, |candidate| Some(candidate.share)),
+        Some(steering) => (steered::levels(&pool, steering, shares, follows_claims(service, port)), true),
+    };
+    (LocalityPlan { levels }, is_short)
+}
+
+/// Whether the shares and priorities of exports apply. A DestinationRule of the caller that names localities wins.
+#[must_use]
+pub fn follows_claims(service: &Service, port: u16) -> bool {
+    let policy = service.traffic_policy(port);
+    policy.shares.is_empty() && policy.next_region.is_none()
 }
 
 /// Returns the levels in which less than [`PANIC_PERMILLE`] of the ready capacity is not ejected.
@@ -404,68 +354,60 @@ fn candidates(
     all
 }
 
-/// Distributes each of the `shares` among its candidates. Also returns whether any share exceeded their capacity.
-fn distribute_shares(
-    candidates: &[Candidate],
-    shares: &[u32],
-    healthy: impl Fn(usize) -> bool,
-) -> (LocalityPlan, bool) {
-    let mut levels = Vec::new();
-    let divided = shares.iter().enumerate().filter(|(_, whole)| **whole > 0);
-    let unassigned =
-        divided.map(|(share, whole)| fill_levels(&mut levels, candidates, share, (*whole).into(), &healthy));
-    let unassigned = unassigned.sum();
-    share_out_rest(&mut levels, unassigned);
-    (LocalityPlan { levels }, unassigned > 0)
+/// The candidates of one plan, and their health by index.
+struct Pool<'a> {
+    candidates: &'a [Candidate],
+    healthy: &'a dyn Fn(usize) -> bool,
 }
 
-/// Distributes one share over the levels, nearest first: each takes as much of the remainder as its health allows.
-/// Returns the unassigned rest.
-fn fill_levels(
-    levels: &mut Vec<Priority>,
-    candidates: &[Candidate],
-    share: usize,
-    whole: u64,
-    healthy: impl Fn(usize) -> bool,
-) -> u64 {
-    let mut unassigned = whole;
-    for proximity in Proximity::ALL {
-        let is_member = |candidate: &Candidate| candidate.proximity == proximity && candidate.share == share;
-        let members = || candidates.iter().enumerate().filter(move |(_, candidate)| is_member(candidate));
-        let total: u64 = members().map(|(_, candidate)| candidate.total).sum();
-        let chosen = members().filter(|(index, candidate)| candidate.ready > 0 && healthy(*index));
-        let chosen: Vec<&Candidate> = chosen.map(|(_, candidate)| candidate).collect();
-        if chosen.is_empty() {
-            continue;
+impl Pool<'_> {
+    /// The candidates that can take requests.
+    fn serving(&self) -> impl Iterator<Item = &Candidate> {
+        let all = self.candidates.iter().enumerate();
+        all.filter(|(index, candidate)| candidate.ready > 0 && (self.healthy)(*index)).map(|(_, candidate)| candidate)
+    }
+
+    /// Distributes each of the `shares` among the candidates for which `share_of` returns its index, and scales the result
+    /// to [`WHOLE`]. Also returns whether any share exceeded their capacity.
+    fn divide(&self, shares: &[u32], share_of: impl Fn(&Candidate) -> Option<usize>) -> (Vec<Priority>, bool) {
+        let (mut levels, mut is_short) = (Vec::new(), false);
+        for (share, whole) in shares.iter().enumerate().filter(|(_, whole)| **whole > 0) {
+            is_short |= self.fill_levels(&mut levels, *whole, |candidate| share_of(candidate) == Some(share)) > 0;
         }
-        let ready: u64 = chosen.iter().map(|candidate| candidate.ready).sum();
-        // At least something, however little of the level is left: it may be all that is left anywhere.
-        let able = (OVERPROVISIONING_PERMILLE * ready / total.max(1)).min(u64::from(WHOLE));
-        let able = (able * whole / u64::from(WHOLE)).max(1);
-        let taken = able.min(unassigned);
-        unassigned -= taken;
-        let destinations = chosen.into_iter().map(|candidate| candidate.destination.clone()).collect();
-        let share = |of: u64| u32::try_from(of).unwrap_or(WHOLE);
-        levels.push(Priority { proximity, share: share(taken), able: share(able), destinations });
+        scale(&mut levels, WHOLE);
+        (levels, is_short)
     }
-    unassigned
+
+    /// Distributes `whole` over the levels of some candidates, nearest first: each takes as much of the remainder as its
+    /// health allows. Returns the unassigned rest.
+    fn fill_levels(&self, levels: &mut Vec<Priority>, whole: u32, is_meant: impl Fn(&Candidate) -> bool) -> u32 {
+        let mut unassigned = whole;
+        for proximity in Proximity::ALL {
+            let is_member = |candidate: &&Candidate| candidate.proximity == proximity && is_meant(candidate);
+            let chosen: Vec<&Candidate> = self.serving().filter(is_member).collect();
+            if chosen.is_empty() {
+                continue;
+            }
+            let total: u64 = self.candidates.iter().filter(is_member).map(|candidate| candidate.total).sum();
+            let ready: u64 = chosen.iter().map(|candidate| candidate.ready).sum();
+            let able = u32::try_from(OVERPROVISIONING_PERMILLE * ready / total.max(1)).unwrap_or(WHOLE).min(WHOLE);
+            // At least something, however little of the level is left: it may be all that is left anywhere.
+            let able = (able * whole / WHOLE).max(1);
+            let share = able.min(unassigned);
+            unassigned -= share;
+            let destinations = chosen.into_iter().map(|candidate| candidate.destination.clone()).collect();
+            levels.push(Priority { proximity, share, able, destinations });
+        }
+        unassigned
+    }
 }
 
-/// Scales the shares up proportionally when all levels together cannot take all traffic.
-fn share_out_rest(levels: &mut [Priority], unassigned: u64) {
-    let assigned: u64 = levels.iter().map(|level| u64::from(level.share)).sum();
-    if unassigned == 0 || assigned == 0 {
-        return;
-    }
-    let mut left = u64::from(WHOLE);
-    for level in levels.iter_mut() {
-        let share = (u64::from(level.share) * u64::from(WHOLE) / assigned).min(left);
-        left -= share;
-        level.share = u32::try_from(share).unwrap_or(WHOLE);
-    }
-    if let Some(nearest) = levels.first_mut() {
-        nearest.share += u32::try_from(left).unwrap_or(0);
-    }
+/// Scales the shares proportionally, so that their sum is `whole`. The first level with a share gets the remainder.
+fn scale(levels: &mut [Priority], whole: u32) {
+    let Some(first) = levels.iter().position(|level| level.share > 0) else { return };
+    let assigned: u32 = levels.iter().map(|level| level.share).sum();
+    levels.iter_mut().for_each(|level| level.share = level.share * whole / assigned);
+    levels[first].share += whole - levels.iter().map(|level| level.share).sum::<u32>();
 }
 
 #[cfg(test)]

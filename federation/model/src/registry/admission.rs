@@ -1,16 +1,17 @@
 //! Admission of gateways: tokens, their redemption, and the certificates that make a gateway a member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::node::Introduction;
 use super::outcome::{Outcome, Refusal};
 use crate::name::ClusterName;
+use crate::name::host::HostPort;
 use crate::value::time::UnixMillis;
 
 use super::audit::Event;
-use super::node::{Certificates, ISSUED_MAX, Node, NodeId, Pending, Requests};
+use super::node::{ADVERTISED_MAX, Certificates, Contact, ISSUED_MAX, Node, NodeId, Pending, Requests};
 use super::token::{Admitted, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
 use crate::value::digest::Digest;
@@ -20,6 +21,8 @@ use crate::value::digest::Digest;
 pub(super) const PENDING_DENIED: Duration = Duration::from_secs(100 * 24 * 3600);
 /// Maximum size of a certificate or certificate request in bytes: four times the size of a federation's own.
 pub const DER_LEN_MAX: usize = 4_096;
+/// Maximum number of [seeds](Registry::seeds): the gateways of a few clusters are enough to find a live one.
+const SEEDS_MAX: usize = 16;
 
 impl Registry {
     /// Checks that `minter` may issue `grant`. A cluster grants the identities of its own workloads and invites its own
@@ -121,7 +124,7 @@ impl Registry {
         }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
-        self.check_address(&newcomer.east_west)?;
+        self.check_addresses(&newcomer.east_west, &newcomer.advertised)?;
         check_requests(&newcomer.requests)?;
         self.check_keys(&newcomer.requests, |node| node.is_gateway(newcomer))?;
         if self.nodes.values().filter(|node| !node.is_gateway(newcomer)).count() >= NODES_MAX {
@@ -130,8 +133,8 @@ impl Registry {
         if self.nodes.values().any(|node| node.is_gateway(newcomer)) {
             self.check_denied_by_itself(&newcomer.cluster)?;
         }
-        if let Grant::Join(Invitation { role, .. }) = token.grant {
-            self.admit_in_role(&newcomer.cluster, role)?;
+        if let Grant::Join(Invitation { role, if_dialed, .. }) = token.grant {
+            self.admit_in_role(&newcomer.cluster, role, if_dialed)?;
         }
         let node = self.admit_gateway(newcomer, at);
         if let Some(token) = self.tokens.get_mut(id) {
@@ -142,19 +145,38 @@ impl Registry {
         Ok(Outcome::Admitted { node })
     }
 
+    pub(super) fn check_addresses(&self, east_west: &SocketAddr, advertised: &[HostPort]) -> Result<(), Refusal> {
+        if advertised.len() > ADVERTISED_MAX {
+            return Err(limit_reached("advertised addresses", ADVERTISED_MAX));
+        }
+        let mut all = advertised.iter().filter_map(HostPort::address).chain([*east_west]);
+        all.try_for_each(|address| self.check_address(&address))
+    }
+
+    /// The gateways that a gateway dials as long as it has no registry: `first`, and the oldest others that have an
+    /// address. Clusters that were never dialed come last.
+    #[must_use]
+    pub fn seeds(&self, first: NodeId) -> BTreeMap<NodeId, Contact> {
+        let mut all: Vec<_> = self.members().map(|(id, node)| (*id, node.contact())).collect();
+        all.retain(|(_, contact)| !contact.hosts.is_empty());
+        all.sort_by_key(|(id, contact)| (*id != first, self.promised_role(&contact.cluster).is_some()));
+        all.into_iter().take(SEEDS_MAX).collect()
+    }
+
+    /// Whether `node` is the first gateway that its cluster has had since it became a member.
+    #[must_use]
+    pub fn is_first_of_cluster(&self, node: NodeId) -> bool {
+        let Some(own) = self.nodes.get(&node).filter(|own| own.inherited.is_empty()) else { return false };
+        self.nodes.range(..node).all(|(_, older)| older.cluster != own.cluster)
+    }
+
     /// Checks that other machines can reach `address`: every gateway of the federation will dial it.
     ///
     /// # Errors
     /// [`Refusal::BadAddress`].
     pub fn check_address(&self, address: &SocketAddr) -> Result<(), Refusal> {
-        let ip = address.ip().to_canonical();
-        let local = match ip {
-            IpAddr::V4(four) => four.is_link_local() || four.is_broadcast(),
-            IpAddr::V6(six) => six.is_unicast_link_local(),
-        };
         // Loopback is allowed only if a gateway already uses it, as in a federation on one machine.
-        let bad_loopback = ip.is_loopback() && !self.nodes.values().any(|node| node.east_west.ip().is_loopback());
-        if local || bad_loopback || ip.is_unspecified() || ip.is_multicast() || address.port() == 0 {
+        if !is_dialable(address, self.nodes.values().any(|node| node.east_west.ip().is_loopback())) {
             return Err(Refusal::BadAddress { address: *address });
         }
         Ok(())
@@ -268,6 +290,21 @@ impl Registry {
         self.record(at, origin, Event::Certified { node: id, cluster, authority_key: *authority_key, root });
         Ok(Outcome::Changed)
     }
+}
+
+/// Whether other machines can reach `address`. With `allows_loopback`, other processes of this one suffice.
+#[must_use]
+pub fn is_dialable(address: &SocketAddr, allows_loopback: bool) -> bool {
+    let ip = address.ip().to_canonical();
+    let is_local = match ip {
+        IpAddr::V4(four) => four.is_link_local() || four.is_broadcast(),
+        IpAddr::V6(six) => six.is_unicast_link_local(),
+    };
+    !(is_local
+        || (ip.is_loopback() && !allows_loopback)
+        || ip.is_unspecified()
+        || ip.is_multicast()
+        || address.port() == 0)
 }
 
 fn check_requests(requests: &Requests) -> Result<(), Refusal> {

@@ -127,6 +127,13 @@ pub enum Event {
         /// Whether the drain began or ended.
         draining: bool,
     },
+    /// The evacuated part of a cluster's calls changed. Since protocol 5.
+    Evacuated {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The new part.
+        percent: u8,
+    },
     /// A cluster left.
     Left {
         /// The cluster.

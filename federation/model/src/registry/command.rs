@@ -14,6 +14,7 @@ use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
 use super::token::{ClusterRole, Grant, TokenId};
 use super::trust::{Envelopes, Phase, Root};
 use super::vip::VipNumber;
+use crate::name::host::HostPort;
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, FederationDomain, Label, NameError, ServiceName};
 use crate::service::Export;
@@ -141,6 +142,11 @@ pub enum Command {
         /// Its role.
         role: ClusterRole,
     },
+    /// Reports that the origin has dialed a cluster, which then gets the role that waited for this.
+    ConfirmRole {
+        /// The cluster.
+        cluster: ClusterName,
+    },
     /// Carries changes over from a registry that this one has replaced.
     Merge {
         /// The changes, which are applied in order.
@@ -175,6 +181,9 @@ pub enum Command {
         node: NodeId,
         /// Its new east-west address.
         east_west: SocketAddr,
+        /// As in [`Node::advertised`]. Since protocol 5.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        advertised: Vec<HostPort>,
         /// The new address of its control port, if its cluster's sidecars can reach it.
         control: Option<SocketAddr>,
         /// The new locality of its cluster.
@@ -186,6 +195,13 @@ pub enum Command {
         cluster: ClusterName,
         /// Whether to start or to end the drain.
         draining: bool,
+    },
+    /// Moves a part of a cluster's calls to other clusters, for services that they have too. Since protocol 5.
+    Evacuate {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The part, up to 100; 0 ends the evacuation.
+        percent: u8,
     },
     /// Ends a cluster's membership gracefully.
     Leave {

@@ -1,4 +1,4 @@
-//! Draining, leaving and fencing. The keys of a departed cluster stay denied until their last certificate expires, so
+//! Leaving and fencing. The keys of a departed cluster stay denied until their last certificate expires, so
 //! that none of its gateways can return with old data.
 
 use std::collections::BTreeMap;
@@ -72,33 +72,16 @@ impl Departure {
 }
 
 impl Registry {
-    fn check_member_cluster(&self, cluster: &ClusterName) -> Result<(), Refusal> {
+    pub(super) fn check_member_cluster(&self, cluster: &ClusterName) -> Result<(), Refusal> {
         if self.is_member(cluster) { Ok(()) } else { Err(Refusal::ClusterUnknown { cluster: cluster.clone() }) }
     }
 
-    fn check_own_or_administrator(&self, origin: &ClusterName, cluster: &ClusterName) -> Result<(), Refusal> {
-        if origin == cluster { Ok(()) } else { self.check_administrator(origin) }
-    }
-
-    pub(super) fn drain(
-        &mut self,
+    pub(super) fn check_own_or_administrator(
+        &self,
         origin: &ClusterName,
         cluster: &ClusterName,
-        draining: bool,
-        at: UnixMillis,
-    ) -> Result<Outcome, Refusal> {
-        self.check_own_or_administrator(origin, cluster)?;
-        self.check_member_cluster(cluster)?;
-        if self.draining.contains_key(cluster) == draining {
-            return Ok(Outcome::Unchanged);
-        }
-        if draining {
-            self.draining.insert(cluster.clone(), at);
-        } else {
-            self.draining.remove(cluster);
-        }
-        self.record(at, origin, Event::Drained { cluster: cluster.clone(), draining });
-        Ok(Outcome::Changed)
+    ) -> Result<(), Refusal> {
+        if origin == cluster { Ok(()) } else { self.check_administrator(origin) }
     }
 
     /// Whether a cluster left gracefully and has not rejoined.
@@ -222,6 +205,7 @@ impl Registry {
         }
         self.withdraw_all(cluster);
         self.draining.remove(cluster);
+        self.evacuated.remove(cluster);
         // Lifting a fence does not hand out the root's key.
         let role = (manner != DepartureKind::Left).then(|| self.role_of(cluster).without_key());
         self.record_role(cluster, role);

@@ -82,7 +82,9 @@ impl Offers {
         self.iter().min_by_key(|(cluster, offer)| (offer.since, *cluster)).map(|(_, offer)| offer)
     }
 
-    fn with_export(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
+    /// These exports, with that of `cluster` added or replaced.
+    #[must_use]
+    pub fn with_export(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
         let before = self.0.iter().take_while(|(known, _)| known < cluster).cloned();
         let after = self.0.iter().skip_while(|(known, _)| known <= cluster).cloned();
         Self(before.chain([(cluster.clone(), offer)]).chain(after).collect())
@@ -106,6 +108,8 @@ pub struct Exports {
     by_cluster: OrdMap<ClusterName, Offered>,
     /// The sum of [`Export::size`] over each cluster's exports.
     sizes: OrdMap<ClusterName, usize>,
+    /// The number of exports that [steer](Export::steers).
+    steering: usize,
 }
 
 impl Exports {
@@ -156,12 +160,19 @@ impl Exports {
         self.sizes.values().sum()
     }
 
+    /// Whether any export has a setting that needs protocol 5.
+    #[must_use]
+    pub fn any_steers(&self) -> bool {
+        self.steering > 0
+    }
+
     /// The services whose exports differ in `later`. Shared subtrees are skipped.
     pub fn changed_services<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = &'a ServiceName> {
         self.by_service.diff(&later.by_service).map(key)
     }
 
-    fn insert(&mut self, cluster: &ClusterName, service: &ServiceName, offer: Exported) {
+    /// Adds or replaces the export of a cluster.
+    pub fn insert(&mut self, cluster: &ClusterName, service: &ServiceName, offer: Exported) {
         let offer = Arc::new(offer);
         // Reuse the stored names, so that all entries share one allocation however often a name was parsed.
         let cluster = self.by_cluster.get_key_value(cluster).map_or(cluster, |(known, _)| known).clone();
@@ -169,7 +180,9 @@ impl Exports {
         let offers = self.by_service.get(&service).cloned().unwrap_or_default().with_export(&cluster, offer.clone());
         self.by_service.insert(service.clone(), offers);
         let size = offer.export.size();
+        self.steering += usize::from(offer.export.steers());
         let before = self.by_cluster.entry(cluster.clone()).or_default().insert(service, offer);
+        self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.steers()));
         let sum = self.sizes.entry(cluster).or_default();
         *sum = *sum + size - before.map_or(0, |before| before.export.size());
     }
@@ -185,7 +198,9 @@ impl Exports {
             self.by_service.insert(service.clone(), offers);
         }
         if let Some(offered) = self.by_cluster.get_mut(cluster) {
-            let size = offered.remove(service).map_or(0, |offer| offer.export.size());
+            let removed = offered.remove(service);
+            self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.steers()));
+            let size = removed.map_or(0, |offer| offer.export.size());
             if let Some(sum) = self.sizes.get_mut(cluster) {
                 *sum -= size;
             }
@@ -251,19 +266,35 @@ impl Registry {
             }
             None => at,
         };
+        self.retire_aliases(origin, service);
         self.exports.insert(origin, service, Exported { export: export.clone(), since });
-        // Earlier versions do not implement the quotas, but they cannot read a registry with signatures either.
-        if self.requires_signatures() {
-            self.vips.assign_to(origin, service);
-        } else {
-            self.vips.assign(service);
-        }
+        self.assign_address(origin, service);
+        export.aliases(service, origin).for_each(|alias| self.assign_address(origin, &alias));
         Ok(Outcome::Changed)
     }
 
+    fn assign_address(&mut self, origin: &ClusterName, name: &ServiceName) {
+        // Earlier versions do not implement the quotas, but they cannot read a registry with signatures either.
+        if self.requires_signatures() {
+            self.vips.assign_to(origin, name);
+        } else {
+            self.vips.assign(name);
+        }
+    }
+
+    /// Retires the addresses of the aliases that a cluster's recorded export has.
+    fn retire_aliases(&mut self, origin: &ClusterName, service: &ServiceName) {
+        if let Some(known) = self.exports.get(service).and_then(|offers| offers.get(origin)) {
+            known.export.aliases(service, origin).for_each(|alias| self.vips.retire(&alias));
+        }
+    }
+
     pub(super) fn withdraw_export(&mut self, origin: &ClusterName, service: &ServiceName) -> Outcome {
+        self.retire_aliases(origin, service);
         match self.exports.remove(origin, service) {
             None => return Outcome::Unchanged,
+            // An export under the name of an alias must not cost that its address. Earlier versions have no aliases.
+            Some(0) if service.is_alias() && self.exports.any_steers() => {}
             Some(0) => self.vips.retire(service),
             Some(_) => {}
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::exports::Offers;
 use crate::name::{ClusterName, Label};
-use crate::service::{Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport};
+use crate::service::{AppProtocol, Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport};
 
 /// The service that other clusters see.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,4 +113,48 @@ pub fn conflicts(offers: &Offers) -> Vec<(Subject, Vec<&ClusterName>)> {
         (!clusters.is_empty()).then_some((subject, clusters))
     };
     Subject::ALL.into_iter().filter_map(differing).collect()
+}
+
+/// Describes the conflicts between exports: the reasons for a condition, and a message with the clusters that differ.
+#[must_use]
+pub fn describe_conflicts(offers: &Offers) -> Option<(String, String)> {
+    let conflicts = conflicts(offers);
+    let (oldest, _) = *offers.oldest_first().first()?;
+    let reasons: Vec<&str> = conflicts.iter().map(|(subject, _)| named(*subject).0).collect();
+    let messages = conflicts.iter().map(|(subject, clusters)| {
+        let names = clusters.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        format!("{} of {} of {} clusters ({names})", named(*subject).1, clusters.len(), offers.len())
+    });
+    let messages = messages.collect::<Vec<_>>().join("; ");
+    (!reasons.is_empty())
+        .then(|| (reasons.join(","), format!("not as in {oldest}, whose export is the oldest and counts: {messages}")))
+}
+
+/// Returns a conflict's condition reason, and the name of the conflicting field in Kubernetes.
+fn named(subject: Subject) -> (&'static str, &'static str) {
+    match subject {
+        Subject::Ports => ("PortConflict", "ports"),
+        Subject::Headless => ("TypeConflict", "type"),
+        Subject::Affinity => ("SessionAffinityConflict", "sessionAffinity"),
+        Subject::AffinityTime => ("SessionAffinityConfigConflict", "sessionAffinityConfig"),
+        Subject::TrafficPolicy => ("InternalTrafficPolicyConflict", "internalTrafficPolicy"),
+        Subject::TrafficDistribution => ("TrafficDistributionConflict", "trafficDistribution"),
+        Subject::Labels => ("LabelsConflict", "exportedLabels"),
+        Subject::Annotations => ("AnnotationsConflict", "exportedAnnotations"),
+    }
+}
+
+/// Describes the ports that one cluster exports for HTTP and another for TCP, if there are any.
+#[must_use]
+pub fn describe_contested_ports(offers: &Offers) -> Option<String> {
+    let ports =
+        || offers.iter().flat_map(|(cluster, offer)| offer.export.ports.iter().map(move |port| (cluster, port)));
+    let (opaque, port, http) =
+        ports().filter(|(_, port)| port.protocol == AppProtocol::Tcp).find_map(|(opaque, port)| {
+            let (http, _) = ports().find(|(_, other)| other.port == port.port && other.protocol.is_http())?;
+            Some((opaque, port.port, http))
+        })?;
+    Some(format!(
+        "port {port} is TCP in {opaque} and HTTP in {http}, so only HTTP fails over between them: declare the same protocol in both"
+    ))
 }

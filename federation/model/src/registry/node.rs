@@ -1,9 +1,10 @@
 //! Members: the gateways of the federation, their keys and their certificates.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::name::host::HostPort;
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
 use crate::value::blob::Blob;
@@ -15,6 +16,25 @@ pub type NodeId = u64;
 
 /// Maximum number of certificate pairs kept per gateway: enough for quarterly renewals and a rotation or two.
 pub const ISSUED_MAX: usize = 8;
+
+/// Maximum number of names and addresses that one gateway advertises.
+pub const ADVERTISED_MAX: usize = 8;
+/// The east-west address of a gateway that has none. Gateways of version 0.2.0 need one, and packets to this one are
+/// discarded (RFC 6666).
+pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0)), 15_443);
+
+/// The way to dial a gateway, as far as the registry knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contact {
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name within the cluster.
+    pub gateway: Label,
+    /// As in [`Node::east_west`].
+    pub east_west: SocketAddr,
+    /// The names and addresses to try, in order. Empty if it has none.
+    pub hosts: Vec<HostPort>,
+}
 
 /// An X25519 public key (RFC 7748), to which a secret can be sealed for one gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +73,9 @@ pub struct Introduction {
     pub locality: Locality,
     /// The address at which other gateways and sidecars reach its east-west port.
     pub east_west: SocketAddr,
+    /// All names and addresses of that port, in order; empty if `east_west` is the only one. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub advertised: Vec<HostPort>,
     /// The public key to which secrets for this gateway are sealed.
     pub sealing_key: SealingKey,
     /// Its certificate requests.
@@ -112,8 +135,11 @@ pub struct Node {
     pub gateway: Label,
     /// The cluster's locality.
     pub locality: Locality,
-    /// The address at which others reach its east-west port.
+    /// The address at which others reach its east-west port, or [`NO_ADDRESS`].
     pub east_west: SocketAddr,
+    /// All names and addresses of that port, in order; empty if `east_west` is the only one. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub advertised: Vec<HostPort>,
     /// The address at which its cluster's sidecars reach its control port, once it has reported one.
     pub control: Option<SocketAddr>,
     /// The public key to which secrets for this gateway are sealed.
@@ -135,6 +161,7 @@ impl Node {
             gateway: newcomer.gateway.clone(),
             locality: newcomer.locality.clone(),
             east_west: newcomer.east_west,
+            advertised: newcomer.advertised.clone(),
             control: None,
             sealing_key: newcomer.sealing_key,
             joined_at: at,
@@ -142,6 +169,14 @@ impl Node {
             issued: Vec::new(),
             inherited: Vec::new(),
         }
+    }
+
+    /// The way to dial it.
+    #[must_use]
+    pub fn contact(&self) -> Contact {
+        let only = (self.advertised.is_empty() && self.east_west != NO_ADDRESS).then(|| self.east_west.into());
+        let hosts = self.advertised.iter().cloned().chain(only).collect();
+        Contact { cluster: self.cluster.clone(), gateway: self.gateway.clone(), east_west: self.east_west, hosts }
     }
 
     /// Whether this is the record of the gateway that introduces itself, perhaps under an older key.

@@ -4,17 +4,21 @@
 //! more than it had, and can be rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::Registry;
 use super::audit::Event;
+use super::node::Node;
 use super::outcome::{Outcome, Refusal};
 use super::token::{ClusterRole, Grant, Invitation, Token};
 use super::trust::{Custody, Trust};
+use super::{Federation, Registry};
 use crate::name::ClusterName;
 use crate::value::time::UnixMillis;
 
 /// The clusters that get the root's key unless an operator says otherwise. Each further one is a place to steal it from.
 const KEEPERS_DEFAULT: usize = 3;
+/// How long a cluster that waits to be dialed counts as the keeper that it would be. Load balancers take minutes.
+const DIALED_WITHIN: Duration = Duration::from_secs(600);
 
 /// The role of each member, and of each fenced cluster.
 pub type Roles = BTreeMap<ClusterName, ClusterRole>;
@@ -41,6 +45,12 @@ impl Registry {
         }
     }
 
+    /// The role that a guest gets once another cluster has dialed it.
+    #[must_use]
+    pub fn promised_role(&self, cluster: &ClusterName) -> Option<ClusterRole> {
+        self.federation()?.promised_roles.get(cluster).copied()
+    }
+
     /// Whether a gateway of `cluster` can open the signing root's key, or may import what an offline root signed.
     pub(super) fn can_issue(&self, cluster: &ClusterName) -> bool {
         self.trust().is_some_and(|trust| match &trust.issuer().custody {
@@ -65,8 +75,12 @@ impl Registry {
             Grant::Join(open) if open.role == Some(ClusterRole::Keeper) => Some(open),
             _ => None,
         });
-        let waiting = self.nodes.values().map(|node| &node.cluster);
-        let mut named: BTreeSet<_> = waiting.filter(|cluster| self.role_of(cluster) == ClusterRole::Keeper).collect();
+        let keeps = |node: &&Node| {
+            let is_new = node.joined_at.saturating_add(DIALED_WITHIN) > now;
+            let promised = self.promised_role(&node.cluster).filter(|_| is_new);
+            promised.unwrap_or_else(|| self.role_of(&node.cluster)) == ClusterRole::Keeper
+        };
+        let mut named: BTreeSet<_> = self.nodes.values().filter(keeps).map(|node| &node.cluster).collect();
         let mut unnamed = 0;
         for invitation in invited.chain([invitation]) {
             match &invitation.cluster {
@@ -92,7 +106,8 @@ impl Registry {
 
     /// Records or removes a role, if the registry has roles.
     pub(super) fn record_role(&mut self, cluster: &ClusterName, role: Option<ClusterRole>) {
-        let Some(roles) = self.federation_mut().and_then(|federation| federation.roles.as_mut()) else { return };
+        let Some(Federation { roles: Some(roles), promised_roles, .. }) = self.federation_mut() else { return };
+        promised_roles.remove(cluster);
         match role {
             Some(role) => roles.insert(cluster.clone(), role),
             None => roles.remove(cluster),
@@ -101,18 +116,46 @@ impl Registry {
 
     /// Gives a new cluster the role that its token names. A gateway of a member has that cluster's rights, so its token
     /// must not name fewer: a token for a region lets the joining gateway choose its cluster's name.
-    pub(super) fn admit_in_role(&mut self, cluster: &ClusterName, granted: Option<ClusterRole>) -> Result<(), Refusal> {
+    pub(super) fn admit_in_role(
+        &mut self,
+        cluster: &ClusterName,
+        granted: Option<ClusterRole>,
+        if_dialed: bool,
+    ) -> Result<(), Refusal> {
         if !self.is_member(cluster) {
-            self.record_role(cluster, Some(granted.unwrap_or(ClusterRole::Voter)));
+            let role = granted.unwrap_or(ClusterRole::Voter);
+            self.record_role(cluster, Some(if if_dialed { ClusterRole::Guest } else { role }));
+            if let Some(federation) = self.federation_mut().filter(|federation| if_dialed && federation.roles.is_some())
+            {
+                federation.promised_roles.insert(cluster.clone(), role);
+            }
             return Ok(());
         }
-        let present = self.role_of(cluster);
+        let present = self.promised_role(cluster).unwrap_or_else(|| self.role_of(cluster));
         let is_covered = granted.is_none_or(|granted| match granted {
             ClusterRole::Keeper => true,
             ClusterRole::Voter => present != ClusterRole::Keeper,
             ClusterRole::Witness | ClusterRole::Guest => present == granted,
         });
         if is_covered { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster: cluster.clone(), present }) }
+    }
+
+    /// Gives a cluster its promised role. Others may have become keepers meanwhile.
+    pub(super) fn confirm_role(
+        &mut self,
+        origin: &ClusterName,
+        cluster: &ClusterName,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        let promised = self.promised_role(cluster).filter(|_| self.is_member(cluster));
+        let Some(promised) = promised else { return Ok(Outcome::Unchanged) };
+        if self.role_of(origin) == ClusterRole::Guest {
+            return Err(Refusal::NotAdministrator { origin: origin.clone() });
+        }
+        let role = if self.keeper_clusters().len() < KEEPERS_DEFAULT { promised } else { promised.without_key() };
+        self.record_role(cluster, Some(role));
+        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role: self.role_of(cluster) });
+        Ok(Outcome::Changed)
     }
 
     pub(super) fn set_role(
@@ -123,7 +166,8 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         self.check_named(origin, &BTreeSet::from([cluster.clone()]))?;
-        if self.roles().and_then(|roles| roles.get(cluster)) == Some(&role) && self.role_of(cluster) == role {
+        let recorded = self.roles().and_then(|roles| roles.get(cluster));
+        if recorded == Some(&role) && self.role_of(cluster) == role && self.promised_role(cluster).is_none() {
             return Ok(Outcome::Unchanged);
         }
         if role != ClusterRole::Keeper && self.is_last_keeper(cluster) {

@@ -262,6 +262,7 @@ fn a_gateway_is_where_other_machines_reach_it() {
         east_west: address.parse().expect("an address"),
         control: None,
         locality: "us-west-2".parse().expect("a locality"),
+        advertised: Vec::new(),
     };
     for bad in [
         "0.0.0.0:1",
@@ -277,7 +278,7 @@ fn a_gateway_is_where_other_machines_reach_it() {
         fed.refuses("us-west", moved(bad), Refusal::BadAddress { address });
         let Command::UpdateNode { node, locality, .. } = moved(bad) else { unreachable!("it moves") };
         let east_west = "127.0.99.1:1".parse().expect("an address");
-        let control = Command::UpdateNode { node, east_west, control: Some(address), locality };
+        let control = Command::UpdateNode { node, east_west, control: Some(address), locality, advertised: Vec::new() };
         fed.refuses("us-west", control, Refusal::BadAddress { address });
     }
     // Loopback is allowed while the federation runs on one machine.
@@ -311,6 +312,7 @@ fn a_cluster_moves_only_its_own_gateways() {
         east_west: ([127, 0, 99, 1], 15443).into(),
         control: None,
         locality: "mars-1".parse().expect("a locality"),
+        advertised: Vec::new(),
     };
     fed.refuses("us-west", moved(1), Refusal::NotOwner { origin: cluster("us-west") });
     fed.refuses("us-west", moved(99), Refusal::NodeUnknown { node: 99 });

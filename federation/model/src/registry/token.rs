@@ -116,6 +116,9 @@ pub struct Invitation {
     /// The role of a cluster that is not a member yet; a voter if it is not set. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<ClusterRole>,
+    /// Whether the cluster is a guest until another one has dialed it, and gets `role` only then. Since protocol 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_dialed: bool,
     /// Whether a gateway may replace a running one of the same name. Since protocol 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
@@ -124,7 +127,7 @@ pub struct Invitation {
 /// One gateway of any cluster.
 impl Default for Invitation {
     fn default() -> Self {
-        Self { cluster: None, region: None, from: None, uses: 1, role: None, replaces: false }
+        Self { cluster: None, region: None, from: None, uses: 1, role: None, if_dialed: false, replaces: false }
     }
 }
 

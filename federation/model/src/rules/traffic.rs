@@ -60,9 +60,62 @@ pub struct TrafficPolicy {
     /// How long an idle HTTP/1 connection to an instance is kept; `None` for the data plane's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<Duration>,
+    /// The settings of TCP connections.
+    #[serde(default, skip_serializing_if = "TcpSettings::is_default")]
+    pub tcp: TcpSettings,
     /// Per-port policies, which cannot have per-port policies themselves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<u16, Arc<Self>>,
+}
+
+/// The settings of the TCP connections to a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TcpSettings {
+    /// The probes on connections to instances without a sidecar. Sessions between data planes have pings.
+    pub keepalive: Keepalive,
+    /// The time without a byte that ends a connection whose bytes pass unread; `None` for no limit.
+    pub idle_timeout: Option<Duration>,
+}
+
+impl TcpSettings {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// TCP keepalive (RFC 9293 §3.8.4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keepalive {
+    /// The silence before the first probe.
+    pub time_secs: u16,
+    /// The time between unanswered probes.
+    pub interval_secs: u16,
+    /// The unanswered probes that end the connection.
+    pub probes: u8,
+}
+
+impl Keepalive {
+    /// Clouds forget an idle flow after 240 s or more. A machine that has vanished is noticed after 80 s, and a few lost
+    /// probes end nothing.
+    pub const DEFAULT: Self = Self { time_secs: 20, interval_secs: 5, probes: 12 };
+
+    /// The settings within Linux's limits (tcp(7)). A value of 0 means the default.
+    #[must_use]
+    pub fn new(time_secs: u64, interval_secs: u64, probes: u64) -> Self {
+        let seconds =
+            |value: u64, default| u16::try_from(value.min(32_767)).ok().filter(|_| value > 0).unwrap_or(default);
+        Self {
+            time_secs: seconds(time_secs, Self::DEFAULT.time_secs),
+            interval_secs: seconds(interval_secs, Self::DEFAULT.interval_secs),
+            probes: u8::try_from(probes.min(127)).ok().filter(|_| probes > 0).unwrap_or(Self::DEFAULT.probes),
+        }
+    }
+}
+
+impl Default for Keepalive {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
 }
 
 /// The share of requests that some localities get.
@@ -152,6 +205,7 @@ impl TrafficPolicy {
             shares,
             ports,
             idle_timeout: _,
+            tcp: _,
         } = self;
         let parts = (0, PARTS_MAX as u128);
         let whole = if shares.is_empty() { 0 } else { WHOLE_PERMILLE.into() };

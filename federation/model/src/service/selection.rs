@@ -114,6 +114,8 @@ pub enum Selection {
         /// The variant.
         variant: Option<VariantId>,
     },
+    /// The instance with a specific sidecar, ready or not: a session that is open there goes on.
+    Exactly(SidecarId),
     /// Like `Any`, but only instances without a sidecar.
     Plain {
         /// The variant.
@@ -129,6 +131,8 @@ const PREFIX: &str = "is--";
 const ALL: &str = "all";
 /// Precedes the id of a sidecar.
 const ONE: &str = "one-";
+/// Precedes the id of a sidecar that no other may replace.
+const SAME: &str = "same-";
 /// Follows the variant and clients of instances without a sidecar.
 const PLAIN: &str = "-plain";
 
@@ -147,15 +151,15 @@ impl Selection {
     pub fn clients(&self) -> Option<u8> {
         match self {
             Self::Any { clients, .. } | Self::Plain { clients, .. } => *clients,
-            Self::Instance(_) | Self::Sidecar { .. } => None,
+            Self::Instance(_) | Self::Sidecar { .. } | Self::Exactly(_) => None,
         }
     }
 
-    /// Widens the selection to any instance of the same variant, unless it names an instance by host name.
+    /// Widens the selection to any instance of the same variant, unless no other instance will do.
     #[must_use]
     pub fn widened(&self) -> Self {
         match self {
-            Self::Instance(_) => self.clone(),
+            Self::Instance(_) | Self::Exactly(_) => self.clone(),
             Self::Any { variant, clients } | Self::Plain { variant, clients } => {
                 Self::Any { variant: *variant, clients: *clients }
             }
@@ -170,12 +174,12 @@ impl Selection {
         match *self {
             Self::Any { variant, .. } => Some(Self::Any { variant, clients }),
             Self::Plain { variant, .. } => Some(Self::Plain { variant, clients }),
-            Self::Instance(_) | Self::Sidecar { .. } => None,
+            Self::Instance(_) | Self::Sidecar { .. } | Self::Exactly(_) => None,
         }
     }
 
     /// Returns the label in the server name: `is--<variant>-<clients>`, the same with `-plain`,
-    /// `is--one-<sidecar>-<variant>`, or a host name. `None` if all instances are selected. Gateways that do not know a
+    /// `is--one-<sidecar>-<variant>`, `is--same-<sidecar>`, or a host name. `None` if all instances are selected. Gateways that do not know a
     /// form close the connection.
     #[must_use]
     pub fn label(&self) -> Option<Label> {
@@ -184,6 +188,7 @@ impl Selection {
             Self::Any { variant: None, clients: None } => return None,
             Self::Any { variant, clients } => members(*variant, *clients),
             Self::Sidecar { id: SidecarId(id), variant } => format!("{ONE}{id:x}-{}", variant_text(*variant)),
+            Self::Exactly(SidecarId(id)) => format!("{SAME}{id:x}"),
             Self::Plain { variant, clients } => format!("{}{PLAIN}", members(*variant, *clients)),
         };
         format!("{PREFIX}{text}").parse().ok()
@@ -191,6 +196,9 @@ impl Selection {
 
     /// Reads the text of [`label`](Self::label) after its prefix.
     fn read(text: &str) -> Option<Self> {
+        if let Some(id) = text.strip_prefix(SAME) {
+            return Some(Self::Exactly(SidecarId(u64::from_str_radix(id, 16).ok()?)));
+        }
         if let Some(text) = text.strip_prefix(ONE) {
             let (id, variant) = text.split_once('-')?;
             let id = SidecarId(u64::from_str_radix(id, 16).ok()?);
@@ -243,6 +251,7 @@ mod tests {
             (Selection::Any { variant, clients: Some(31) }, "is--2a-31"),
             (Selection::Sidecar { id: SidecarId(0xff), variant: None }, "is--one-ff-all"),
             (Selection::Sidecar { id: SidecarId(0xff), variant }, "is--one-ff-2a"),
+            (Selection::Exactly(SidecarId(0xff)), "is--same-ff"),
             (Selection::Plain { variant: None, clients: None }, "is--all-all-plain"),
             (Selection::Plain { variant, clients: Some(7) }, "is--2a-7-plain"),
         ] {

@@ -1,11 +1,13 @@
 //! The settings of a Service other than its TCP ports. Its ServiceImports in other clusters carry them too (KEP-1645).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
 use super::PORTS_PER_SERVICE_MAX;
+use super::headless::EXPORTED_INSTANCES_MAX;
 use crate::name::{LABEL_LEN_MAX, Label};
 
 /// Maximum number of exported labels and annotations of one service, together.
@@ -38,6 +40,50 @@ pub struct ServiceSettings {
     /// Its `exportedAnnotations`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
+    /// The part of all calls that the export asks for. Since protocol 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<Claim>,
+    /// Whether the cluster's instances have a name and an address of their own. Since protocol 5.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub has_cluster_name: bool,
+    /// The host names of a headless service's instances, ready or not, which get a virtual address in clusters without
+    /// Kubernetes. Set only in exports. Since protocol 5.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub instances: BTreeSet<Label>,
+}
+
+/// An export's statement about the calls that it gets, from all clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Claim {
+    /// A share in per mille, up to [`Claim::SHARE_MAX`].
+    Share(u16),
+    /// All calls while no export with a lower number has an instance. Exports without a priority stand between 1 and 2.
+    Priority(u8),
+}
+
+impl Claim {
+    /// All calls.
+    pub const SHARE_MAX: u16 = 1_000;
+
+    /// The place in the order in which exports serve. One with a share of 0 is the last.
+    #[must_use]
+    pub fn rank(claim: Option<Self>) -> u16 {
+        match claim {
+            Some(Self::Priority(priority)) => 2 * u16::from(priority),
+            Some(Self::Share(0)) => u16::MAX,
+            Some(Self::Share(_)) | None => 3,
+        }
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Share(permille) => write!(f, "share {} %", f64::from(*permille) / 10.0),
+            Self::Priority(priority) => write!(f, "priority {priority}"),
+        }
+    }
 }
 
 /// The instances of the local cluster that a client prefers.
@@ -100,7 +146,14 @@ impl ServiceSettings {
     /// The approximate serialized size, in bytes.
     pub(super) fn size(&self) -> usize {
         let texts = self.labels.iter().chain(&self.annotations).map(|(key, value)| key.len() + value.len() + 6);
-        100 + 80 * self.other_ports.len() + texts.sum::<usize>()
+        let names = self.instances.iter().map(|name| name.as_str().len() + 3);
+        100 + 80 * self.other_ports.len() + texts.chain(names).sum::<usize>()
+    }
+
+    /// Whether any setting needs protocol 5.
+    #[must_use]
+    pub fn steers(&self) -> bool {
+        self.claim.is_some() || self.has_cluster_name || !self.instances.is_empty()
     }
 
     /// The instances that clients prefer. Values of `trafficDistribution` that this release does not know are ignored.
@@ -121,7 +174,9 @@ impl ServiceSettings {
     pub fn check_limits(&self) -> Result<(), (&'static str, usize)> {
         let exported = || self.labels.iter().chain(&self.annotations);
         let distribution = self.traffic_distribution.as_ref().map_or(0, String::len);
+        let share = if let Some(Claim::Share(permille)) = self.claim { permille } else { 0 };
         for (count, limit, what) in [
+            (share.into(), Claim::SHARE_MAX.into(), "per mille in a share"),
             (exported().count(), EXPORTED_LABELS_MAX, "exported labels and annotations of one service"),
             (
                 exported().map(|(key, value)| key.len() + value.len()).sum(),
@@ -129,6 +184,7 @@ impl ServiceSettings {
                 "bytes of exported labels and annotations of one service",
             ),
             (self.other_ports.len(), PORTS_PER_SERVICE_MAX, "ports of one service"),
+            (self.instances.len(), EXPORTED_INSTANCES_MAX, "named instances of one export"),
             (distribution, LABEL_LEN_MAX, "bytes of trafficDistribution"),
         ] {
             if count > limit {

@@ -8,22 +8,26 @@ use imbl::OrdMap;
 use ipnet::IpNet;
 
 use super::{
-    ConsumerTraffic, Coverage, Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant,
-    Service, Site, View,
+    ConsumerTraffic, Coverage, Gateway, Members, NamedCluster, RemoteBackend, RemoteCluster, RemoteVariant, Service,
+    Site, Steering, View,
 };
-use crate::catalog::LocalCatalog;
-use crate::health::{Agreement, FailedEndpoints, PeerHealth, PeerTable, Reach};
+use crate::catalog::{Imports, LocalCatalog};
+use crate::health::{Agreement, DialTargets, FailedEndpoints, PeerHealth, PeerTable, Reach};
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
 use crate::registry::exports::{Exported, Offers};
-use crate::rules::external::{self, is_metadata_service};
+use crate::registry::node::NodeId;
+use crate::rules::external;
 use crate::rules::http::{ByService, Routes};
 use crate::rules::subsets::{Subset, Subsets};
 use crate::rules::tenancy::TrustedForwarders;
 use crate::rules::traffic::TrafficPolicy;
-use crate::service::headless::{Instances, NamedInstance, PodNetworks};
+use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
-use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
+use crate::service::{AppProtocol, Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
+
+/// The distance between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. No node id is as large.
+const ADDRESS_STRIDE: NodeId = 1 << 48;
 
 /// The inputs from which a gateway builds its view. Cloning them is cheap.
 #[derive(Clone, Debug)]
@@ -36,6 +40,8 @@ pub struct Sources {
     pub catalog: Arc<LocalCatalog>,
     /// The peers' health reports.
     pub peers: Arc<PeerTable>,
+    /// The addresses that lead to the peers. One without an entry is dialed at its address in the registry.
+    pub targets: Arc<BTreeMap<NodeId, DialTargets>>,
     /// The local endpoints that fail their probes.
     pub failed: Arc<FailedEndpoints>,
     /// The local cluster's range of virtual addresses.
@@ -44,6 +50,8 @@ pub struct Sources {
     pub ingress: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
+    /// Whether all instances of other clusters keep their real addresses.
+    pub has_flat_network: bool,
     /// The callers whose statements about another client are believed.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
@@ -80,6 +88,7 @@ impl Sources {
             authentications: self.catalog.authentications.clone(),
             telemetry: self.catalog.telemetry.clone(),
             plugins: self.catalog.plugins.clone(),
+            has_flat_network: self.has_flat_network,
             draining: registry.draining_since(&self.site.cluster),
             ..View::empty(Site::clone(&self.site), Coverage::Complete)
         };
@@ -88,6 +97,7 @@ impl Sources {
         for name in names {
             let service = self.build_service(name, &view.clusters, routes);
             service.into_iter().for_each(|service| view.insert(Arc::new(service)));
+            view.unimported.extend(self.is_unimported(name).then(|| (name.clone(), ())));
         }
         view
     }
@@ -115,14 +125,19 @@ impl Sources {
                 proximity: self.site.locality.proximity(&node.locality),
                 gateways: BTreeMap::new(),
             });
-            let moved_to = self.peers.get(id).and_then(|peer| peer.moved_to);
-            let (name, east_west) = (node.gateway.clone(), moved_to.unwrap_or(node.east_west));
+            let recorded = || DialTargets { addresses: vec![node.east_west], ..DialTargets::default() };
+            let DialTargets { addresses, fallbacks, is_indirect } =
+                self.targets.get(id).cloned().unwrap_or_else(recorded);
             let (reach, keeps_clients, knows_sidecars) = self
                 .peers
                 .get(id)
                 .map(|peer| (peer.reach, peer.keeps_clients, peer.knows_sidecars))
                 .unwrap_or_default();
-            cluster.gateways.insert(*id, Gateway { name, east_west, reach, keeps_clients, knows_sidecars });
+            for (number, east_west) in (0..).zip(addresses) {
+                let (name, fallbacks) = (node.gateway.clone(), fallbacks.clone());
+                let gateway = Gateway { name, east_west, is_indirect, fallbacks, reach, keeps_clients, knows_sidecars };
+                cluster.gateways.insert(id + number * ADDRESS_STRIDE, gateway);
+            }
         }
         clusters
     }
@@ -134,22 +149,23 @@ impl Sources {
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         routes: &ByService,
     ) -> Option<Service> {
-        let offers = self.registry.exports().get(name);
-        let local = self.catalog.services.get(name);
-        if offers.is_none() && local.is_none() {
-            return None;
-        }
-        let imports = self.catalog.imports.as_ref();
-        if local.is_none() && imports.is_some_and(|imports| !imports.namespaces.contains_key(&name.namespace)) {
+        let (offers, local) = (self.offers(name), self.catalog.services.get(name));
+        let offers = offers.as_ref();
+        if local.is_none() && (offers.is_none() || self.is_unimported(name)) {
             return None;
         }
         let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed_endpoints(local));
-        let headless = self.headless_instances(name, offers, clusters, local, &endpoints);
-        let vip = offers.and_then(|_| match imports {
+        let (headless, aliased) = self.headless_instances(name, offers, clusters, local, &endpoints).unzip();
+        let address = |name: &ServiceName| match &self.catalog.imports {
             Some(_) if headless.is_some() => None,
-            Some(imports) => imports.services.get(name)?.addresses.first().copied(),
-            None => self.registry.vips().get(name)?.address(self.vip_range.as_ref()?),
+            _ => self.address_of(name),
+        };
+        let vip = offers.filter(|_| !name.is_alias()).and_then(|_| address(name));
+        let named = offers.into_iter().flat_map(Offers::iter).filter(|(_, offer)| offer.export.has_cluster_name());
+        let named = named.map(|(cluster, _)| {
+            NamedCluster::new(name, cluster.clone(), *cluster == self.site.cluster, address(&name.alias(Some(cluster))))
         });
+        let named_clusters = named.collect();
         let mut remotes: Vec<RemoteBackend> = offers
             .into_iter()
             .flat_map(Offers::iter)
@@ -165,8 +181,12 @@ impl Sources {
             Some(offers) => merge_ports(offers, &own_ports),
             None => own_ports,
         };
+        let fails_over = local.is_some_and(|local| local.fails_over);
         let service = Service {
             vip,
+            named_clusters,
+            contested_ports: offers.map(|offers| contested_ports(offers, &ports)).unwrap_or_default(),
+            steering: offers.and_then(|offers| self.steering(name, offers, fails_over)),
             cluster_ips: local.map(|local| local.cluster_ips.clone()).unwrap_or_default().into(),
             federated: offers.is_some(),
             exported_here: local.is_some_and(|local| local.exported),
@@ -177,13 +197,46 @@ impl Sources {
             consumer_routes: routes.by_namespace(name, &ports).into(),
             ports,
             headless,
+            aliased: aliased.unwrap_or_default(),
             keeps_clients: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
             preference: local.and_then(|local| local.settings.as_ref()).map(|own| own.preference()).unwrap_or_default(),
-            fails_over: local.is_some_and(|local| local.fails_over),
+            fails_over,
+            is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
             tunnels: local.and_then(|local| local.tunnels.clone()),
             ..Service::new(name.clone())
         };
         Some(self.with_destinations(service))
+    }
+
+    /// The virtual address of a service or an alias in the local cluster.
+    pub(super) fn address_of(&self, name: &ServiceName) -> Option<IpAddr> {
+        match &self.catalog.imports {
+            Some(imports) => imports.services.get(name)?.addresses.first().copied(),
+            None => self.registry.vips().get(name)?.address(self.vip_range.as_ref()?),
+        }
+    }
+
+    /// The exports of a service, including one that a drain has withdrawn from the local cluster.
+    fn offers(&self, name: &ServiceName) -> Option<Offers> {
+        let (offers, own) = (self.registry.exports().get(name).cloned(), &self.site.cluster);
+        match self.catalog.drained_export(own, &self.registry, name) {
+            Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
+            None => offers,
+        }
+    }
+
+    /// Whether a service is exported, and the local cluster lacks its namespace.
+    pub(super) fn is_unimported(&self, name: &ServiceName) -> bool {
+        let lacks_namespace = |imports: &Imports| !imports.namespaces.contains_key(&name.namespace);
+        self.catalog.imports.as_ref().is_some_and(lacks_namespace)
+            && self.registry.exports().contains_key(name)
+            && !self.catalog.services.contains_key(name)
+    }
+
+    fn steering(&self, name: &ServiceName, offers: &Offers, fails_over: bool) -> Option<Arc<Steering>> {
+        let steering = Steering::of(&self.registry, name, offers, &self.site.cluster)?;
+        let siblings = || self.registry.members().filter(|(_, node)| node.cluster == self.site.cluster).count();
+        Some(Arc::new(Steering { gateways: if fails_over { siblings() } else { 0 }, ..steering }))
     }
 
     /// Adds the subsets, and the policies of client namespaces.
@@ -223,7 +276,7 @@ impl Sources {
     }
 
     /// The health reports of another cluster's reachable gateways, or their last reports if none is reachable.
-    fn health_reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
+    pub(super) fn health_reports(&self, cluster: &RemoteCluster) -> impl Iterator<Item = &PeerHealth> {
         let is_up = cluster.gateways.values().any(|gateway| gateway.reach == Reach::Up);
         let known = cluster.gateways.keys().filter_map(|id| self.peers.get(id));
         known.filter(move |peer| peer.heard_at.is_some() && (peer.reach == Reach::Up || !is_up))
@@ -236,52 +289,6 @@ impl Sources {
         let ready =
             |variants: &&Variants| variants.iter().map(|variant| u64::from(variant.capacity.ready)).sum::<u64>();
         reported.max_by_key(ready).cloned().unwrap_or_default()
-    }
-
-    /// The instances of a headless service, of the clusters that export it.
-    fn headless_instances(
-        &self,
-        name: &ServiceName,
-        offers: Option<&Offers>,
-        clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
-        local: Option<&LocalService>,
-        endpoints: &[Endpoint],
-    ) -> Option<InstancesByCluster> {
-        let is_headless = match offers.and_then(Offers::oldest) {
-            Some(oldest) => oldest.export.is_headless(),
-            None => local.is_some_and(LocalService::is_headless),
-        };
-        if !is_headless {
-            return None;
-        }
-        let own = local.filter(|local| local.exported || offers.is_none());
-        let own = own.map(|local| (self.site.cluster.clone(), local.instances(endpoints)));
-        let others = offers.into_iter().flat_map(Offers::iter).filter_map(|(cluster, _)| clusters.get(cluster));
-        let others = others.map(|cluster| (cluster.name.clone(), self.instances_of(cluster, name)));
-        Some(own.into_iter().chain(others).collect())
-    }
-
-    /// The instances that another cluster reports. Its gateways agree unless one lags behind, so the longest list wins.
-    fn instances_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Instances {
-        let reported = self.health_reports(cluster).filter_map(|peer| peer.instances.get(service));
-        let reported = reported.max_by_key(|instances| instances.len()).cloned().unwrap_or_default();
-        let is_there = |instance: &NamedInstance| {
-            let mut networks = self.pod_networks.iter().filter(|(_, owner)| *owner == cluster.name);
-            networks.any(|(network, _)| network.contains(&instance.address))
-        };
-        // Reject the same addresses as for local endpoints.
-        let is_possible = |instance: &&NamedInstance| {
-            let address = instance.address;
-            !address.is_unspecified() && !address.is_multicast() && !is_metadata_service(address)
-        };
-        if reported.iter().all(|instance| is_possible(&instance) && instance.addressable == is_there(instance)) {
-            return reported;
-        }
-        reported
-            .iter()
-            .filter(is_possible)
-            .map(|instance| NamedInstance { addressable: is_there(instance), ..instance.clone() })
-            .collect()
     }
 
     fn remote_backend(&self, name: &ServiceName, cluster: &Arc<RemoteCluster>, offer: &Exported) -> RemoteBackend {
@@ -350,4 +357,11 @@ fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
     }
     let protocol = |port: &ServicePort| find_own(port).unwrap_or(port).protocol;
     ports.into_values().map(|port| ServicePort { protocol: protocol(port), ..port.clone() }).collect()
+}
+
+/// Returns the merged `ports` for TCP that any cluster exports for HTTP.
+fn contested_ports(offers: &Offers, ports: &[ServicePort]) -> Vec<u16> {
+    let exported = || offers.values().flat_map(|offer| &offer.export.ports);
+    let opaque = ports.iter().filter(|port| port.protocol == AppProtocol::Tcp).map(|port| port.port);
+    opaque.filter(|port| exported().any(|other| other.port == *port && other.protocol.is_http())).collect()
 }

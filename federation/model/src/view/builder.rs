@@ -134,7 +134,8 @@ impl<'a> Change<'a> {
     /// The current clusters. Unchanged ones keep their allocation.
     fn current_clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
         let mut clusters = self.view.clusters.clone();
-        if self.same_nodes() && Arc::ptr_eq(&self.before.peers, &self.now.peers) {
+        let (before, now) = (self.before, self.now);
+        if self.same_nodes() && Arc::ptr_eq(&before.peers, &now.peers) && Arc::ptr_eq(&before.targets, &now.targets) {
             return clusters;
         }
         let now = self.now.remote_clusters();
@@ -154,6 +155,11 @@ impl<'a> Change<'a> {
         let mut rebuilt: Vec<(&ServiceName, Option<Service>)> = Vec::new();
         for name in self.affected_services(&next.clusters) {
             let service = self.now.build_service(name, &next.clusters, self.routes);
+            match (self.now.is_unimported(name), next.unimported.contains_key(name)) {
+                (true, false) => drop(next.unimported.insert(name.clone(), ())),
+                (false, true) => drop(next.unimported.remove(name)),
+                _ => {}
+            }
             if self.view.services.get(name).map(|known| &**known) != service.as_ref() {
                 rebuilt.push((name, service));
             }
@@ -190,6 +196,8 @@ impl<'a> Change<'a> {
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
+        self.touched_by_aliases(&mut touched);
+        self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);
         // A service holds the clusters that it refers to.
         for cluster in self.view.clusters.diff(clusters).map(key) {
@@ -197,6 +205,32 @@ impl<'a> Change<'a> {
             touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
         }
         touched
+    }
+
+    /// Adds the services whose aliases are among the `touched` names. An alias does not show its service, so all with
+    /// named clusters or aliased instances are added.
+    fn touched_by_aliases(&self, touched: &mut Touched<'a>) {
+        if touched.iter().any(|name| name.is_alias()) {
+            let named = self.view.services.iter().filter(|(_, service)| !service.named_clusters.is_empty());
+            touched.extend(named.map(|(name, _)| name).chain(self.view.aliasing.keys()));
+        }
+    }
+
+    /// Adds the services that an operator's change may steer differently.
+    fn touched_by_steering(&self, touched: &mut Touched<'a>) {
+        let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
+        for cluster in before.evacuated().diff(now.evacuated()).map(key) {
+            touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
+        }
+        // Both matter only for the local cluster's exports.
+        if before.draining_since(own) != now.draining_since(own) || !before.export_rules().ptr_eq(now.export_rules()) {
+            touched.extend(self.now.catalog.services.iter().filter(|(_, local)| local.exported).map(|(name, _)| name));
+            touched.extend(now.exports().of_cluster(own).into_iter().flat_map(Offered::keys));
+        }
+        if !self.same_nodes() {
+            touched
+                .extend(self.now.catalog.services.iter().filter(|(_, local)| local.fails_over).map(|(name, _)| name));
+        }
     }
 
     /// Adds the services whose import changed, or whose namespace appeared or vanished, in a Kubernetes cluster.

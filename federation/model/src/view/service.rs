@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use super::RemoteBackend;
+use super::extent::Derived;
+use super::{AliasedInstance, ClusterIps, Extent, NamedCluster, RemoteBackend, Steering};
 use crate::name::{ClusterName, Label, ServiceName};
 use crate::rules::http::{ByNamespace, ServiceRoutes};
 use crate::rules::tenancy::OTHER_CLIENTS;
@@ -14,33 +15,10 @@ use crate::service::selection::{
     Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, Variant,
     VariantId, Variants,
 };
-use crate::service::{Capacity, Endpoint, Preference, ServicePort, TunnelRules};
+use crate::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort, TunnelRules};
 
 /// The instances of a headless service.
 pub type InstancesByCluster = BTreeMap<ClusterName, Instances>;
-
-/// The ClusterIPs of a service, and the service as calls to them see it.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterIps {
-    /// The addresses.
-    pub addresses: Arc<[IpAddr]>,
-    /// The service restricted to local instances. Built once, because a balancer identifies a service by pointer.
-    own: OnceLock<Arc<Service>>,
-}
-
-impl From<Arc<[IpAddr]>> for ClusterIps {
-    fn from(addresses: Arc<[IpAddr]>) -> Self {
-        Self { addresses, own: OnceLock::new() }
-    }
-}
-
-impl PartialEq for ClusterIps {
-    fn eq(&self, other: &Self) -> bool {
-        self.addresses == other.addresses
-    }
-}
-
-impl Eq for ClusterIps {}
 
 /// The instances of a subset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,17 +57,6 @@ impl Members {
     }
 }
 
-/// The instances of a service that a call may reach.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
-    /// The instances of all clusters that export the service.
-    Clusterset,
-    /// The instances of the local cluster, exported or not: local names keep their meaning (KEP-1645).
-    Cluster,
-    /// The instance at this address, as clients of headless services and of StatefulSets choose it.
-    Instance(IpAddr),
-}
-
 /// A service of the federation, or one that only the local cluster has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
@@ -101,9 +68,15 @@ pub struct Service {
     pub cluster_ips: ClusterIps,
     /// Set if this is the service as calls to one instance see it.
     pub instance: Option<IpAddr>,
+    /// Set if this is the service as calls to an [alias](crate::name::alias) see it.
+    pub alias: Option<Extent>,
+    /// The exporting clusters whose instances have a name of their own.
+    pub named_clusters: Vec<NamedCluster>,
     /// Its ports, merged over all exports and the local cluster. Where two clusters disagree on a port, the older
     /// export wins, except that a local port keeps its own protocol.
     pub ports: Vec<ServicePort>,
+    /// Its ports for TCP that another cluster exports for HTTP, where they take only requests.
+    pub contested_ports: Vec<u16>,
     /// Whether any cluster exports it, so that its global name exists.
     pub federated: bool,
     /// Whether the local cluster exports it, so that other clusters may call it here.
@@ -122,12 +95,20 @@ pub struct Service {
     pub consumer_traffic: Arc<BTreeMap<Label, ConsumerTraffic>>,
     /// The ready instances, if the service is headless.
     pub headless: Option<InstancesByCluster>,
+    /// The instances of other clusters that get a virtual address here. Set only on gateways.
+    pub aliased: Arc<[AliasedInstance]>,
     /// Whether a client stays with an instance (session affinity).
     pub keeps_clients: bool,
     /// The local instances that local clients prefer.
     pub preference: Preference,
     /// Whether calls for the local instances go to other clusters while none of these is ready.
     pub fails_over: bool,
+    /// Whether it fails over, and its last ready local instances are terminating.
+    pub is_terminating: bool,
+    /// The shares, priorities and evacuations of the exporting clusters, if there are any.
+    pub steering: Option<Arc<Steering>>,
+    /// The service as [`Extent::Diverted`] sees it.
+    pub diverted: Derived,
     /// The unread bytes that its local instances take; `None` for the defaults.
     pub tunnels: Option<Arc<TunnelRules>>,
     /// Set if this is a subset of a service.
@@ -145,7 +126,10 @@ impl Service {
             vip: None,
             cluster_ips: ClusterIps::default(),
             instance: None,
+            alias: None,
+            named_clusters: Vec::new(),
             ports: Vec::new(),
+            contested_ports: Vec::new(),
             federated: false,
             exported_here: false,
             endpoints: Arc::from([]),
@@ -155,9 +139,13 @@ impl Service {
             consumer_routes: Arc::default(),
             consumer_traffic: Arc::default(),
             headless: None,
+            aliased: Arc::default(),
             keeps_clients: false,
             preference: Preference::None,
             fails_over: false,
+            is_terminating: false,
+            steering: None,
+            diverted: Derived::default(),
             tunnels: None,
             subset: None,
             subsets: Arc::default(),
@@ -173,6 +161,9 @@ impl Service {
             let part = Self {
                 subset: Some(name.clone()),
                 ports: self.ports.clone(),
+                contested_ports: self.contested_ports.clone(),
+                steering: self.steering.clone(),
+                is_terminating: self.is_terminating,
                 remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
                 traffic: members.traffic.clone(),
                 keeps_clients: self.keeps_clients,
@@ -288,7 +279,7 @@ impl Service {
             Selection::Instance(_) => Some(endpoint.address) == named,
             Selection::Any { variant, .. } => is_of(endpoint, variant),
             Selection::Plain { variant, .. } => endpoint.sidecar_port.is_none() && is_of(endpoint, variant),
-            Selection::Sidecar { id, .. } => {
+            Selection::Sidecar { id, .. } | Selection::Exactly(id) => {
                 endpoint.sidecar_port.is_some_and(|port| SidecarId::of(SocketAddr::new(endpoint.address, port)) == *id)
             }
         };
@@ -305,27 +296,6 @@ impl Service {
             self.for_selection(cluster, &selection.widened())
         } else {
             selected
-        }
-    }
-
-    /// Its virtual address and its ClusterIPs.
-    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        self.vip.into_iter().chain(self.cluster_ips.addresses.iter().copied())
-    }
-
-    /// The extent of a call to one of its addresses.
-    #[must_use]
-    pub fn extent_of(&self, address: IpAddr) -> Extent {
-        let is_instance = || {
-            self.endpoints.iter().any(|endpoint| endpoint.address == address)
-                || self.instances().any(|(_, instance)| instance.addressable && instance.address == address)
-        };
-        if self.cluster_ips.addresses.contains(&address) {
-            Extent::Cluster
-        } else if self.vip != Some(address) && is_instance() {
-            Extent::Instance(address)
-        } else {
-            Extent::Clusterset
         }
     }
 
@@ -356,6 +326,12 @@ impl Service {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.is_forward_proxy)
     }
 
+    /// Whether the connections to a local instance end when it leaves the service.
+    #[must_use]
+    pub fn closes_connections(&self) -> bool {
+        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections)
+    }
+
     /// The local instances at `address`: one, unless several processes there serve the same port of the service.
     #[must_use]
     pub fn endpoints_at(&self, address: IpAddr) -> &[Endpoint] {
@@ -374,48 +350,6 @@ impl Service {
     #[must_use]
     pub fn instance_named(&self, cluster: &ClusterName, hostname: &Label) -> Option<&NamedInstance> {
         self.headless.as_ref()?.get(cluster)?.iter().find(|instance| instance.hostname == *hostname)
-    }
-
-    /// The service as calls of that extent see it.
-    #[must_use]
-    pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
-        match extent {
-            Extent::Instance(address) => Arc::new(self.for_instance(address)),
-            Extent::Cluster if self.fails_over && !self.endpoints.iter().any(|own| own.ready) => self.clone(),
-            Extent::Cluster if self.spans_clusters() => {
-                let own = || Arc::new(Self { remotes: Vec::new(), federated: false, ..Self::clone(self) });
-                self.cluster_ips.own.get_or_init(own).clone()
-            }
-            Extent::Cluster | Extent::Clusterset => self.clone(),
-        }
-    }
-
-    /// The service restricted to one instance. A local instance gets its traffic whether it is ready or not, because
-    /// the members of a database find each other before they are ready.
-    fn for_instance(&self, address: IpAddr) -> Self {
-        let chosen = self.endpoints.iter().filter(|endpoint| endpoint.address == address);
-        let chosen = chosen.map(|endpoint| Endpoint {
-            ready: true,
-            silent: BTreeSet::new(),
-            secondary: false,
-            unconfirmed: false,
-            ..endpoint.clone()
-        });
-        let endpoints: Arc<[Endpoint]> = chosen.collect();
-        let elsewhere = self.instances().find(|(_, instance)| endpoints.is_empty() && instance.address == address);
-        let remotes =
-            self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
-        Self {
-            instance: Some(address),
-            remotes: remotes
-                .map(|remote| RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() })
-                .collect(),
-            endpoints,
-            federated: false,
-            routes: ServiceRoutes::default(),
-            preference: Preference::None,
-            ..self.clone()
-        }
     }
 
     /// Whether any cluster is known to have an instance, ready or not.
@@ -437,11 +371,30 @@ impl Service {
         self.traffic.ports.get(&port).unwrap_or(&self.traffic)
     }
 
-    /// The weights by which requests to this port are divided among localities. Empty for calls to the local cluster
-    /// only, or to one instance.
+    /// The weights by which requests to this port are divided among localities. Empty for calls to one cluster,
+    /// or to one instance.
     #[must_use]
     pub fn locality_shares(&self, port: u16) -> &[LocalityShare] {
-        if self.instance.is_some() || !self.spans_clusters() { &[] } else { &self.traffic_policy(port).shares }
+        if self.is_divided() { &self.traffic_policy(port).shares } else { &[] }
+    }
+
+    /// The steering that applies to calls. `None` for calls to one cluster, or to one instance.
+    #[must_use]
+    pub fn steering(&self) -> Option<&Steering> {
+        self.steering.as_deref().filter(|_| self.is_divided())
+    }
+
+    fn is_divided(&self) -> bool {
+        self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
+    }
+
+    /// The port `number` as the caller's side treats it. If the clusters disagree whether it carries HTTP, the client's
+    /// bytes decide: both kinds of port take requests.
+    #[must_use]
+    pub fn called_port(&self, number: u16) -> Option<ServicePort> {
+        let port = self.port(number)?;
+        let is_contested = self.contested_ports.contains(&number) && !self.remotes.is_empty();
+        Some(ServicePort { protocol: if is_contested { AppProtocol::Detect } else { port.protocol }, ..port.clone() })
     }
 
     /// The port that callers use under `number`.

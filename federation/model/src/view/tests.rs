@@ -1,6 +1,9 @@
 //! Views built from a registry of three clusters, seen from `us-east`.
 
 mod incremental;
+mod instances;
+
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
@@ -8,10 +11,13 @@ use super::*;
 use crate::catalog::LocalCatalog;
 use crate::decision::plan::{Lookup, UpstreamKey, plan};
 use crate::fixture::{self, ROOT, introduction};
+use crate::health::Reach;
 use crate::health::{FailedEndpoints, PeerHealth, PeerTable};
+use crate::name::locality::Proximity;
 use crate::registry::Registry;
 use crate::registry::command::{Command, Entry};
 use crate::registry::node::Introduction;
+use crate::registry::node::NodeId;
 use crate::registry::outcome::Outcome;
 use crate::registry::token::TokenId;
 use crate::service::selection::Selection;
@@ -153,8 +159,10 @@ impl World {
             vip_range: self.vip_range,
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
+            has_flat_network: false,
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
+            targets: Default::default(),
         }
     }
 
@@ -412,46 +420,4 @@ fn only_named_identities_of_that_cluster_may_answer() {
     world.export("us-west", "shop/reviews", Export { terminated: true, ..http() });
     assert!(may(&world, "spiffe://us-west.acme.mesh/gateway/gw-1"));
     assert!(!may(&world, "spiffe://us-east.acme.mesh/gateway/gw-1"));
-}
-
-#[test]
-fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
-    let mut world = World::new();
-    let west = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
-    let settings = Some(Arc::new(ServiceSettings { headless: true, ..ServiceSettings::default() }));
-    world.export("us-west", "shop/db", Export { settings, ..http() });
-    world.hears(west, Reach::Up, "shop/db", 2, 2);
-    let instance = |number: u8| NamedInstance {
-        hostname: format!("db-{number}").parse().expect("a label"),
-        address: [127, 0, 11, number].into(),
-        ports: [(9080, 8080)].into(),
-        addressable: false,
-    };
-    let reported = [instance(30), instance(31)].into();
-    world.peers.get_mut(&west).expect("heard").instances.insert(service("shop/db"), reported);
-    // The local cluster has an instance at the second address.
-    world.runs("shop/reviews", false, &[endpoint(31)]);
-    let view = world.build();
-    let address = |number: u8| SocketAddr::from(([127, 0, 11, number], 8080));
-    let (db, port) = view.instance_at(address(30)).expect("it is there");
-    assert_eq!((db.name.to_string().as_str(), port.port), ("shop/db", 9080));
-    let unknown = Sources { pod_networks: Arc::default(), ..world.sources() }.build(7);
-    assert_eq!(unknown.instance_at(address(30)), None, "its cluster alone says so");
-    assert_eq!(unknown.elsewhere_at(address(30).ip()).count(), 0);
-    let there = db.for_extent(db.extent_of(address(30).ip()));
-    let plan = plan(&there, 9080, None, |_| true);
-    let keys: Vec<UpstreamKey> =
-        plan.levels.iter().flat_map(|level| &level.destinations).map(|to| to.key(9080)).collect();
-    let gateway = view.clusters["us-west"].gateways[&west].east_west;
-    assert_eq!(
-        keys,
-        [UpstreamKey::Remote(cluster("us-west"), gateway, Selection::Instance("db-30".parse().expect("a label")))]
-    );
-    assert_eq!(view.elsewhere_at(address(30).ip()).count(), 1);
-    assert_eq!(view.elsewhere_at(address(31).ip()).count(), 0, "nobody could tell the two apart");
-    let host = "db-30.us-west.db.shop.svc.clusterset.local";
-    assert!(
-        matches!(view.find_host(host, 8080, None), Lookup::Service(found, _) if found.instance == Some(address(30).ip()))
-    );
-    assert_eq!(view.find_host("db-9.us-west.db.shop.svc.clusterset.local", 8080, None), Lookup::NotFound);
 }

@@ -1,3 +1,5 @@
+use std::net::SocketAddr;
+
 use isthmus_model::value::digest::Digest;
 use tokio::net::TcpListener;
 
@@ -11,18 +13,24 @@ fn newcomer() -> GatewayName {
         locality: "us-west-2/a".parse().expect("valid"),
         east_west: ([127, 0, 0, 1], 15443).into(),
         control: None,
+        advertised: Vec::new(),
     }
 }
 
 fn token(cluster: &str, contact: SocketAddr) -> BearerToken {
-    BearerToken::mint(newcomer().federation, Some(cluster.parse().expect("valid")), vec![contact], Digest([7; 32]))
+    BearerToken::mint(
+        newcomer().federation,
+        Some(cluster.parse().expect("valid")),
+        vec![contact.into()],
+        Digest([7; 32]),
+    )
 }
 
 async fn refusal(token: &BearerToken) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     let data = DataDir::open(directory.path()).expect("usable");
     let patience = Patience { attempt: Duration::from_secs(5), deadline: Duration::ZERO };
-    join(&newcomer(), &data, token, patience, &Connect::tcp()).await.err().expect("refused").to_string()
+    join(&newcomer(), &data, token, patience, &[Connect::tcp()]).await.err().expect("refused").to_string()
 }
 
 #[tokio::test]

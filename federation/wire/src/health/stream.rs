@@ -3,7 +3,7 @@
 //! An empty entry takes two bytes on the wire and fifty or more in memory, so a message within the limit of bytes could
 //! decode to a gigabyte.
 
-use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
+use isthmus_model::registry::{EXPORTS_PER_CLUSTER_MAX, NODES_MAX};
 use isthmus_model::service::PORTS_PER_SERVICE_MAX;
 use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
 use isthmus_model::service::selection::{LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, VARIANTS_PER_CLUSTER_MAX};
@@ -27,7 +27,7 @@ use crate::quota::LIMITS_PER_GATEWAY_MAX;
 struct Repeated(&'static str, &'static [u32], usize);
 
 /// A message can withdraw all entries of some services, and name as many others.
-const REPEATED: [Repeated; 12] = [
+const REPEATED: [Repeated; 16] = [
     Repeated("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
     Repeated("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
     Repeated("health.instances.service", &[4], 2 * INSTANCES_PER_CLUSTER_MAX),
@@ -41,6 +41,10 @@ const REPEATED: [Repeated; 12] = [
     Repeated("health.sidecars.groups", &[10, 2], SIDECARS_PER_CLUSTER_MAX),
     // Its numbers take as much memory as on the wire.
     Repeated("health.sidecars", &[10, 2, 2], SIDECARS_PER_CLUSTER_MAX),
+    Repeated("health.links", &[12], 1),
+    Repeated("health.links.attached", &[12, 2], NODES_MAX),
+    Repeated("health.links.undialed", &[12, 3], NODES_MAX),
+    Repeated("health.links.absent", &[12, 4], NODES_MAX),
 ];
 
 /// The messages of a health stream, or the reason why one is refused.
@@ -50,11 +54,11 @@ pub type Updates = Streaming<Result<HealthUpdate, WireError>>;
 ///
 /// # Errors
 /// If the gateway cannot be reached, or refuses.
-pub async fn watch(channel: Channel) -> Result<Updates, Status> {
+pub async fn watch(channel: Channel, request: HealthRequest) -> Result<Updates, Status> {
     let mut client = Grpc::new(channel).max_decoding_message_size(HEALTH_UPDATE_BYTES_MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static("/isthmus.peer.v1.Health/Watch");
-    Ok(client.server_streaming(Request::new(HealthRequest {}), path, Counting).await?.into_inner())
+    Ok(client.server_streaming(Request::new(request), path, Counting).await?.into_inner())
 }
 
 struct Counting;
@@ -149,11 +153,16 @@ mod tests {
                 groups: vec![SidecarGroup { variant: None, ids: vec![1] }],
             }],
             clock: 7,
+            links: Some(crate::peer::Links {
+                attached: vec![Default::default(); 2],
+                absent: vec![1],
+                ..Default::default()
+            }),
             ..HealthUpdate::default()
         };
         let mut counts = [0; REPEATED.len()];
         count(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
-        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1]);
+        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1]);
         assert_eq!(decode(&update.encode_to_vec()), Ok(update));
     }
 

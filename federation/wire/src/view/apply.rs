@@ -69,6 +69,7 @@ pub fn apply(view: &View, update: control::Update) -> Result<View, WireError> {
         clusters,
         services,
         vips,
+        unimported: decode_or_keep(update.unimported.as_deref(), decode::unimported, &view.unimported)?,
         control_ports: decode_or_keep(update.control_ports.as_ref(), decode::control_ports, &view.control_ports)?,
         authorizations: decode_or_keep(update.authorizations.as_ref(), authorization::decode, &view.authorizations)?,
         authentications: decode_or_keep(

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use isthmus_model::decision::paths::STANDBY_MAX;
 use isthmus_model::health::{Agreement, Reach};
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
@@ -23,7 +24,7 @@ use isthmus_model::view::{
     Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
 };
 
-use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, routes, traffic};
+use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, routes, steering, traffic};
 use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
 
@@ -51,6 +52,11 @@ pub(super) fn roots(roots: &control::Roots) -> Result<Trust, WireError> {
 pub(super) fn control_ports(ports: &control::ControlPorts) -> Result<Arc<[SocketAddr]>, WireError> {
     field::count("control_ports.addresses", ports.addresses.len(), NODES_MAX)?;
     ports.addresses.iter().map(|address| field::socket_address("control_ports.addresses", address)).collect()
+}
+
+pub(super) fn unimported(record: &control::Unimported) -> Result<OrdMap<ServiceName, ()>, WireError> {
+    field::count("unimported", record.services.len(), SERVICES_PER_VIEW_MAX)?;
+    record.services.iter().map(|name| Ok((field::name::<ServiceName>("unimported", name)?, ()))).collect()
 }
 
 pub(super) fn agreement(agreement: &control::Agreement) -> Result<Agreement, WireError> {
@@ -96,7 +102,12 @@ fn gateway(record: &control::Gateway) -> Result<Gateway, WireError> {
         Ok(control::Reach::Down) => Reach::Down,
         Err(_) => return Err(unknown("clusters.gateways.reach", record.reach, control::Reach::Down.into())),
     };
+    field::count("clusters.gateways.fallbacks", record.fallbacks.len(), STANDBY_MAX)?;
+    let fallbacks =
+        record.fallbacks.iter().map(|address| field::socket_address("clusters.gateways.fallbacks", address));
     Ok(Gateway {
+        is_indirect: record.is_indirect,
+        fallbacks: fallbacks.collect::<Result<_, _>>()?,
         name: field::name("clusters.gateways.name", &record.name)?,
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,
         reach,
@@ -114,6 +125,8 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
     field::count("services.cluster_ips", record.cluster_ips.len(), CLUSTER_IPS_MAX)?;
     let cluster_ips = record.cluster_ips.iter().map(|address| field::address("services.cluster_ips", address));
     let cluster_ips: Arc<[IpAddr]> = cluster_ips.collect::<Result<_, _>>()?;
+    field::count("services.contested_ports", record.contested_ports.len(), PORTS_PER_SERVICE_MAX)?;
+    let contested = record.contested_ports.iter().map(|port| field::port("services.contested_ports", *port));
     let mut offering = BTreeSet::new();
     for remote in &record.remotes {
         if !offering.insert(&remote.cluster) {
@@ -143,6 +156,10 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
             Ok(control::Preference::OnlyNode) => Preference::OnlyNode,
         },
         fails_over: record.fails_over,
+        is_terminating: record.is_terminating,
+        contested_ports: contested.collect::<Result<_, _>>()?,
+        steering: record.steering.as_ref().map(steering::decode).transpose()?,
+        named_clusters: steering::decode_named(&name, &record.named_clusters)?,
         tunnels: tunnels(record)?,
         ..Service::new(name)
     };
@@ -153,8 +170,11 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
 
 fn tunnels(record: &control::Service) -> Result<Option<Arc<TunnelRules>>, WireError> {
     let http_only = record.http_only.iter().map(|port| field::port("services.http_only", *port));
-    let rules =
-        TunnelRules { http_only: http_only.collect::<Result<_, _>>()?, is_forward_proxy: record.is_forward_proxy };
+    let rules = TunnelRules {
+        http_only: http_only.collect::<Result<_, _>>()?,
+        is_forward_proxy: record.is_forward_proxy,
+        closes_connections: record.closes_connections,
+    };
     Ok((rules != TunnelRules::default()).then(|| Arc::new(rules)))
 }
 

@@ -42,7 +42,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     let (from_absent, from_absent_addresses) = absent(from);
     let namespace = asked.workload.as_ref().map(|workload| &workload.namespace);
     let names = from.services.keys().chain(from_absent.into_iter().flatten()).chain(&asked.services);
-    let mut services: OrdMap<ServiceName, Arc<Service>> = OrdMap::new();
+    let mut services: OrdMap<ServiceName, Arc<Service>> = essential_services(full);
     let mut absent = HashSet::new();
     for name in names {
         match full.services.get(name) {
@@ -82,6 +82,8 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         service.addresses().map(|address| (address, service.name.clone())).collect()
     };
     let vips: OrdMap<IpAddr, ServiceName> = services.values().flat_map(named).collect();
+    let unimported = absent.iter().filter(|name| full.unimported.contains_key(*name));
+    let unimported = unimported.map(|name| (name.clone(), ())).collect();
     let coverage = Coverage::Partial { absent, absent_addresses };
     View {
         generation: full.generation,
@@ -92,6 +94,7 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         clusters: full.clusters.clone(),
         services,
         vips,
+        unimported,
         agreement: full.agreement.clone(),
         authorizations: if too_old { OrdMap::new() } else { authorization::for_sidecar(full, asked) },
         authentications: if too_old { OrdMap::new() } else { authentication::for_sidecar(full, asked) },
@@ -101,6 +104,15 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         egress,
         ..View::empty(Site::clone(&full.site), coverage)
     }
+}
+
+/// The Kubernetes API and the cluster's DNS. A sidecar gets them unasked, because it cannot ask while no gateway runs.
+fn essential_services(full: &View) -> OrdMap<ServiceName, Arc<Service>> {
+    const DNS: [&str; 3] = ["kube-dns", "coredns", "rke2-coredns-rke2-coredns"];
+    let names = DNS.map(|name| ("kube-system", name)).into_iter().chain([("default", "kubernetes")]);
+    let found = names.filter_map(|(namespace, name)| full.service(namespace, name));
+    let found = found.filter(|service| !service.cluster_ips.addresses.is_empty());
+    found.map(|service| (service.name.clone(), service.clone())).collect()
 }
 
 /// The services that a sidecar has to know for its workload's connections to an instance's `address`.
@@ -203,6 +215,9 @@ fn message(from: &View, to: &View) -> Option<control::Update> {
         external_hosts: (from.outside != to.outside || from.egress != to.egress)
             .then(|| Box::new(external::encode(to))),
         plugins: (from.plugins != to.plugins).then(|| plugins::encode(&to.plugins)),
+        unimported: (from.unimported != to.unimported).then(|| {
+            Box::new(control::Unimported { services: to.unimported.keys().map(ToString::to_string).collect() })
+        }),
         forwarders: (from.forwarders != to.forwarders)
             .then(|| Box::new(authorization::encode_forwarders(&to.forwarders))),
     };
@@ -233,7 +248,8 @@ fn same(a: &Service, b: &Service) -> bool {
     };
     (a.vip, a.federated, a.exported_here) == (b.vip, b.federated, b.exported_here)
         && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
-        && a.ports == b.ports
+        && (&a.ports, &a.contested_ports) == (&b.ports, &b.contested_ports)
+        && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
         && a.tunnels == b.tunnels
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
         && a.routes == b.routes

@@ -10,7 +10,7 @@ use isthmus_model::service::{AppProtocol, Endpoint, Preference, ServicePort};
 use isthmus_model::view::{Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::Clusters;
-use super::{routes, traffic};
+use super::{routes, steering, traffic};
 use crate::{control, instances, sidecars};
 
 pub(super) fn clusters(clusters: &Clusters) -> control::Clusters {
@@ -35,6 +35,8 @@ fn gateway(node: &NodeId, gateway: &Gateway) -> control::Gateway {
         node: *node,
         name: gateway.name.to_string(),
         east_west: gateway.east_west.to_string(),
+        is_indirect: gateway.is_indirect,
+        fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
         keeps_clients: gateway.keeps_clients,
         knows_sidecars: gateway.knows_sidecars,
@@ -84,8 +86,13 @@ pub(super) fn service(service: &Service) -> control::Service {
         }
         .into(),
         fails_over: service.fails_over,
+        is_terminating: service.is_terminating,
+        contested_ports: service.contested_ports.iter().copied().map(u32::from).collect(),
+        steering: service.steering.as_deref().map(steering::encode),
+        named_clusters: service.named_clusters.iter().map(steering::encode_named).collect(),
         http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
         is_forward_proxy: service.is_forward_proxy(),
+        closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }
 }

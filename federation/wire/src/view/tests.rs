@@ -17,13 +17,13 @@ use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::rules::traffic::{Affinity, LocalityShare, TrafficPolicy};
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::service::selection::{SidecarGroup, SidecarId, VariantId};
-use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort};
+use isthmus_model::service::{AppProtocol, Capacity, Claim, Endpoint, Preference, ServicePort};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
-    Coverage, Gateway, InstancesByCluster, Members, PolicyTarget, RemoteBackend, RemoteCluster, RemoteVariant, Service,
-    Site, View,
+    Coverage, Gateway, InstancesByCluster, Members, NamedCluster, PolicyTarget, RemoteBackend, RemoteCluster,
+    RemoteVariant, Service, Site, Standing, Steering, View,
 };
 use proptest::collection::{btree_map, btree_set, hash_set, vec};
 use proptest::prelude::*;
@@ -67,6 +67,8 @@ fn clusters() -> impl Strategy<Value = Clusters> {
         reach,
         keeps_clients: reach == Reach::Up,
         knows_sidecars: reach == Reach::Down,
+        fallbacks: Vec::new(),
+        is_indirect: false,
     });
     let locality = prop::sample::select(vec!["r0/a", "r0/b", "r0", "r1/a"]);
     btree_map(0..4_u8, (locality, btree_map(1..4_u64, gateway, 0..3)), 0..4).prop_map(|clusters| {
@@ -201,6 +203,21 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
     )
 }
 
+/// Derives claims, names of clusters and contested ports from the random parts of a service.
+fn steer(service: &mut Service, shift: u8) {
+    let steered = || service.remotes.iter().filter(|remote| remote.terminated);
+    let standing = |remote: &RemoteBackend| {
+        let claim = if shift == 0 { Claim::Share(125) } else { Claim::Priority(2) };
+        (remote.cluster.name.clone(), Standing { claim: Some(claim), evacuated: 500 * remote.capacity.ready })
+    };
+    let (own, others) = (service.exported_here.then(Standing::default), steered().map(standing).collect());
+    let steering = Steering { own, others, keeps_own: service.keeps_clients, ..Steering::default() };
+    service.named_clusters =
+        steered().map(|remote| NamedCluster::new(&service.name, remote.cluster.name.clone(), false, None)).collect();
+    service.contested_ports = steered().take(1).map(|_| 80).collect();
+    service.steering = (!steering.others.is_empty()).then(|| Arc::new(steering));
+}
+
 fn link(
     mut service: Service,
     number: u8,
@@ -226,6 +243,7 @@ fn link(
     service.remotes.sort_by(|a, b| (a.cluster.proximity, &a.cluster.name).cmp(&(b.cluster.proximity, &b.cluster.name)));
     service.name = service_name(number);
     service.vip = service.vip.map(|_| vip(number, shift));
+    steer(&mut service, shift);
     let variant = |remote: &RemoteBackend| RemoteVariant {
         cluster: remote.cluster.name.clone(),
         variant: remote.terminated.then_some(VariantId(7)),
@@ -352,7 +370,15 @@ proptest! {
 
 fn one_cluster(reach: Reach) -> Clusters {
     let (name, east_west) = ("gw".parse().expect("valid"), ([127, 0, 0, 1], 15443).into());
-    let gateway = Gateway { name, east_west, reach, keeps_clients: false, knows_sidecars: false };
+    let gateway = Gateway {
+        name,
+        east_west,
+        reach,
+        keeps_clients: false,
+        knows_sidecars: false,
+        fallbacks: Vec::new(),
+        is_indirect: false,
+    };
     let name: ClusterName = "c0".parse().expect("valid");
     let locality = "r1/a".parse().expect("valid");
     let proximity = site().locality.proximity(&locality);
@@ -421,6 +447,19 @@ fn a_traffic_policy_is_sent_only_when_it_is_not_the_default() {
     let update = update.expect("news");
     assert_eq!((update.services.len(), &update.services[0].traffic), (1, &None));
     assert_eq!(apply(&applied, update), Ok(to));
+}
+
+#[test]
+fn the_kubernetes_api_and_the_clusters_dns_are_sent_unasked() {
+    let local = |(name, host): (&str, u8)| Service {
+        cluster_ips: Arc::<[IpAddr]>::from([IpAddr::from([10, 96, 0, host])]).into(),
+        ..Service::new(name.parse().expect("valid"))
+    };
+    let full =
+        start().with_services([("default/kubernetes", 1), ("kube-system/kube-dns", 10), ("shop/db", 7)].map(local));
+    let (sent, _) = difference(&start(), &View { coverage: Coverage::Complete, ..full }, &Asked::default());
+    let names: Vec<String> = sent.services.keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["default/kubernetes", "kube-system/kube-dns"]);
 }
 
 #[test]

@@ -7,7 +7,8 @@ use std::time::Duration;
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::valid;
 use isthmus_model::rules::traffic::{
-    Affinity, CircuitBreaker, LocalityShare, OutlierDetection, PARTS_MAX, RetryBudget, TrafficPolicy, Warmup,
+    Affinity, CircuitBreaker, Keepalive, LocalityShare, OutlierDetection, PARTS_MAX, RetryBudget, TcpSettings,
+    TrafficPolicy, Warmup,
 };
 
 use super::routes::{checked, millis};
@@ -61,6 +62,12 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
         ports: policy.ports.iter().map(port).collect(),
         tls: policy.tls.as_deref().map(server_tls::encode),
         idle_timeout: policy.idle_timeout.map_or(0, millis),
+        tcp: non_default(&policy.tcp).map(|TcpSettings { keepalive, idle_timeout }| control::TcpSettings {
+            keepalive_time_secs: keepalive.time_secs.into(),
+            keepalive_interval_secs: keepalive.interval_secs.into(),
+            keepalive_probes: keepalive.probes.into(),
+            idle_timeout: idle_timeout.map_or(0, millis),
+        }),
     }
 }
 
@@ -157,6 +164,14 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         failback_after: Duration::from_millis(arrival.failback_after),
         failback_within: Duration::from_millis(arrival.failback_within),
     });
+    let tcp = record.tcp.as_ref().map(|tcp| TcpSettings {
+        keepalive: Keepalive::new(
+            tcp.keepalive_time_secs.into(),
+            tcp.keepalive_interval_secs.into(),
+            tcp.keepalive_probes.into(),
+        ),
+        idle_timeout: (tcp.idle_timeout > 0).then(|| Duration::from_millis(tcp.idle_timeout)),
+    });
     field::count("services.traffic.shares", record.shares.len(), PARTS_MAX)?;
     Ok(TrafficPolicy {
         outliers: outliers.unwrap_or_default(),
@@ -168,6 +183,7 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         shares: record.shares.iter().map(share).collect::<Result<_, _>>()?,
         tls: record.tls.as_ref().map(server_tls::decode).transpose()?,
         idle_timeout: (record.idle_timeout > 0).then(|| Duration::from_millis(record.idle_timeout)),
+        tcp: tcp.unwrap_or_default(),
         ports: BTreeMap::new(),
     })
 }

@@ -139,7 +139,8 @@ async function overview() {
         table("Clusters", [
           ["Cluster", (cluster) => cluster.name],
           ["State", (cluster) => (cluster.reach === "down" ? h("span", { class: "bad" }, "silent") : cluster.reach === "up" ? "answers" : "not heard yet")],
-          ["Region", (cluster) => cluster.region], ["Round trip", (cluster) => duration(cluster.round_trip_us ? cluster.round_trip_us / 1000 : null), true],
+          ["Region", (cluster) => cluster.region], ["Path", (cluster) => cluster.path ?? ""],
+          ["Round trip", (cluster) => duration(cluster.round_trip_us ? cluster.round_trip_us / 1000 : null), true],
           ["Exports", (cluster) => cluster.exports, true], ...callColumns,
         ], page.clusters, "There is no cluster."),
         h("details", null, h("summary", null, "Calls between clusters"),

@@ -104,6 +104,7 @@ async fn tables_read_well() {
     let endpoints = served.run("service show shop/reviews").await;
     let expected = "\
 shop/reviews (reviews.shop.svc.clusterset.local), port 80, at 10.11.0.1
+shares: the nearest healthy instances first
 
 LEVEL         SHARE  CLUSTER       ADDRESS            READY  STATE      IDENTITY
 same-cluster  70.0%  us-east       127.0.11.21:15006  1/1    up         spiffe://us-east.acme.mesh/ns/shop/sa/reviews

@@ -23,6 +23,7 @@ pub(crate) fn table(clusters: &Clusters) -> String {
         "EXPORTS",
         "ROLE",
         "ROUND-TRIP",
+        "PATH",
     ]);
     for cluster in &clusters.clusters {
         for gateway in &cluster.gateways {
@@ -31,13 +32,14 @@ pub(crate) fn table(clusters: &Clusters) -> String {
                 cluster.locality.to_string(),
                 gateway.name.to_string(),
                 gateway.node.to_string(),
-                gateway.east_west.to_string(),
+                addresses(gateway),
                 reach(gateway.reach).to_owned(),
                 role(gateway).to_owned(),
                 gateway.heard_ago_ms.map(|ago| format!("{} ago", time::span(ago))).unwrap_or_default(),
                 cluster.exports.to_string(),
                 cluster.role.map(|role| role.to_string()).unwrap_or_default(),
                 gateway.round_trip_us.map(time::round_trip).unwrap_or_default(),
+                gateway.path.clone().unwrap_or_default(),
             ]);
         }
     }
@@ -58,7 +60,18 @@ fn name(cluster: &Cluster) -> String {
     if cluster.draining_since.is_some() {
         name.push_str(" (draining)");
     }
+    if cluster.evacuated_percent > 0 {
+        name.push_str(&format!(" ({} % evacuated)", cluster.evacuated_percent));
+    }
     name
+}
+
+fn addresses(gateway: &Gateway) -> String {
+    match gateway.advertised.as_deref() {
+        None => gateway.east_west.to_string(),
+        Some([]) => "none".to_owned(),
+        Some(all) => all.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+    }
 }
 
 pub(super) fn reach(reach: Reach) -> &'static str {

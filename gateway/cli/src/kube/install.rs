@@ -39,7 +39,7 @@ Examples:
     --root-cert ca.crt --root-key ca.key
   # Later: another image, and one more gateway
   isthmus install --context us-west --image registry.example/isthmus:0.3.0 --set replicas=3
-  # Without load balancers, as in kind
+  # The first cluster without load balancers, as in kind; one that joins needs no option for that
   isthmus install --context kind-a --federation acme.mesh --cluster a --found \\
     --set eastWest.type=NodePort
   # For a repository that Argo CD or Flux applies
@@ -310,7 +310,7 @@ async fn create_token(
         match via.post("/v1/tokens", &request).await {
             Ok(answer) => {
                 let created: TokenCreated = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
-                notify(describe_role(created.role));
+                notify(describe_role(&created));
                 return Ok(created.token);
             }
             Err(CliError::Unavailable(_)) if Instant::now() < deadline => sleep(ASK_INTERVAL).await,

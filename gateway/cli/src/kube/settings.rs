@@ -2,6 +2,7 @@
 //! install`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use isthmus_config::{GatewayConfig, OutboundPolicy};
@@ -13,6 +14,9 @@ use crate::CliError;
 
 /// The mount path of the backup volume.
 const BACKUPS: &str = "/backups";
+
+/// The file that the key `credentials` of the proxy's Secret is mounted as.
+const PROXY_CREDENTIALS: &str = "/etc/isthmus-proxy/credentials";
 
 /// All values of the chart. `values.schema.json` describes the same for Helm.
 #[derive(Debug, Deserialize, Serialize)]
@@ -60,10 +64,17 @@ struct PullSecret {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct EastWest {
+    without_service: bool,
     r#type: ServiceType,
+    port: NonZeroU16,
+    node_port: u16,
+    load_balancer_class: String,
+    /// The API server validates them.
+    load_balancer_source_ranges: Vec<String>,
     annotations: BTreeMap<String, String>,
+    proxy_secret: String,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -180,6 +191,11 @@ impl Settings {
             let why = "storage.backupClaim and config.backup.directory belong together";
             return Err(CliError::Usage(format!("{why}: name the claim, and set the directory to {BACKUPS}")));
         }
+        let credentials = values.config.get("east_west").and_then(|settings| settings["proxy_credentials"].as_str());
+        if values.east_west.proxy_secret.is_empty() == (credentials == Some(PROXY_CREDENTIALS)) {
+            let why = "eastWest.proxySecret and config.east_west.proxy_credentials belong together";
+            return Err(CliError::Usage(format!("{why}: name the Secret, and set the file to {PROXY_CREDENTIALS}")));
+        }
         serde_json::to_value(values).map_err(|error| bad("values", &error))
     }
 }
@@ -250,6 +266,8 @@ mod tests {
             ("eastWest.type=ClusterIP", "ClusterIP"),
             ("config.dns.upstream=1", "dns.upstream"),
             ("config.cluster=null", "cluster"),
+            ("eastWest.port=0", "nonzero"),
+            ("eastWest.proxySecret=login", "belong together"),
         ] {
             let error = settings(&[assignment]).checked().expect_err(assignment).to_string();
             assert!(error.contains(named), "{error}");

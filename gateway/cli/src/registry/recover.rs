@@ -36,7 +36,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
     let config = GatewayConfig::load(&args.config)?;
     let failed = |error: &dyn std::fmt::Display| CliError::Failed(error.to_string());
     let data = DataDir::open(&config.data_dir).map_err(|error| failed(&error))?;
-    let name = config.gateway_name(config.advertised(config.listen.east_west));
+    let name = config.gateway_name(config.listen.east_west);
     if args.force {
         let restored = member::recover(&name, &data).map_err(|error| failed(&error))?;
         return recovered(args, &name, &restored, output);

@@ -44,7 +44,10 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
             table.row(row(level, destination));
         }
     }
-    format!("{service} ({host}), {port}, {vip}\n\n{table}")
+    let rule = endpoints.rule.iter().map(|rule| format!("shares: {rule}\n"));
+    let notes: String =
+        rule.chain(endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"))).collect();
+    format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}")
 }
 
 fn row(level: &Level, destination: &Destination) -> [String; 7] {

@@ -107,7 +107,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     plan.write_secret(&token_file, format!("{token}\n"), SIDECAR_USER);
     plan.run(["systemctl", "daemon-reload"]);
     let unit = unit(name);
-    let gateways: Vec<SocketAddr> = token.contacts.iter().filter_map(|contact| dns_of(contact.ip())).collect();
+    let gateways: Vec<SocketAddr> = token.addresses().filter_map(|contact| dns_of(contact.ip())).collect();
     let left = match args.common.no_dns {
         true => None,
         false if gateways.is_empty() => Some("no gateway answers DNS queries of this machine"),
@@ -197,7 +197,7 @@ mod tests {
         let token = BearerToken::mint(
             "acme.mesh".parse().expect("valid"),
             Some("us-east".parse().expect("valid")),
-            vec![([10, 0, 0, 5], 15012).into()],
+            vec!["10.0.0.5:15012".parse().expect("valid")],
             isthmus_model::value::digest::Digest([7; 32]),
         );
         let written = config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range)

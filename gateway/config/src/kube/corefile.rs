@@ -22,8 +22,13 @@ pub(super) enum Unsuitable {
 }
 
 /// The block that forwards the zone. `listen` has the directives that say at which addresses it listens.
+///
+/// While no gateway answers, the cache serves names for less than the hour after which an address is given away. The mode
+/// `verify` would keep CoreDNS before 1.9.3 from starting. The chart's admission policy has the same text.
 pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String {
-    format!("{ZONE}{port} {{\n    errors\n{listen}    forward . {gateways}\n}}\n")
+    format!(
+        "{ZONE}{port} {{\n    errors\n{listen}    forward . {gateways}\n    cache 5 {{\n        serve_stale 50m\n    }}\n}}\n"
+    )
 }
 
 /// Returns the file with the gateways' block, which replaces any earlier one.
@@ -123,7 +128,10 @@ mod tests {
     fn the_change_can_be_taken_back_exactly() {
         for before in [USUAL, &USUAL.replace('\n', "\r\n"), USUAL.trim_end(), &format!("{USUAL}\n\n# mine")] {
             let changed = with_zone(before, GATEWAYS).expect("suitable");
-            assert!(changed.contains("clusterset.local:53 {\n    errors\n    forward . 10.0.0.9\n}\n"), "{changed}");
+            assert!(
+                changed.contains("clusterset.local:53 {\n    errors\n    forward . 10.0.0.9\n    cache 5 {\n"),
+                "{changed}"
+            );
             assert_eq!(without_zone(&changed), before);
             assert_eq!(with_zone(&changed, GATEWAYS), Ok(changed.clone()), "a second time changes nothing");
             let moved = with_zone(&changed, [10, 0, 0, 8].into()).expect("suitable");
@@ -157,7 +165,7 @@ example.org {
 }
 ";
         let changed = with_zone(cache, GATEWAYS).expect("suitable");
-        let block = "clusterset.local:53 {\n    errors\n    bind 169.254.20.10 10.0.0.10\n    forward . 10.0.0.9\n}\n";
+        let block = "clusterset.local:53 {\n    errors\n    bind 169.254.20.10 10.0.0.10\n    forward . 10.0.0.9\n";
         assert!(changed.contains(block), "{changed}");
         assert_eq!(without_zone(&changed), cache);
         let with_block = cache.replace("bind 169.254.20.10", "bind eth0 {\n        except 10.1.1.1\n    }");

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::tenancy::{ROOT_NAMESPACES, TrustedNamespaces, is_root};
 use isthmus_model::service::LocalService;
+use isthmus_model::service::selection::Labels;
 use isthmus_model::value::map::OrdMap;
 
 use super::service::ServiceObjects;
 use super::{Pods, ReferenceError, service_of};
-use crate::object::{Kind, Object, ObjectKey};
+use crate::object::{Exporting, Kind, Object, ObjectKey};
 
 /// The names of each service's EndpointSlices, each service's errors, and the set of changed services.
 #[derive(Debug, Default)]
@@ -19,6 +20,8 @@ pub(crate) struct JoinedServices {
     /// The WorkloadEntries and PeerAuthentications, which may concern any Service of their namespace, and the Services.
     shared: BTreeSet<ObjectKey>,
     services: BTreeSet<ServiceName>,
+    /// The namespaces that export Services by a label.
+    exporting: BTreeMap<Label, Exporting>,
     /// Services to join again.
     changed: BTreeSet<ServiceName>,
     errors: BTreeMap<ServiceName, Vec<ReferenceError>>,
@@ -47,7 +50,23 @@ impl JoinedServices {
             let concerned = self.services.iter().filter(|service| is_for_all || service.namespace == key.namespace);
             self.changed.extend(concerned.cloned());
         }
+        if key.kind == Kind::Namespace {
+            let labels = if let Some(Object::Namespace(labels)) = versions[1] { Some(labels) } else { None };
+            self.set_namespace(&key.namespace, labels);
+        }
         self.changed.extend(before.into_iter().chain(now));
+    }
+
+    /// Records the labels of a namespace; `None` if it is gone.
+    pub(crate) fn set_namespace(&mut self, namespace: &Label, labels: Option<&Labels>) {
+        let now = labels.and_then(|labels| Exporting::of(labels).ok()?);
+        let before = match now {
+            Some(now) => self.exporting.insert(namespace.clone(), now),
+            None => self.exporting.remove(namespace),
+        };
+        if before != now {
+            self.changed.extend(self.services.iter().filter(|service| service.namespace == *namespace).cloned());
+        }
     }
 
     /// Marks services whose pods changed.
@@ -72,7 +91,8 @@ impl JoinedServices {
         for name in std::mem::take(&mut self.changed) {
             let mut errors = Vec::new();
             let objects: ServiceObjects<'_> = self.keys(&name).filter_map(|key| find(&key)).collect();
-            match objects.build_service(&name, pods, trusted, &mut errors) {
+            let exporting = self.exporting.get(&name.namespace).copied();
+            match objects.build_service(&name, pods, trusted, exporting, &mut errors) {
                 Some(service) if services.get(&name) == Some(&service) => {}
                 Some(service) => drop(services.insert(name.clone(), service)),
                 None => drop(services.remove(&name)),

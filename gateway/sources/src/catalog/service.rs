@@ -2,7 +2,7 @@
 //!
 //! A service's endpoints are the instances of every EndpointSlice that has its name in the label
 //! `kubernetes.io/service-name`, and the WorkloadEntries that it selects; ports are matched by name. A service is
-//! exported while a ServiceExport of its name exists, whichever of the two came first.
+//! exported while a ServiceExport of its name exists, whichever of the two came first, or while its namespace exports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +17,9 @@ use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalService, 
 use super::istio::PeerAuthentications;
 use super::scope::has_all;
 use super::{Pods, ReferenceError};
-use crate::object::{ExportRecord, Instance, Kind, Object, ObjectKey, Readiness, ServiceRecord, SliceRecord};
+use crate::object::{
+    ExportRecord, Exporting, Instance, Kind, Object, ObjectKey, Readiness, ServiceRecord, SliceRecord,
+};
 
 /// All objects of one service.
 #[derive(Default)]
@@ -65,6 +67,7 @@ impl ServiceObjects<'_> {
         name: &ServiceName,
         pods: &Pods,
         trusted: &TrustedNamespaces,
+        exporting: Option<Exporting>,
         mismatches: &mut Vec<ReferenceError>,
     ) -> Option<LocalService> {
         let Some(record) = self.service else {
@@ -95,7 +98,7 @@ impl ServiceObjects<'_> {
         let dual_stack = instances.dual_stack();
         let hostnames =
             if record.settings.headless { std::mem::take(&mut instances.hostnames) } else { BTreeMap::new() };
-        let mut endpoints = instances.into_endpoints();
+        let (mut endpoints, is_terminating) = instances.into_endpoints();
         if endpoints.len() > ENDPOINTS_PER_SERVICE_MAX {
             let reason =
                 format!("it has {} endpoints, only the first {ENDPOINTS_PER_SERVICE_MAX} are used", endpoints.len());
@@ -110,7 +113,8 @@ impl ServiceObjects<'_> {
         Some(LocalService {
             ports: record.ports.clone(),
             endpoints: endpoints.into(),
-            exported: self.export.is_some(),
+            exported: self.export.is_some() || exporting.is_some_and(|all| all.covers(&record.labels) && !is_api(name)),
+            is_terminating,
             dual_stack,
             cluster_ips: record.cluster_ips.clone(),
             settings: self.settings(record),
@@ -126,9 +130,15 @@ impl ServiceObjects<'_> {
         let mut settings = record.settings.clone();
         if let Some((_, export)) = self.export {
             (settings.labels, settings.annotations) = (export.labels.clone(), export.annotations.clone());
+            (settings.claim, settings.has_cluster_name) = (export.claim, export.has_cluster_name);
         }
         (settings != ServiceSettings::default()).then(|| Arc::new(settings))
     }
+}
+
+/// Whether this is the Service of the Kubernetes API, which a label on the namespace `default` must not export.
+fn is_api(service: &ServiceName) -> bool {
+    (service.namespace.as_str(), service.name.as_str()) == ("default", "kubernetes")
 }
 
 /// Maps each service port to its port on the endpoints of `slice`. Ports are matched by name, unnamed with unnamed. A
@@ -238,15 +248,16 @@ impl Instances {
         several.flat_map(|(first, others)| others.map(|other| (*other, *first))).collect()
     }
 
-    /// Returns the endpoints, sorted. If none is ready, draining endpoints receive the traffic (KEP-1669).
-    fn into_endpoints(self) -> Vec<Endpoint> {
+    /// Returns the endpoints, sorted, and whether draining ones receive the traffic because none is ready (KEP-1669).
+    fn into_endpoints(self) -> (Vec<Endpoint>, bool) {
         let all: Vec<(Endpoint, Readiness)> = self.known.into_values().flatten().collect();
         let any_ready = all.iter().any(|(_, readiness)| *readiness == Readiness::Ready);
         let enough = if any_ready { Readiness::Ready } else { Readiness::Draining };
         let endpoints =
             all.into_iter().map(|(endpoint, readiness)| Endpoint { ready: readiness >= enough, ..endpoint });
         let sorted: BTreeSet<Endpoint> = endpoints.collect();
-        sorted.into_iter().collect()
+        let is_terminating = !any_ready && sorted.iter().any(|endpoint| endpoint.ready);
+        (sorted.into_iter().collect(), is_terminating)
     }
 }
 

@@ -89,6 +89,8 @@ pub(super) fn add_traffic_policies(
 ) {
     let roots = ROOT_NAMESPACES.map(|root| root.parse::<Label>().expect("a label"));
     (catalog.traffic, catalog.subsets, catalog.consumer_traffic) = Default::default();
+    let naming = rules.iter().filter(|(_, rule)| !rule.localities.is_empty());
+    catalog.named_localities = naming.map(|(key, rule)| (key.namespaced(), rule.localities.clone())).collect();
     for (service, rules) in by_service(rules, workloads, errors) {
         let destination = |client: Option<&Label>| {
             let followed = Followed::for_client(client, &service.namespace, &rules);

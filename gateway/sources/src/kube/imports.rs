@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 
 use isthmus_model::catalog::Import;
-use isthmus_model::name::{Label, ServiceName};
+use isthmus_model::name::{ClusterName, Label, ServiceName};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::Api;
@@ -24,6 +24,14 @@ pub const GATEWAY_NAMESPACE: &str = "isthmus-system";
 pub const IMPORT_NAME_LABEL: &str = "isthmus.dev/import-name";
 /// The label with the namespace of the imported service.
 pub const IMPORT_NAMESPACE_LABEL: &str = "isthmus.dev/import-namespace";
+/// The label with the name of the service that an alias belongs to.
+pub const ALIAS_OF_LABEL: &str = "isthmus.dev/alias-of";
+/// The label with the cluster whose instances an alias means.
+pub const ALIAS_CLUSTER_LABEL: &str = "isthmus.dev/alias-cluster";
+/// The label with the host name of the one instance that an alias means.
+pub const ALIAS_HOST_LABEL: &str = "isthmus.dev/alias-host";
+/// With the value `enabled` on a namespace, the chart's admission policy lets gateways add themselves to its Services.
+pub(super) const DIVERT_LABEL: &str = "isthmus.dev/divert";
 
 impl Watcher {
     /// Watches the names and labels of namespaces.
@@ -72,5 +80,12 @@ fn import(service: &Service) -> Import {
         Some((u16::try_from(port.port).ok()?, u16::try_from(target).ok()?))
     });
     let addresses = addresses.iter().filter_map(|address| address.parse::<IpAddr>().ok());
-    Import { addresses: addresses.collect(), ports: ports.collect() }
+    let is_instance = service.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ALIAS_HOST_LABEL));
+    Import { addresses: addresses.collect(), ports: ports.collect(), alias_of: alias_of(service), is_instance }
+}
+
+fn alias_of(service: &Service) -> Option<(ServiceName, Option<ClusterName>)> {
+    let labels = service.metadata.labels.as_ref()?;
+    let name = ServiceName { name: labels.get(ALIAS_OF_LABEL)?.parse().ok()?, ..imported_name(service)? };
+    Some((name, labels.get(ALIAS_CLUSTER_LABEL).map(|cluster| cluster.parse()).transpose().ok()?))
 }

@@ -18,6 +18,7 @@ use isthmus_model::value::map::OrdMap;
 
 use super::attachment::{Gateways, ParentGateway, attach, counted};
 use super::gateways::{IngressSharing, Namespaces, Part, Record, Records, of_istio};
+use super::imports::DIVERT_LABEL;
 use super::overflow::Overflow;
 use super::route_hosts::RouteHosts;
 use crate::catalog::{self, JoinedServices, Pod, Pods, ReferenceError, service_of};
@@ -169,17 +170,11 @@ impl Index {
                     self.touch_pod(&name);
                 }
             }
-            Change::Namespace(name, labels) => {
-                if let Some(listed) = self.listing.get_mut(&Watched::Namespaces) {
-                    listed.insert((name.clone(), String::new()));
-                }
-                self.imports.namespaces.insert(name.clone(), ());
-                let has_changed = self.namespaces.get(&name) != Some(&labels);
-                self.namespaces.insert(name, labels);
-                self.rules_changed |= has_changed;
-            }
+            Change::Namespace(name, labels) => self.set_namespace(name, labels),
             Change::NamespaceGone(name) => {
+                self.services.set_namespace(&name, None);
                 self.imports.namespaces.remove(&name);
+                self.imports.divertible.remove(&name);
                 self.namespaces.remove(&name);
             }
             Change::Import(name, import) => {
@@ -203,6 +198,21 @@ impl Index {
             Change::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
             Change::Failed(watched, None) => drop(self.failures.remove(&watched)),
         }
+    }
+
+    fn set_namespace(&mut self, name: Label, labels: BTreeMap<String, String>) {
+        if let Some(listed) = self.listing.get_mut(&Watched::Namespaces) {
+            listed.insert((name.clone(), String::new()));
+        }
+        self.services.set_namespace(&name, Some(&labels));
+        self.imports.namespaces.insert(name.clone(), ());
+        if labels.get(DIVERT_LABEL).is_some_and(|value| value == "enabled") {
+            self.imports.divertible.insert(name.clone());
+        } else {
+            self.imports.divertible.remove(&name);
+        }
+        self.rules_changed |= self.namespaces.get(&name) != Some(&labels);
+        self.namespaces.insert(name, labels);
     }
 
     /// Stores or removes an object of the ingress.

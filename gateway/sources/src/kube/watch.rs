@@ -164,8 +164,10 @@ impl Watcher {
                 endpoint_slice::convert(slice, &self.options, warnings).map(Object::EndpointSlice)
             })
         };
-        // Slices without this label belong to other software, or to imported services.
-        let config = watcher_config().labels("kubernetes.io/service-name");
+        // Slices without the first label belong to other software, or to imported services. The gateways' own lead to
+        // the gateways: as instances, they would pass a call between two clusters for ever.
+        let config =
+            watcher_config().labels("kubernetes.io/service-name,endpointslice.kubernetes.io/managed-by!=isthmus.dev");
         let config = config.fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
         let _ = self.watch_objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
     }

@@ -13,10 +13,11 @@ use std::net::IpAddr;
 
 use isthmus_model::name::ServiceName;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
-use super::service::HEALTH_CHECK_ANNOTATION;
+use super::service::{CLOSE_CONNECTIONS_ANNOTATION, HEALTH_CHECK_ANNOTATION};
+use super::service_export::{CLUSTER_NAME_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
 use super::{DEFAULT_NAMESPACE, FieldError};
 
 /// The default inbound port of sidecars.
@@ -36,6 +37,13 @@ struct Brief {
     #[serde(default = "yes")]
     export: bool,
     health: Option<Value>,
+    /// Whether the connections to an instance end when it leaves the service.
+    #[serde(default)]
+    close_connections: bool,
+    share: Option<Value>,
+    priority: Option<Value>,
+    /// Whether the cluster's instances have a name of their own.
+    cluster_name: Option<bool>,
     /// The service account in the instances' certificates. Defaults to the service's name.
     service_account: Option<String>,
 }
@@ -77,6 +85,9 @@ impl Brief {
             let text = health.as_str().map_or_else(|| health.to_string(), str::to_owned);
             service["metadata"]["annotations"] = json!({HEALTH_CHECK_ANNOTATION: text});
         }
+        if self.close_connections {
+            service["metadata"]["annotations"][CLOSE_CONNECTIONS_ANNOTATION] = "true".into();
+        }
         let mut objects = vec![service];
         let mut annotations =
             json!({SERVICE_ACCOUNT_ANNOTATION: self.service_account.as_deref().unwrap_or(name.as_str())});
@@ -99,9 +110,24 @@ impl Brief {
                 "ports": ports, "endpoints": endpoints
             }));
         }
+        let stated = [
+            (SHARE_ANNOTATION, self.share),
+            (PRIORITY_ANNOTATION, self.priority),
+            (CLUSTER_NAME_ANNOTATION, self.cluster_name.map(Value::from)),
+        ];
+        let stated: Map<_, _> =
+            stated.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         if self.export {
-            let kind = ("multicluster.x-k8s.io/v1beta1", "ServiceExport");
-            objects.push(json!({"apiVersion": kind.0, "kind": kind.1, "metadata": metadata(name.as_str())}));
+            let mut metadata = metadata(name.as_str());
+            metadata["annotations"] = stated.into();
+            objects.push(
+                json!({"apiVersion": "multicluster.x-k8s.io/v1beta1", "kind": "ServiceExport", "metadata": metadata}),
+            );
+        } else if !stated.is_empty() {
+            return Err(FieldError::about(
+                "export",
+                "`share`, `priority` and `cluster_name` need an export: remove `export: false`",
+            ));
         }
         Ok(objects)
     }

@@ -13,14 +13,17 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{HostPattern, valid};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::rules::subsets::SUBSETS_MAX;
-use isthmus_model::rules::traffic::{Affinity, COUNT_MAX, CircuitBreaker, OutlierDetection, TrafficPolicy, Warmup};
+use isthmus_model::rules::traffic::{
+    Affinity, COUNT_MAX, CircuitBreaker, Keepalive, LocalityShare, OutlierDetection, TcpSettings, TrafficPolicy, Warmup,
+};
 use serde_json::Value;
 
-use super::istio::{self, duration, service_of};
+use super::istio::{self, any_duration, duration, service_of};
 use super::{FieldError, ReadOptions, label};
 pub(crate) use manifest::Manifest;
 use manifest::{
     BalancerSpec, BudgetSpec, CookieSpec, HashSpec, OutlierSpec, PolicySpec, PoolSpec, PortSpec, Spec, SubsetSpec,
+    TcpSpec,
 };
 
 /// The number of requests that may wait if only connections are limited, like Envoy's `max_pending_requests`.
@@ -42,6 +45,8 @@ pub(crate) struct DestinationRecord {
     pub(crate) subsets: Vec<SubsetRecord>,
     /// The namespaces whose clients may follow the rule; `None` for all.
     pub(crate) clients: Option<Arc<[Label]>>,
+    /// The localities that it names, also for the clients of other clusters.
+    pub(crate) localities: Vec<LocalityShare>,
     /// The creation time, in seconds since the Unix epoch.
     pub(crate) created: i64,
 }
@@ -76,13 +81,15 @@ pub(crate) fn convert(
         let reason = format!("subsets has {} entries, {SUBSETS_MAX} at most are possible", subsets.len());
         return Err(FieldError::about("subsets", reason));
     }
+    let localities =
+        locality::named_in(traffic_policy.iter().chain(subsets.iter().flat_map(|one| &one.traffic_policy)));
     let traffic = policy(traffic_policy, TrafficPolicy::default(), own, warnings)?;
     let subsets = subsets.into_iter().map(|SubsetSpec { name, labels, traffic_policy }| {
         let name = label("subsets.name", &name)?;
         Ok(SubsetRecord { name, labels, traffic: policy(traffic_policy, traffic.clone(), own, warnings)? })
     });
     let subsets = subsets.collect::<Result<_, FieldError>>()?;
-    Ok(DestinationRecord { host: RuleHost::read(&host, namespace)?, traffic, subsets, clients, created })
+    Ok(DestinationRecord { host: RuleHost::read(&host, namespace)?, traffic, subsets, clients, localities, created })
 }
 
 impl RuleHost {
@@ -99,7 +106,7 @@ impl DestinationRecord {
         ["SIMPLE", "MUTUAL"].iter().find(|mode| text.contains(&format!(r#""mode":"{mode}""#)))?;
         let host = RuleHost::read(manifest["spec"]["host"].as_str()?, namespace).ok()?;
         let traffic = TrafficPolicy { tls: Some(Arc::new(ServerTls::closed())), ..TrafficPolicy::default() };
-        Some(Self { host, traffic, subsets: Vec::new(), clients: None, created: i64::MAX })
+        Some(Self { host, traffic, subsets: Vec::new(), clients: None, localities: Vec::new(), created: i64::MAX })
     }
 }
 
@@ -137,6 +144,8 @@ fn policy(
         let idle = pool.http.idle_timeout.as_deref().map(|time| duration("idleTimeout", time)).transpose()?;
         // In Istio, 0 means for ever. The data plane has its own maximum.
         policy.idle_timeout = idle.map(|idle| if idle.is_zero() { Duration::from_secs(u32::MAX.into()) } else { idle });
+        // The rest of the rule stays in force, as it did while these fields had no effect.
+        policy.tcp = tcp_settings(&pool.tcp).map_err(|error| warnings.push(error)).unwrap_or_default();
         limit(pool, &mut policy.limits, warnings);
     }
     if let Some(outliers) = spec.outlier_detection {
@@ -160,7 +169,7 @@ fn policy(
     // A subset's settings also override the port-level settings of its service.
     for port in ports.values_mut().map(Arc::make_mut) {
         if changes[0] {
-            port.limits.clone_from(&policy.limits);
+            (port.limits, port.tcp) = (policy.limits.clone(), policy.tcp);
         }
         if changes[1] {
             port.outliers.clone_from(&policy.outliers);
@@ -188,13 +197,29 @@ fn report(fields: &[(&str, &Option<Value>)], warnings: &mut Vec<FieldError>) {
     warnings.extend(fields.iter().filter(|(_, value)| value.is_some()).map(|(field, _)| no_effect(field)));
 }
 
+fn tcp_settings(spec: &TcpSpec) -> Result<TcpSettings, FieldError> {
+    let read =
+        |field, time: &Option<String>| time.as_deref().map_or(Ok(Duration::ZERO), |time| any_duration(field, time));
+    let seconds = |field, time| read(field, time).map(|time| time.as_secs() + u64::from(time.subsec_nanos() > 0));
+    let keepalive = match &spec.tcp_keepalive {
+        Some(spec) => {
+            let (time, interval) = (seconds("time", &spec.time)?, seconds("interval", &spec.interval)?);
+            Keepalive::new(time, interval, spec.probes.unwrap_or(0))
+        }
+        None => Keepalive::DEFAULT,
+    };
+    // In Istio, 0 means for ever.
+    Ok(TcpSettings {
+        keepalive,
+        idle_timeout: Some(read("idleTimeout", &spec.idle_timeout)?).filter(|idle| !idle.is_zero()),
+    })
+}
+
 fn limit(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreaker, warnings: &mut Vec<FieldError>) {
     report(
         &[
             ("connectTimeout", &tcp.connect_timeout),
-            ("tcpKeepalive", &tcp.tcp_keepalive),
             ("maxConnectionDuration", &tcp.max_connection_duration),
-            ("idleTimeout", &tcp.idle_timeout),
             ("maxRequestsPerConnection", &http.max_requests_per_connection),
             ("h2UpgradePolicy", &http.h2_upgrade_policy),
             ("useClientProtocol", &http.use_client_protocol),

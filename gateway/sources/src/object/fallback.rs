@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::kinds::{is_typo, served};
 use super::{
-    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, FieldError, Kind, Object, ObjectKey,
+    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, Kind, Object, ObjectKey,
     PeerAuthenticationRecord, PluginRecord, PolicyRecord, ProcessorRecord, ReadOptions, SidecarRecord, Target,
     TokenRecord, authorization_policy, check_name,
 };
@@ -62,6 +62,7 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
         Kind::Sidecar => {
             SidecarRecord::closed(manifest, target().pods.unwrap_or_default().match_labels).map(Object::Sidecar)
         }
+        Kind::ServiceExport => ExportRecord::last_resort(manifest).map(Object::ServiceExport),
         _ => None,
     }
 }

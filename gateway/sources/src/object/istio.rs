@@ -93,6 +93,13 @@ impl StringMatch {
 
 /// Parses a duration in protobuf's JSON form, such as `0.5s`, or in Go's, such as `1m30s`.
 pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> {
+    let duration = any_duration(field, text)?;
+    valid::timeout(duration).map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))?;
+    Ok(duration)
+}
+
+/// Like [`duration`], without the limit of timeouts.
+pub(super) fn any_duration(field: &str, text: &str) -> Result<Duration, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 0.5s or 1m30s"));
     let (mut rest, mut millis) = (text, 0.0_f64);
     while !rest.is_empty() {
@@ -104,7 +111,6 @@ pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> 
         rest = &unit[name.len()..];
     }
     let duration = Duration::try_from_secs_f64((millis.round()) / 1e3).map_err(|_| wrong())?;
-    valid::timeout(duration).map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))?;
     if text.is_empty() { Err(wrong()) } else { Ok(duration) }
 }
 

@@ -87,7 +87,7 @@ impl Aliases {
 
 /// The addresses on which a gateway listens.
 pub type OwnListeners = [Option<SocketAddr>; OWN_LISTENERS_MAX];
-/// The most addresses of a gateway: seven listeners, plus its advertised address.
+/// The most addresses of a gateway: seven listeners, plus its first advertised address.
 pub const OWN_LISTENERS_MAX: usize = 8;
 
 impl ReadOptions {

@@ -20,6 +20,8 @@ const FAILOVER_ANNOTATION: &str = "isthmus.dev/failover";
 const CLUSTERSET: &str = "clusterset";
 /// With the value `true`, the instances are forward proxies, and get CONNECT whatever else applies to their requests.
 const FORWARD_PROXY_ANNOTATION: &str = "isthmus.dev/forward-proxy";
+/// With the value `true`, the TCP connections to an instance end when it leaves the Service.
+pub(super) const CLOSE_CONNECTIONS_ANNOTATION: &str = "isthmus.dev/close-connections";
 /// Lists additional pod labels that subsets in other clusters may select by.
 const SUBSET_LABELS_ANNOTATION: &str = "isthmus.dev/subset-labels";
 /// Configures the gateway's health checks of the instances: a path, `tcp`, or `{path: /healthz, port: 9080, every: 2s,
@@ -174,16 +176,20 @@ fn tunnels(
     annotations: Option<&BTreeMap<String, String>>,
     warnings: &mut Vec<FieldError>,
 ) -> Option<Arc<TunnelRules>> {
-    let marked = annotations.and_then(|annotations| annotations.get(FORWARD_PROXY_ANNOTATION));
-    if let Some(other) = marked.filter(|value| !["true", "false"].contains(&value.as_str())) {
-        let reason = format!("annotation {FORWARD_PROXY_ANNOTATION}: {other:?} is not supported: use \"true\"");
-        warnings.push(FieldError::about(other, reason));
-    }
+    let mut is_on = |name: &str| {
+        let value = annotations.and_then(|annotations| annotations.get(name));
+        if let Some(other) = value.filter(|value| !["true", "false"].contains(&value.as_str())) {
+            warnings
+                .push(FieldError::about(other, format!("annotation {name}: {other:?} is not supported: use \"true\"")));
+        }
+        value.is_some_and(|value| value == "true")
+    };
+    let (is_forward_proxy, closes_connections) = (is_on(FORWARD_PROXY_ANNOTATION), is_on(CLOSE_CONNECTIONS_ANNOTATION));
     let stated = given.iter().filter(|spec| spec.app_protocol.is_some() && is_tcp(spec.protocol.as_deref()));
     let is_stated = |port: &u16| stated.clone().any(|spec| spec.port == i32::from(*port));
     let http_only =
         ports.iter().filter(|port| port.protocol.is_http()).map(|port| port.port).filter(is_stated).collect();
-    let rules = TunnelRules { http_only, is_forward_proxy: marked.is_some_and(|value| value == "true") };
+    let rules = TunnelRules { http_only, is_forward_proxy, closes_connections };
     (rules != TunnelRules::default()).then(|| Arc::new(rules))
 }
 

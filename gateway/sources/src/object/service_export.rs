@@ -1,13 +1,21 @@
 //! ServiceExports: a service is exported while its ServiceExport exists. An export may also set labels and annotations
-//! for the imports in other clusters.
+//! for the imports in other clusters. Its own annotations steer the calls of all clusters.
 
 use std::collections::BTreeMap;
 
-use isthmus_model::service::ServiceSettings;
+use isthmus_model::service::{Claim, ServiceSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::FieldError;
+
+/// The percentage of all calls that the cluster asks for.
+pub(super) const SHARE_ANNOTATION: &str = "isthmus.dev/share";
+/// The cluster's place among an active site and its standby sites.
+pub(super) const PRIORITY_ANNOTATION: &str = "isthmus.dev/priority";
+/// With the value `true`, the cluster's instances have a name of their own.
+pub(super) const CLUSTER_NAME_ANNOTATION: &str = "isthmus.dev/cluster-name";
+const ANNOTATIONS: [&str; 3] = [SHARE_ANNOTATION, PRIORITY_ANNOTATION, CLUSTER_NAME_ANNOTATION];
 
 /// The manifest, defined here because k8s-openapi has only built-in kinds.
 #[derive(Deserialize, Serialize)]
@@ -30,15 +38,48 @@ struct ExportSpec {
     exported_annotations: Map<String, Value>,
 }
 
-/// The labels and annotations for the imports in other clusters.
+/// The settings that an export adds to those of its Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExportRecord {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
+    pub(crate) claim: Option<Claim>,
+    pub(crate) has_cluster_name: bool,
 }
 
-/// Reads a ServiceExport. Never fails: problems are only warnings.
-pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> ExportRecord {
+impl ExportRecord {
+    /// The stand-in for an invalid export that tries to state a share or priority. It may be that of a standby site.
+    pub(super) fn last_resort(manifest: &Value) -> Option<Self> {
+        let is_stated = |name: &str| manifest["metadata"]["annotations"].get(name).is_some();
+        [SHARE_ANNOTATION, PRIORITY_ANNOTATION]
+            .into_iter()
+            .any(is_stated)
+            .then(|| Self { claim: Some(Claim::Share(0)), ..Self::default() })
+    }
+}
+
+/// Reads a ServiceExport.
+///
+/// # Errors
+/// If a share or priority cannot be read. Ignoring it would make a standby site active.
+pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> Result<ExportRecord, FieldError> {
+    let own = export.metadata.get("annotations").and_then(Value::as_object).cloned().unwrap_or_default();
+    for name in own.keys().filter(|name| name.starts_with("isthmus.dev/") && !ANNOTATIONS.contains(&name.as_str())) {
+        let reason = format!("annotation {name} has no effect: a ServiceExport takes {}", ANNOTATIONS.join(", "));
+        warnings.push(FieldError::about(name, reason));
+    }
+    let text = |name| own.get(name).map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    let claim = match (text(SHARE_ANNOTATION), text(PRIORITY_ANNOTATION)) {
+        (None, None) => None,
+        (Some(text), None) => Some(share(&text)?),
+        (None, Some(text)) => Some(priority(&text)?),
+        (Some(_), Some(_)) => return Err(FieldError::about("priority", "state a share or a priority, and not both")),
+    };
+    let has_cluster_name = text(CLUSTER_NAME_ANNOTATION).is_some_and(|text| {
+        let reason = format!("{CLUSTER_NAME_ANNOTATION}: {text:?} is not supported: write \"true\" or \"false\"");
+        text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
+    });
+    let steering = ExportRecord { claim, has_cluster_name, ..ExportRecord::default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
     let annotations = texts("exportedAnnotations", exported_annotations, warnings);
@@ -46,9 +87,25 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
     if let Err((what, max)) = settings.check_limits() {
         let reason = format!("the exported labels and annotations are not used: {max} {what} are allowed");
         warnings.push(FieldError::about("spec", reason));
-        return ExportRecord::default();
+        return Ok(steering);
     }
-    ExportRecord { labels: settings.labels, annotations: settings.annotations }
+    Ok(ExportRecord { labels: settings.labels, annotations: settings.annotations, ..steering })
+}
+
+/// Reads a percentage with one decimal at most: `10`, `10%`, `0.5`.
+fn share(text: &str) -> Result<Claim, FieldError> {
+    let number = text.strip_suffix('%').unwrap_or(text).trim();
+    let (whole, tenth) = number.split_once('.').unwrap_or((number, "0"));
+    let digits = Some(format!("{whole}{tenth}")).filter(|_| !whole.is_empty() && tenth.len() == 1);
+    let permille = digits.and_then(|digits| digits.parse().ok()).filter(|permille| *permille <= Claim::SHARE_MAX);
+    let reason = || format!("share: {text:?} is no percentage: write 0 to 100, with one decimal at most");
+    permille.map(Claim::Share).ok_or_else(|| FieldError::about("share", reason()))
+}
+
+fn priority(text: &str) -> Result<Claim, FieldError> {
+    let reason =
+        || format!("priority: {text:?} is not a number from 0 to 255: write 1 for the active site, 2 for its standby");
+    text.trim().parse().map(Claim::Priority).map_err(|_| FieldError::about("priority", reason()))
 }
 
 fn texts(field: &str, given: Map<String, Value>, warnings: &mut Vec<FieldError>) -> BTreeMap<String, String> {
@@ -61,4 +118,34 @@ fn texts(field: &str, given: Map<String, Value>, warnings: &mut Vec<FieldError>)
         }
     };
     given.into_iter().filter_map(text).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn shares_and_priorities_are_read_or_refused() {
+        for (annotations, expected) in [
+            (json!({}), Ok(None)),
+            (json!({SHARE_ANNOTATION: "10"}), Ok(Some(Claim::Share(100)))),
+            (json!({SHARE_ANNOTATION: "0.5 %"}), Ok(Some(Claim::Share(5)))),
+            (json!({SHARE_ANNOTATION: 100}), Ok(Some(Claim::Share(1_000)))),
+            (json!({PRIORITY_ANNOTATION: "2"}), Ok(Some(Claim::Priority(2)))),
+            (json!({SHARE_ANNOTATION: "100.1"}), Err(())),
+            (json!({SHARE_ANNOTATION: "0.25"}), Err(())),
+            (json!({SHARE_ANNOTATION: "-1"}), Err(())),
+            (json!({SHARE_ANNOTATION: ""}), Err(())),
+            (json!({PRIORITY_ANNOTATION: "standby"}), Err(())),
+            (json!({SHARE_ANNOTATION: "10", PRIORITY_ANNOTATION: "1"}), Err(())),
+            (json!({CLUSTER_NAME_ANNOTATION: "us-west"}), Ok(None)),
+        ] {
+            let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
+            let read = convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut Vec::new());
+            assert!(read.is_ok() || ExportRecord::last_resort(&manifest).is_some(), "{annotations}");
+            assert_eq!(read.map(|record| record.claim).map_err(drop), expected, "{annotations}");
+        }
+    }
 }

@@ -58,7 +58,11 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
         kinds::Class::Catalog(Kind::Secret) if super::wasm_plugin::logins(manifest).is_none() => {
             return Ok(Subject::Unused);
         }
-        kinds::Class::Catalog(Kind::Namespace) if manifest["metadata"]["labels"][USE_WAYPOINT].is_null() => {
+        kinds::Class::Catalog(Kind::Namespace)
+            if [USE_WAYPOINT, super::namespace::EXPORT_LABEL]
+                .iter()
+                .all(|name| manifest["metadata"]["labels"][name].is_null()) =>
+        {
             return Ok(Subject::Unused);
         }
         kinds::Class::Catalog(kind) => kind,

@@ -83,6 +83,7 @@ impl TestServer {
             refused: RefusedSidecars::default(),
             empty_services: EmptyServices::default(),
             plaintext: PlaintextCalls::default(),
+            sources: SidecarSources::default(),
             quotas: Quotas::new(watch::Sender::default().subscribe()),
             live: Live::default(),
             programs: crate::plugins::Programs::default(),

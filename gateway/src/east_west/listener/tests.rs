@@ -8,6 +8,7 @@ use isthmus_proxy::metrics::{DirectionLabels, ReasonLabels};
 use isthmus_proxy::net::accept::raise_file_limit;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -32,6 +33,7 @@ struct Port {
     address: SocketAddr,
     metrics: Arc<Metrics>,
     newcomers: mpsc::Receiver<Opened>,
+    relayed: mpsc::Sender<(TcpStream, CancellationToken)>,
     client: TlsConnector,
     shutdown: CancellationToken,
 }
@@ -45,9 +47,14 @@ impl Port {
         let listener = EastWestListener::bind(([0, 0, 0, 0], 0).into(), load_balancers).expect("a port");
         let address = ([127, 0, 0, 1], listener.local_addr().port()).into();
         let (metrics, shutdown) = (plane.metrics().clone(), CancellationToken::new());
-        let named = Named { gateway: "gw-1".parse().expect("valid"), siblings: None };
-        tokio::spawn(listener.serve(plane, named, gateway_server, newcomer_server, shutdown.clone()));
-        Self { address, metrics, newcomers, client, shutdown }
+        let relay =
+            Relay::new(true, watch::Sender::default().subscribe(), watch::Sender::default().subscribe(), &metrics);
+        let gateway = "gw-1".parse().expect("valid");
+        let targets = Targets { gateway, siblings: None, gateway_server, newcomer_server, relay };
+        let (relayed, used) = mpsc::channel(1);
+        let dialed = DialedBack { used, stops: watch::Sender::default().subscribe() };
+        tokio::spawn(listener.serve(plane, targets, dialed, shutdown.clone()));
+        Self { address, metrics, newcomers, relayed, client, shutdown }
     }
 
     /// Connects from `source` and sends `words`.
@@ -181,4 +188,17 @@ async fn a_load_balancer_that_is_silent_itself_makes_room_first() {
     port.handshake(SOMEBODY, b"").await.expect("a handshake");
     assert_eq!(port.newcomer().await, IpAddr::from(SOMEBODY));
     port.until("the next to make room", |port| port.failed(Reason::Displaced) == 2).await;
+}
+
+#[tokio::test]
+async fn a_relay_cannot_bring_a_join_from_an_address_of_its_choice() {
+    let port = Port::serve();
+    let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let dialed = TcpStream::connect(relay.local_addr().expect("bound")).await.expect("connected");
+    let (mut stream, _) = relay.accept().await.expect("accepted");
+    stream.write_all(b"PROXY TCP4 192.0.2.1 0.0.0.0 7 0\r\n").await.expect("written");
+    port.relayed.send((dialed, CancellationToken::new())).await.expect("served");
+    let name = ServerName::try_from("join.acme.mesh").expect("a name");
+    port.client.connect(name, stream).await.expect_err("closed");
+    assert_eq!(port.failed(Reason::Name), 1);
 }

@@ -92,7 +92,7 @@ impl Targets {
 }
 
 /// Returns a Service without its owners and its own annotations. Later `settings` replace earlier ones.
-fn manifest(name: &str, kind: Option<&str>, ports: &[(u16, u16)], settings: &[Settings]) -> Value {
+fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[Settings]) -> Value {
     let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
     let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
     settings.iter().for_each(|settings| settings.write_to(&mut service));
@@ -196,14 +196,14 @@ impl InPod {
         if wanted.is_empty() {
             return Ok(troubles);
         }
-        let (owners, east_west) = (self.owners().await?, services.get(EAST_WEST_SERVICE).await?);
-        let (kind, claims) = (east_west.spec.and_then(|spec| spec.type_), claims_of(&catalog.gateways));
+        let (owners, east_west) = (self.owners().await?, services.get_opt(EAST_WEST_SERVICE).await?);
+        let (kind, claims) = (east_west.and_then(|service| service.spec?.type_), claims_of(&catalog.gateways));
         for (gateway, ports) in wanted.iter().filter(|(_, ports)| !ports.is_empty()) {
             let ports = written.targets.assign(gateway.as_ref(), ports, &catalog.ingress_services);
             let writing = async {
                 let (name, settings) =
                     (service_name(gateway.as_ref()), self.settings(gateway.as_ref(), catalog, limits).await?);
-                let mut service = manifest(&name, kind.as_deref(), &ports, &settings);
+                let mut service = manifest(&name, kind.as_deref().unwrap_or("LoadBalancer"), &ports, &settings);
                 let (metadata, shared) =
                     (&mut service["metadata"], if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY });
                 metadata["annotations"][SERVES] =
@@ -290,7 +290,7 @@ mod tests {
             json!({ "spec": { "type": "ClusterIP" } }),
         );
         let settings = [class, team].map(|settings| Settings::read(&settings).expect("valid"));
-        let service = manifest("gw", Some("LoadBalancer"), &[], &settings);
+        let service = manifest("gw", "LoadBalancer", &[], &settings);
         assert_eq!(service["metadata"]["annotations"], json!({ "a": "b" }));
         assert_eq!(Vec::from_iter(service["spec"].as_object().expect("fields").keys()), ["ports", "selector", "type"]);
     }

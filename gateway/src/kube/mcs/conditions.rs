@@ -2,15 +2,21 @@
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::exports::Offers;
-use isthmus_model::registry::import::{Subject, conflicts};
+use isthmus_model::registry::import::describe_conflicts;
 use serde_json::Value;
 
 use crate::kube::status::{Condition, written};
 
-/// The target of a ServiceExport.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The state of a ServiceExport in its own cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Exported {
     Service,
+    /// The Service has neither TCP ports, nor pods that are called by their addresses.
+    WithoutTcp,
+    /// The cluster is drained.
+    Drained,
+    /// An annotation cannot be read, for this reason.
+    Invalid(String),
     /// There is no Service of its name.
     Nothing,
     /// The Service is an alias for a name elsewhere.
@@ -19,7 +25,7 @@ pub(super) enum Exported {
 
 /// Returns the conditions of an export of `cluster`. Those in `known` with an unchanged status keep their time.
 pub(super) fn status(
-    exported: Exported,
+    exported: &Exported,
     offers: Option<&Offers>,
     cluster: &ClusterName,
     generation: i64,
@@ -27,16 +33,21 @@ pub(super) fn status(
     now: &str,
 ) -> Vec<Value> {
     let valid = match exported {
-        Exported::Service => (true, "Valid", ""),
+        Exported::Service | Exported::WithoutTcp | Exported::Drained => (true, "Valid", ""),
+        Exported::Invalid(reason) => (false, "InvalidAnnotation", reason.as_str()),
         Exported::Nothing => (false, "NoService", "there is no Service of this name"),
         Exported::ExternalName => (false, "InvalidServiceType", "a Service of type ExternalName cannot be exported"),
     };
     let is_offered = offers.is_some_and(|offers| offers.get(cluster).is_some());
-    let ready = match valid.0 && is_offered {
-        true => (true, "Exported", ""),
-        false => (false, "Pending", "the federation does not offer it"),
+    let ready = match exported {
+        Exported::Service | Exported::Invalid(_) if is_offered => (true, "Exported", ""),
+        Exported::WithoutTcp => {
+            (false, "NoTcpPorts", "the federation carries only TCP, and the Service has no such port")
+        }
+        Exported::Drained => (false, "Drained", "only this cluster calls it, until `isthmus cluster drain --undo`"),
+        _ => (false, "Pending", "the federation does not offer it"),
     };
-    let (reason, message) = offers.and_then(conflict).unwrap_or_default();
+    let (reason, message) = offers.and_then(describe_conflicts).unwrap_or_default();
     let conflict = if reason.is_empty() { (false, "NoConflicts".into()) } else { (true, reason.into()) };
     let conditions = [
         Condition { kind: "Valid", is_true: valid.0, reason: valid.1.into(), message: valid.2.to_owned() },
@@ -44,34 +55,6 @@ pub(super) fn status(
         Condition { kind: "Conflict", is_true: conflict.0, reason: conflict.1, message },
     ];
     written(&conditions, generation, known, now)
-}
-
-/// Describes a conflict between exports: its subject, and the clusters that differ.
-fn conflict(offers: &Offers) -> Option<(String, String)> {
-    let conflicts = conflicts(offers);
-    let (oldest, _) = *offers.oldest_first().first()?;
-    let reasons: Vec<&str> = conflicts.iter().map(|(subject, _)| named(*subject).0).collect();
-    let messages = conflicts.iter().map(|(subject, clusters)| {
-        let names = clusters.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        format!("{} of {} of {} clusters ({names})", named(*subject).1, clusters.len(), offers.len())
-    });
-    let messages = messages.collect::<Vec<_>>().join("; ");
-    (!reasons.is_empty())
-        .then(|| (reasons.join(","), format!("not as in {oldest}, whose export is the oldest and counts: {messages}")))
-}
-
-/// Returns a conflict's condition reason, and the name of the conflicting field in Kubernetes.
-fn named(subject: Subject) -> (&'static str, &'static str) {
-    match subject {
-        Subject::Ports => ("PortConflict", "ports"),
-        Subject::Headless => ("TypeConflict", "type"),
-        Subject::Affinity => ("SessionAffinityConflict", "sessionAffinity"),
-        Subject::AffinityTime => ("SessionAffinityConfigConflict", "sessionAffinityConfig"),
-        Subject::TrafficPolicy => ("InternalTrafficPolicyConflict", "internalTrafficPolicy"),
-        Subject::TrafficDistribution => ("TrafficDistributionConflict", "trafficDistribution"),
-        Subject::Labels => ("LabelsConflict", "exportedLabels"),
-        Subject::Annotations => ("AnnotationsConflict", "exportedAnnotations"),
-    }
 }
 
 #[cfg(test)]
@@ -111,12 +94,12 @@ mod tests {
                 .map(|c| format!("{} {} {}", text(&c["type"]), text(&c["status"]), text(&c["lastTransitionTime"])))
                 .collect()
         };
-        let first = status(Exported::Service, None, &east, 1, &[], "t1");
+        let first = status(&Exported::Service, None, &east, 1, &[], "t1");
         assert_eq!(said(&first), ["Valid True t1", "Ready False t1", "Conflict False t1"]);
-        let second = status(Exported::Service, offers, &east, 1, &first, "t2");
+        let second = status(&Exported::Service, offers, &east, 1, &first, "t2");
         assert_eq!(said(&second), ["Valid True t1", "Ready True t2", "Conflict False t1"]);
-        assert_eq!(status(Exported::Service, offers, &east, 1, &second, "t3"), second);
-        let gone = status(Exported::Nothing, offers, &east, 1, &second, "t3");
+        assert_eq!(status(&Exported::Service, offers, &east, 1, &second, "t3"), second);
+        let gone = status(&Exported::Nothing, offers, &east, 1, &second, "t3");
         assert_eq!(said(&gone), ["Valid False t3", "Ready False t3", "Conflict False t1"]);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use isthmus_config::kube::MANAGER;
 use isthmus_model::name::ServiceName;
+use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error};
@@ -20,6 +21,21 @@ const ABSENT_FOR: Duration = Duration::from_secs(30);
 
 /// The exports without a service, each with the time of the lookup and its result.
 type Absent = BTreeMap<ServiceName, (Instant, Exported)>;
+
+/// The state of an export, unless the catalog lacks its Service.
+fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Option<Exported> {
+    let key =
+        Some(ObjectKey { kind: Kind::ServiceExport, namespace: name.namespace.clone(), name: name.name.to_string() });
+    if let Some(error) = source.problems.iter().find(|one| one.severity == Severity::Error && one.object == key) {
+        return Some(Exported::Invalid(error.reason.clone()));
+    }
+    let service = source.catalog.services.get(name).filter(|service| service.exported)?;
+    Some(match service.ports.is_empty() && !service.is_headless() {
+        true => Exported::WithoutTcp,
+        false if is_drained => Exported::Drained,
+        false => Exported::Service,
+    })
+}
 
 impl InPod {
     /// Reconciles the ServiceExports' status for as long as this gateway leads.
@@ -43,31 +59,32 @@ impl InPod {
         resource: &ApiResource,
         absent: &mut Absent,
     ) -> Result<(), Error> {
-        let (registry, catalog) = (inputs.registry.borrow().clone(), inputs.source.borrow().catalog.clone());
-        let now = now();
+        let (registry, source) = (inputs.registry.borrow().clone(), inputs.source.borrow().clone());
+        let (catalog, now) = (&source.catalog, now());
         let is_exported = |name: &ServiceName| catalog.services.get(name).is_some_and(|service| service.exported);
         absent.retain(|name, (at, _)| exports.contains_key(name) && !is_exported(name) && at.elapsed() < ABSENT_FOR);
         let mut failure = None;
         for (name, known) in exports {
-            let exported = if is_exported(name) {
-                Exported::Service
-            } else if let Some((_, why)) = absent.get(name) {
-                *why
-            } else {
-                match self.missing(name).await {
-                    Ok(why) => {
-                        absent.insert(name.clone(), (Instant::now(), why));
-                        why
+            let exported =
+                if let Some(state) = local_state(name, &source, registry.draining_since(&inputs.cluster).is_some()) {
+                    state
+                } else if let Some((_, why)) = absent.get(name) {
+                    why.clone()
+                } else {
+                    match self.missing(name).await {
+                        Ok(why) => {
+                            absent.insert(name.clone(), (Instant::now(), why.clone()));
+                            why
+                        }
+                        Err(error) => {
+                            failure = failure.or(Some(error));
+                            continue;
+                        }
                     }
-                    Err(error) => {
-                        failure = failure.or(Some(error));
-                        continue;
-                    }
-                }
-            };
+                };
             let offers = registry.exports().get(name);
             let conditions = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-            let next = status(exported, offers, &inputs.cluster, known.generation, conditions, &now);
+            let next = status(&exported, offers, &inputs.cluster, known.generation, conditions, &now);
             if next == conditions {
                 continue;
             }

@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use isthmus_api::time::moment;
 use isthmus_config::kube::{MANAGER, NAMESPACE};
-use isthmus_model::catalog::Import;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::exports::Offers;
 use isthmus_model::registry::import::ImportedService;
 use isthmus_model::service::{AppProtocol, ServicePort, ServiceSettings};
 use isthmus_model::value::time::UnixMillis;
-use isthmus_sources::{IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL};
+use isthmus_model::view::AliasedInstance;
+use isthmus_sources::{
+    ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
+};
 use serde_json::{Value, json};
 
 /// The label of everything that gateways write. Its value is [`MANAGER`].
@@ -50,16 +52,51 @@ impl Family {
 }
 
 /// The port's name in objects that need one for each.
-fn port_name(port: u16) -> String {
+pub(super) fn port_name(port: u16) -> String {
     format!("p-{port}")
 }
 
+/// The instances that an address leads to.
+#[derive(Clone, Copy)]
+pub(super) enum Meant<'a> {
+    Service,
+    /// The instances of one cluster, or without one, the calls that are diverted from the ClusterIP.
+    Alias(Option<&'a ClusterName>),
+    Instance(&'a AliasedInstance),
+}
+
+impl Meant<'_> {
+    /// The name under which the address is known, for the service `name`.
+    pub(super) fn import_name(self, name: &ServiceName) -> ServiceName {
+        match self {
+            Self::Service => name.clone(),
+            Self::Alias(cluster) => name.alias(cluster),
+            Self::Instance(instance) => name.instance_alias(&instance.cluster, &instance.hostname),
+        }
+    }
+}
+
+/// Returns the Service `derived`, which gives an address to the `meant` instances of the service `name`.
 pub(super) fn service(
     name: &ServiceName,
+    meant: Meant<'_>,
     derived: &str,
     ports: &BTreeMap<u16, u16>,
     imported: &ImportedService,
 ) -> Value {
+    let import = meant.import_name(name).name;
+    let mut labels = json!({ OWNER_LABEL: MANAGER, IMPORT_NAMESPACE_LABEL: name.namespace, IMPORT_NAME_LABEL: import });
+    match meant {
+        Meant::Service | Meant::Alias(None) => {}
+        Meant::Alias(Some(cluster)) => labels[ALIAS_CLUSTER_LABEL] = json!(cluster),
+        Meant::Instance(AliasedInstance { cluster, hostname, .. }) => {
+            labels[ALIAS_CLUSTER_LABEL] = json!(cluster);
+            labels[ALIAS_HOST_LABEL] = json!(hostname);
+        }
+    }
+    if !matches!(meant, Meant::Service) {
+        labels[ALIAS_OF_LABEL] = json!(name.name);
+    }
     let ports = ports.iter().map(
         |(port, assigned)| json!({ "name": port_name(*port), "port": port, "protocol": "TCP", "targetPort": assigned }),
     );
@@ -69,45 +106,44 @@ pub(super) fn service(
     json!({
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": {
-            "name": derived,
-            "namespace": NAMESPACE,
-            "labels": {
-                OWNER_LABEL: MANAGER,
-                IMPORT_NAMESPACE_LABEL: name.namespace,
-                IMPORT_NAME_LABEL: name.name,
-            },
-        },
+        "metadata": { "name": derived, "namespace": NAMESPACE, "labels": labels },
         "spec": spec,
     })
 }
 
-/// Returns the EndpointSlice that sends a service's traffic to the gateways.
-pub(super) fn gateway_slice(
-    derived: &str,
-    name: &str,
-    family: Family,
-    gateways: &BTreeSet<IpAddr>,
-    import: &Import,
-) -> Value {
-    let gateways = gateways.iter().filter(|gateway| Family::of(gateway) == family);
-    let endpoints = gateways.map(|gateway| json!({ "addresses": [gateway], "conditions": { "ready": true } }));
-    let ports = import
-        .ports
-        .iter()
-        .map(|(port, assigned)| json!({ "name": port_name(*port), "port": assigned, "protocol": "TCP" }));
-    json!({
-        "apiVersion": "discovery.k8s.io/v1",
-        "kind": "EndpointSlice",
-        "metadata": {
-            "name": name,
-            "namespace": NAMESPACE,
-            "labels": { OWNER_LABEL: MANAGER, SLICE_OWNER_LABEL: MANAGER, "kubernetes.io/service-name": derived },
-        },
-        "addressType": family.name(),
-        "endpoints": endpoints.collect::<Vec<_>>(),
-        "ports": ports.collect::<Vec<_>>(),
-    })
+/// An EndpointSlice that sends the traffic of a Service to the gateways.
+pub(super) struct GatewaySlice<'a> {
+    pub(super) namespace: &'a str,
+    pub(super) service: &'a str,
+    /// The gateways' port for each name of the Service's ports.
+    pub(super) ports: BTreeMap<String, u16>,
+    /// If false, the gateways are listed as terminating. kube-proxy then uses them at once when no endpoint is ready, and
+    /// never before (KEP-1669).
+    pub(super) is_ready: bool,
+}
+
+impl GatewaySlice<'_> {
+    pub(super) fn object(&self, name: &str, family: Family, gateways: &BTreeSet<IpAddr>) -> Value {
+        let conditions = match self.is_ready {
+            true => json!({ "ready": true }),
+            false => json!({ "ready": false, "serving": true, "terminating": true }),
+        };
+        let gateways = gateways.iter().filter(|gateway| Family::of(gateway) == family);
+        let endpoints = gateways.map(|gateway| json!({ "addresses": [gateway], "conditions": conditions }));
+        let ports = self.ports.iter().map(|(name, port)| json!({ "name": name, "port": port, "protocol": "TCP" }));
+        json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {
+                "name": name,
+                "namespace": self.namespace,
+                "labels": { OWNER_LABEL: MANAGER, SLICE_OWNER_LABEL: MANAGER, "kubernetes.io/service-name": self.service },
+            },
+            "addressType": family.name(),
+            "endpoints": endpoints.collect::<Vec<_>>(),
+            "ports": ports.collect::<Vec<_>>(),
+        })
+    }
 }
 
 /// Sets the session affinity, which keeps a client at one gateway or instance.

@@ -6,8 +6,10 @@
 //! | EndpointSlice `i-…` | the gateways' | sends that address's traffic to the gateways, at a port that identifies the service |
 //! | ServiceImport | the service's | announces the service to people and other software (KEP-1645) |
 //! | EndpointSlices `isthmus-…` | the service's | announce its endpoints, one slice for each exporting cluster |
+//! | EndpointSlice `i-…` | the service's | adds the gateways to a Service that fails over, for pods without a sidecar |
 //!
-//! A headless service has only the last two, and its slices have the addresses of its instances.
+//! A headless service has no address, and its slices have the addresses of its instances. An alias has only the first two
+//! objects; those of another cluster's instance are named `i-pod-…`.
 //!
 //! A ClusterIP in the gateways' own namespace needs no permissions in other namespaces, and adds no environment
 //! variables to the pods there. The gateways write the slice themselves, because the cluster's endpoint controller
@@ -16,20 +18,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use isthmus_config::kube::NAMESPACE;
 use isthmus_identity::sha256;
-use isthmus_model::catalog::Imports;
+use isthmus_model::catalog::{Import, Imports};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::exports::{Exports, Offers};
 use isthmus_model::registry::import::ImportedService;
+use isthmus_model::service::ServicePort;
 use isthmus_model::service::headless::NamedInstance;
+use isthmus_model::view::AliasedInstance;
 use serde_json::{Value, json};
 
-use super::objects::{Family, gateway_slice, import_status, mcs_slice, service, service_import, slice_ports};
+use super::objects::{
+    Family, GatewaySlice, Meant, import_status, mcs_slice, port_name, service, service_import, slice_ports,
+};
 
 /// The gateways' ports for services, below Linux's ephemeral port range.
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;
+/// The most instances of other clusters that get an address, and the most ports of them together: a quarter of a /20, the usual
+/// range of Services in GKE, and of the ports that a gateway listens on.
+pub(super) const INSTANCES_MAX: usize = 1_024;
+const INSTANCE_PORTS_MAX: usize = 2_048;
+/// The start of the names of their Services.
+pub(super) const INSTANCE_PREFIX: &str = "i-pod-";
 
 /// An object's kind, namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,14 +71,21 @@ pub(super) struct Wanted {
 #[derive(Debug, Default)]
 pub(super) struct Assigned {
     ports: BTreeMap<(ServiceName, u16), u16>,
+    /// The services and aliases of the last plan.
+    wanted: BTreeSet<ServiceName>,
     last: u16,
+    /// Whether the last plan left instances without an address.
+    pub(super) is_crowded: bool,
+    /// The names of the Services of the instances that exports list, ready or not.
+    pub(super) named: BTreeSet<String>,
 }
 
 impl Assigned {
     /// Adopts the ports that the cluster's Services have, and forgets services that are not exported any more. If two
     /// leaders gave one port to two services, the second service gets another.
-    fn learn(&mut self, imports: &Imports, exports: &Exports) {
-        self.ports.retain(|(service, _), _| exports.contains_key(service) && !imports.services.contains_key(service));
+    fn learn(&mut self, imports: &Imports) {
+        let wanted = std::mem::take(&mut self.wanted);
+        self.ports.retain(|(service, _), _| wanted.contains(service) && !imports.services.contains_key(service));
         let mut taken: BTreeSet<u16> = self.ports.values().copied().collect();
         for (name, import) in &imports.services {
             for (port, assigned) in import.ports.iter().filter(|(_, assigned)| PORTS.contains(assigned)) {
@@ -80,6 +100,7 @@ impl Assigned {
     /// Returns the gateways' port for a service port. Ports are assigned in turn, so that none is reused soon. `None`
     /// if all are taken.
     fn port(&mut self, service: &ServiceName, port: u16) -> Option<u16> {
+        self.wanted.insert(service.clone());
         let key = (service.clone(), port);
         if let Some(assigned) = self.ports.get(&key) {
             return Some(*assigned);
@@ -100,6 +121,16 @@ pub(super) struct Headless {
     pub(super) instances: BTreeMap<ClusterName, Vec<NamedInstance>>,
     /// The number of instances that are omitted because this cluster uses their address too.
     pub(super) hidden: usize,
+    /// The instances of other clusters that should have an address here.
+    pub(super) aliased: Arc<[AliasedInstance]>,
+}
+
+/// A local Service whose calls the gateways take too, because they may have to leave the cluster.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Diverted {
+    pub(super) ports: Vec<ServicePort>,
+    /// Whether any calls are to leave at present.
+    pub(super) is_active: bool,
 }
 
 /// The inputs from which the objects are derived.
@@ -110,17 +141,28 @@ pub(super) struct PlanInputs<'a> {
     /// The gateways that accept connections.
     pub(super) gateways: &'a BTreeSet<IpAddr>,
     pub(super) headless: &'a BTreeMap<ServiceName, Headless>,
+    pub(super) diverted: &'a BTreeMap<ServiceName, Diverted>,
 }
 
 /// All objects that the cluster should have.
 pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<Place, Wanted> {
     let PlanInputs { exports, imports, .. } = known;
-    assigned.learn(imports, exports);
-    let mut objects = BTreeMap::new();
-    let accepted = exports.iter().filter(|(name, _)| imports.namespaces.contains_key(&name.namespace));
+    assigned.learn(imports);
+    let (mut objects, addressed) = (BTreeMap::new(), within_limits(known.headless, assigned));
+    let accepted =
+        exports.iter().filter(|(name, _)| imports.namespaces.contains_key(&name.namespace) && !name.is_alias());
+    assigned.named.clear();
     for (name, offers) in accepted {
         let imported = ImportedService::from_exports(offers);
         if imported.settings.headless {
+            for (cluster, offer) in offers.iter() {
+                let aliases = offer.export.instances().map(|hostname| name.instance_alias(cluster, hostname));
+                assigned.named.extend(aliases.map(|alias| instance_name(&alias)));
+            }
+            for instance in addressed.get(name).into_iter().flatten() {
+                // The ServiceImport says how many instances have no address.
+                let _ = add_address(&mut objects, (name, Meant::Instance(instance)), &imported, known, assigned);
+            }
             add_headless(
                 &mut objects,
                 name,
@@ -130,9 +172,33 @@ pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMa
             );
         } else {
             add_service(&mut objects, name, offers, &imported, known, assigned);
+            add_aliases(&mut objects, name, offers, &imported, known, assigned);
         }
     }
     objects
+}
+
+/// Returns the instances that get an address. Services take turns, so that a large one displaces no database.
+fn within_limits<'a>(
+    headless: &'a BTreeMap<ServiceName, Headless>,
+    assigned: &mut Assigned,
+) -> BTreeMap<&'a ServiceName, Vec<&'a AliasedInstance>> {
+    let mut queue = Vec::new();
+    for (name, Headless { aliased, .. }) in headless {
+        let mut own: Vec<&AliasedInstance> = aliased.iter().filter(|instance| !instance.ports.is_empty()).collect();
+        own.sort_by_key(|instance| instance.vip.is_none());
+        queue.extend(own.into_iter().enumerate().map(|(turn, instance)| (turn, name, instance)));
+    }
+    queue.sort_by_key(|(turn, _, instance)| (*turn, instance.vip.is_none()));
+    let (mut addressed, mut ports) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    for (_, name, instance) in queue.iter().take(INSTANCES_MAX) {
+        ports += instance.ports.len();
+        if ports <= INSTANCE_PORTS_MAX {
+            addressed.entry(*name).or_default().push(*instance);
+        }
+    }
+    assigned.is_crowded = queue.len() > INSTANCES_MAX || ports > INSTANCE_PORTS_MAX;
+    addressed
 }
 
 fn add(objects: &mut BTreeMap<Place, Wanted>, kind: Kind, namespace: &str, name: String, object: Value) {
@@ -146,33 +212,103 @@ fn add_import(objects: &mut BTreeMap<Place, Wanted>, name: &ServiceName, object:
     objects.insert(place, Wanted { object, status: Some(status) });
 }
 
-/// The objects of a service with an address.
+/// The gateways have no port for any of a service's.
+struct NoPorts;
+
+/// Adds the objects that give a service or one of its aliases an address. Returns that once the cluster has assigned it.
+fn add_address<'a>(
+    objects: &mut BTreeMap<Place, Wanted>,
+    (of, meant): (&ServiceName, Meant<'_>),
+    imported: &ImportedService,
+    PlanInputs { imports, gateways, .. }: PlanInputs<'a>,
+    assigned: &mut Assigned,
+) -> Result<Option<&'a Import>, NoPorts> {
+    let name = &meant.import_name(of);
+    let (derived, ports): (_, Vec<u16>) = match meant {
+        Meant::Instance(instance) => (instance_name(name), instance.ports.iter().copied().collect()),
+        Meant::Service | Meant::Alias(_) => (derived_name(name), imported.ports.iter().map(|port| port.port).collect()),
+    };
+    let numbered: BTreeMap<u16, u16> =
+        ports.into_iter().filter_map(|port| Some((port, assigned.port(name, port)?))).collect();
+    if numbered.is_empty() {
+        return Err(NoPorts);
+    }
+    add(objects, Kind::Service, NAMESPACE, derived.clone(), service(of, meant, &derived, &numbered, imported));
+    let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else {
+        return Ok(None);
+    };
+    let ports = import.ports.iter().map(|(port, assigned)| (port_name(*port), *assigned)).collect();
+    add_slices(
+        objects,
+        &GatewaySlice { namespace: NAMESPACE, service: &derived, ports, is_ready: true },
+        &derived,
+        gateways,
+    );
+    Ok(Some(import))
+}
+
+fn add_slices(
+    objects: &mut BTreeMap<Place, Wanted>,
+    slice: &GatewaySlice<'_>,
+    prefix: &str,
+    gateways: &BTreeSet<IpAddr>,
+) {
+    for family in Family::of_all(gateways) {
+        let name = format!("{prefix}-{}", family.short());
+        let object = slice.object(&name, family, gateways);
+        add(objects, Kind::EndpointSlice, slice.namespace, name, object);
+    }
+}
+
+/// Adds the addresses of the clusters that have a name of their own, and the gateways to a Service that is diverted.
+fn add_aliases(
+    objects: &mut BTreeMap<Place, Wanted>,
+    name: &ServiceName,
+    offers: &Offers,
+    imported: &ImportedService,
+    known: PlanInputs<'_>,
+    assigned: &mut Assigned,
+) {
+    let mut add_alias = |objects: &mut _, cluster| {
+        add_address(objects, (name, Meant::Alias(cluster)), imported, known, assigned).ok()?
+    };
+    for (cluster, _) in offers.iter().filter(|(_, offer)| offer.export.has_cluster_name()) {
+        add_alias(objects, Some(cluster));
+    }
+    let Some(Diverted { ports, is_active }) = known.diverted.get(name) else { return };
+    let Some(import) = add_alias(objects, None) else { return };
+    let named = |port: &ServicePort| {
+        Some((port.name.as_ref().map(ToString::to_string).unwrap_or_default(), *import.ports.get(&port.port)?))
+    };
+    let (namespace, service, ports) =
+        (name.namespace.as_str(), name.name.as_str(), ports.iter().filter_map(named).collect());
+    add_slices(
+        objects,
+        &GatewaySlice { namespace, service, ports, is_ready: *is_active },
+        &derived_name(name),
+        known.gateways,
+    );
+}
+
+/// Adds the objects of a service with an address.
 fn add_service(
     objects: &mut BTreeMap<Place, Wanted>,
     name: &ServiceName,
     offers: &Offers,
     imported: &ImportedService,
-    PlanInputs { imports, gateways, .. }: PlanInputs<'_>,
+    known: PlanInputs<'_>,
     assigned: &mut Assigned,
 ) {
-    let derived = derived_name(name);
-    let ports = imported.ports.iter();
-    let numbered: BTreeMap<u16, u16> =
-        ports.filter_map(|port| Some((port.port, assigned.port(name, port.port)?))).collect();
-    if numbered.is_empty() {
-        let reason = if imported.ports.is_empty() { "NoTcpPorts" } else { "PortsExhausted" };
-        let status = import_status(offers, Err((reason, "the service has no address: only TCP ports have one")));
-        return add_import(objects, name, service_import(name, imported, &[], &[]), status);
-    }
-    let service = service(name, &derived, &numbered, imported);
-    add(objects, Kind::Service, NAMESPACE, derived.clone(), service);
-    // The other objects need the Service's ClusterIP, so they wait until it is assigned.
-    let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else { return };
-    for family in Family::of_all(gateways) {
-        let slice_name = format!("{derived}-{}", family.short());
-        let slice = gateway_slice(&derived, &slice_name, family, gateways, import);
-        add(objects, Kind::EndpointSlice, NAMESPACE, slice_name, slice);
-    }
+    let import = match add_address(objects, (name, Meant::Service), imported, known, assigned) {
+        Ok(Some(import)) => import,
+        // The other objects need the Service's ClusterIP, so they wait until it is assigned.
+        Ok(None) => return,
+        Err(NoPorts) => {
+            let reason = if imported.ports.is_empty() { "NoTcpPorts" } else { "PortsExhausted" };
+            let status = import_status(offers, Err((reason, "the service has no address: only TCP ports have one")));
+            return add_import(objects, name, service_import(name, imported, &[], &[]), status);
+        }
+    };
     let families: Vec<Family> = import.addresses.iter().map(Family::of).collect();
     let object = service_import(name, imported, &import.addresses, &families);
     add_import(objects, name, object, import_status(offers, Ok(String::new())));
@@ -197,7 +333,9 @@ fn add_headless(
 ) {
     let addresses = headless.instances.values().flatten().map(|instance| instance.address).collect();
     let families: Vec<Family> = Family::of_all(&addresses).into_iter().collect();
+    let waiting = headless.aliased.iter().filter(|instance| instance.vip.is_none()).count();
     let hidden = match headless.hidden {
+        0 if waiting > 0 => format!("{waiting} instances of other clusters have no address here"),
         0 => String::new(),
         hidden => format!("{hidden} instances of other clusters are left out: this cluster uses their addresses too"),
     };
@@ -230,4 +368,36 @@ fn short_hash(text: &str) -> String {
 /// The name of the Service that gives a service its address.
 fn derived_name(service: &ServiceName) -> String {
     format!("i-{}", short_hash(&service.to_string()))
+}
+
+/// The name of the Service that gives an instance's alias its address.
+fn instance_name(alias: &ServiceName) -> String {
+    format!("{INSTANCE_PREFIX}{}", short_hash(&alias.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_service_leaves_addresses_to_a_small_one_and_its_instances_keep_theirs() {
+        let service = |count: usize, ports: u16, addressed_from: usize| {
+            let instance = |number| AliasedInstance {
+                cluster: "us-west".parse().expect("valid"),
+                hostname: format!("pod-{number}").parse().expect("valid"),
+                ports: (1..=ports).collect(),
+                vip: (number >= addressed_from).then_some([10, 0, 0, 1].into()),
+            };
+            Headless { aliased: (0..count).map(instance).collect(), ..Headless::default() }
+        };
+        let [large, small] = ["shop/a", "shop/db"].map(|name| name.parse::<ServiceName>().expect("valid"));
+        for (ports, expected) in [(1, INSTANCES_MAX - 3), (4, (INSTANCE_PORTS_MAX - 6) / 4)] {
+            let headless =
+                BTreeMap::from([(large.clone(), service(2_000, ports, 900)), (small.clone(), service(3, 2, 3))]);
+            let mut assigned = Assigned::default();
+            let addressed = within_limits(&headless, &mut assigned);
+            assert_eq!((addressed[&large].len(), addressed[&small].len(), assigned.is_crowded), (expected, 3, true));
+            assert!(addressed[&large].iter().all(|instance| instance.vip.is_some()));
+        }
+    }
 }

@@ -23,20 +23,23 @@ impl GatewaySnapshot {
         for cluster in self.clusters().clusters {
             let name = &cluster.name;
             if cluster.reach == Reach::Down {
+                let tried = self.attempts_at(&Vec::from_iter(cluster.gateways.iter().map(|gateway| gateway.node)));
                 let why = format!(
                     "none of its gateways answers: check them, the network to them, and whether that cluster has fenced \
-                     this one. If it is gone for good: isthmus cluster leave {name} --now"
+                     this one.{tried} If it has a new address: isthmus cluster set-address {name} ADDRESS. \
+                     If it is gone for good: isthmus cluster leave {name} --now"
                 );
                 // A shop or a laptop may be switched off.
                 let severity = if cluster.role == Some(ClusterRole::Guest) { "warning" } else { "error" };
                 problems.push(Problem::about(format!("cluster {name}"), severity, &why));
                 continue;
             }
-            let why = "it does not answer: start it, or let a new gateway join under its name";
             let down = cluster.gateways.iter().filter(|gateway| gateway.reach == Reach::Down);
             problems.extend(down.map(|gateway| {
                 let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
-                Problem::about(format!("gateway {name}/{}", gateway.name), severity, why)
+                let tried = self.attempts_at(&[gateway.node]);
+                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried}");
+                Problem::about(format!("gateway {name}/{}", gateway.name), severity, &why)
             }));
         }
         problems
@@ -70,7 +73,8 @@ impl GatewaySnapshot {
     pub(super) fn missing_keepers(&self) -> Option<Problem> {
         let (registry, keepers) = (&self.registry, self.registry.keeper_clusters());
         let first = keepers.first()?;
-        let second = registry.clusters().into_iter().find(|cluster| registry.role_of(cluster) == ClusterRole::Voter);
+        let voters = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster) == ClusterRole::Voter);
+        let second = voters.min_by_key(|cluster| self.is_undialed(cluster));
         let (severity, why, cluster) = match second.filter(|_| keepers.len() == 1) {
             Some(second) => {
                 ("warning", format!("only {first} is a keeper, so no other cluster could take over"), second)

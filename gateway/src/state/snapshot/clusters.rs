@@ -40,6 +40,7 @@ impl GatewaySnapshot {
             administrator: self.registry.is_administrator(name),
             role: Some(self.registry.role_of(name)),
             draining_since: self.registry.draining_since(name),
+            evacuated_percent: self.registry.evacuated().get(name).copied().unwrap_or(0),
             exports: self.exports_of(name),
             gateways,
         })
@@ -53,7 +54,9 @@ impl GatewaySnapshot {
             node: id,
             name: node.gateway.clone(),
             east_west: node.east_west,
+            advertised: Some(node.contact().hosts),
             reach: self.reach_of(id),
+            path: self.path_to(id),
             role: self.role(id),
             heard_at,
             heard_ago_ms: self.ago(heard_at),

@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use isthmus_api::{self as api, ExportRule, ExportRules};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::command::ExportScope;
+use isthmus_model::registry::import::{describe_conflicts, describe_contested_ports};
 use isthmus_model::registry::token::ClusterRole;
 
 use super::GatewaySnapshot;
 
 /// The most services that one notice names.
 const NAMED_MAX: usize = 5;
+/// The most conflicts that are listed.
+const CONFLICTS_MAX: usize = 100;
 
 impl GatewaySnapshot {
     pub(crate) fn export_rules(&self) -> ExportRules {
@@ -42,6 +45,20 @@ impl GatewaySnapshot {
             api::Problem::about(format!("service {name}"), "error", &reason)
         };
         forbidden.map(problem).collect()
+    }
+
+    /// Returns a problem for each of this cluster's exports on which the exporting clusters disagree. Other differences
+    /// than a port's protocol are usual during a rollout.
+    pub(crate) fn conflicts(&self) -> Vec<api::Problem> {
+        let problem = |name: &ServiceName| {
+            let offers = self.registry.exports().get(name).filter(|offers| offers.len() > 1)?;
+            let (severity, reason) = match describe_contested_ports(offers) {
+                Some(reason) => ("warning", reason),
+                None => ("notice", describe_conflicts(offers)?.1),
+            };
+            Some(api::Problem::about(format!("service {name}"), severity, &format!("its exports conflict: {reason}")))
+        };
+        self.registry.exports_of(&self.config.cluster).keys().filter_map(problem).take(CONFLICTS_MAX).collect()
     }
 
     /// Returns a notice about services that this cluster exported first and others export too, without an export rule.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use isthmus_api as api;
-use isthmus_model::decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, plan};
+use isthmus_model::decision::plan::{LocalityPlan, Upstream, UpstreamKey, WHOLE, deciding_rule, plan};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
@@ -22,6 +22,9 @@ pub(crate) enum NotFound {
         "{0} is unknown here: no cluster exports it, and this cluster does not have it; see `isthmus service list`"
     )]
     Service(ServiceName),
+    /// The service is exported, and the cluster lacks its namespace.
+    #[error("{0} is exported, but this cluster lacks its namespace: kubectl create namespace {namespace}", namespace = .0.namespace)]
+    Namespace(ServiceName),
     /// The service does not have the port.
     #[error("{service} has no port {port}; it has {ports}")]
     Port {
@@ -70,7 +73,11 @@ impl GatewaySnapshot {
     }
 
     pub(crate) fn endpoints(&self, name: &ServiceName, port: Option<u16>) -> Result<api::Endpoints, NotFound> {
-        let service = self.snapshot.services.get(name).ok_or_else(|| NotFound::Service(name.clone()))?;
+        let service =
+            self.snapshot.services.get(name).ok_or_else(|| match self.snapshot.unimported.contains_key(name) {
+                true => NotFound::Namespace(name.clone()),
+                false => NotFound::Service(name.clone()),
+            })?;
         if let Some(port) = port.filter(|port| service.port(*port).is_none()) {
             let ports: Vec<String> = service.ports.iter().map(|port| port.port.to_string()).collect();
             return Err(NotFound::Port { service: name.clone(), port, ports: ports.join(", ") });
@@ -81,6 +88,8 @@ impl GatewaySnapshot {
             host: name.host(),
             vip: service.vip,
             port,
+            rule: port.map(|port| deciding_rule(service, port, &self.config.cluster)),
+            cluster_names: service.named_clusters.iter().map(|named| name.host_in(&named.cluster)).collect(),
             levels: port.map(|port| self.levels(service, port)).unwrap_or_default(),
         })
     }
@@ -173,7 +182,7 @@ fn shares(plan: &LocalityPlan, port: u16) -> Shares {
         }
         for (key, weight) in weights {
             let share = u64::from(level.share) * weight / all.max(1);
-            shares.insert(key, u32::try_from(share).unwrap_or(WHOLE));
+            *shares.entry(key).or_default() += u32::try_from(share).unwrap_or(WHOLE);
         }
     }
     shares

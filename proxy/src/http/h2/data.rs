@@ -119,6 +119,11 @@ impl Data {
         self.stream.poll_trailers(cx).map(Result::transpose)
     }
 
+    /// Whether the end of the data, or its error, was read.
+    pub(super) fn has_ended(&self) -> bool {
+        self.end.is_some()
+    }
+
     pub(super) fn is_end_stream(&self) -> bool {
         self.joined.is_empty() && !matches!(self.end, Some(Err(_))) && self.stream.is_end_stream()
     }

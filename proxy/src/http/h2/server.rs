@@ -13,6 +13,7 @@ use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 use tokio::time::sleep;
 
+use super::authority;
 use super::body::{BodyReader, Sending};
 use super::flow::Flow;
 use super::ping::Pinger;
@@ -104,7 +105,9 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
     let flow = (carries == PeerKind::Distant).then(Arc::default);
     let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), flow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
+    let io = if carries == PeerKind::One { authority::repaired(io) } else { io };
     let ((io, signs), mut window) = (Transport::new(io, carries.is_session()), Window::current());
+    let io = if carries == PeerKind::Distant { io.lingering() } else { io };
     let opened = tokio::select! {
         opened = builder(carries, window.bytes()).handshake::<_, Bytes>(io) => opened,
         () = &mut idle => return,

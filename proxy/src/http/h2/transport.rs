@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -58,6 +58,8 @@ pub(super) struct Transport {
     is_blocked: bool,
     /// Set for sessions, whose peers are authenticated.
     ahead: Option<Ahead>,
+    lingers: bool,
+    is_shut: bool,
 }
 
 /// The result of reading ahead.
@@ -71,7 +73,28 @@ struct Ahead {
 impl Transport {
     pub(super) fn new(stream: Stream, is_session: bool) -> (Self, Arc<Signs>) {
         let signs = Arc::<Signs>::default();
-        (Self { stream, signs: signs.clone(), is_blocked: false, ahead: is_session.then(Ahead::default) }, signs)
+        let ahead = is_session.then(Ahead::default);
+        (Self { stream, signs: signs.clone(), is_blocked: false, ahead, lingers: false, is_shut: false }, signs)
+    }
+
+    /// Makes a shutdown wait for the peer's. Its pings would otherwise meet a closed socket, and the reset would discard the
+    /// end of the last response in a gateway's buffers. Unanswered pings limit the wait.
+    pub(super) fn lingering(self) -> Self {
+        Self { lingers: true, ..self }
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_shut {
+            ready!(Pin::new(&mut self.stream).poll_shutdown(cx))?;
+            self.is_shut = true;
+        }
+        let mut space = [MaybeUninit::uninit(); READ_AHEAD_PIECE];
+        while self.lingers {
+            let mut piece = ReadBuf::uninit(&mut space);
+            self.lingers =
+                ready!(Pin::new(&mut self.stream).poll_read(cx, &mut piece)).is_ok() && !piece.filled().is_empty();
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn after_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -150,7 +173,7 @@ impl AsyncWrite for Transport {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let shut = Pin::new(&mut self.stream).poll_shutdown(cx);
+        let shut = self.poll_close(cx);
         if shut.is_pending() { self.signs.wait() } else { shut }
     }
 }

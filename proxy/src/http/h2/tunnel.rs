@@ -1,4 +1,7 @@
 //! A CONNECT stream as a byte stream.
+//!
+//! A TCP reset travels as trailers, because RST_STREAM would discard the data that is still queued before it. Data planes
+//! of version 0.2.0 take them for the end of the stream.
 
 use std::io;
 use std::pin::Pin;
@@ -8,16 +11,32 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use h2::{RecvStream, SendStream};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
 
 use super::data::Data;
 use super::flow::{Flow, Meter};
 use super::server::Open;
 use crate::net::socket::ByteStream;
 
+/// The trailer that stands for a reset.
+const RESET: HeaderName = HeaderName::from_static("x-isthmus-reset");
+/// The time for queued data to leave, before a stream whose sending direction had ended is reset. `h2` does not tell when it has.
+const QUEUED_FOR: Duration = Duration::from_secs(1);
+
+/// The state of the sending direction.
+enum Sending {
+    Open,
+    /// With the timer of a reset.
+    Ended(Option<Pin<Box<Sleep>>>),
+    Reset,
+}
+
 /// Both directions of the stream. Dropping it before they have ended resets the stream.
 pub(super) struct Tunnel {
     outgoing: SendStream<Bytes>,
+    sending: Sending,
     sent: Option<Meter>,
     incoming: Data,
     /// Data received but not yet read.
@@ -34,7 +53,8 @@ impl Tunnel {
         open: Option<Open>,
     ) -> Self {
         let meter = || flow.map(|flow| Meter::new(flow, None));
-        Self { outgoing, sent: meter(), incoming: Data::new(incoming, meter()), unread: Bytes::new(), _open: open }
+        let incoming = Data::new(incoming, meter());
+        Self { outgoing, sending: Sending::Open, sent: meter(), incoming, unread: Bytes::new(), _open: open }
     }
 
     /// Why nothing more can be written.
@@ -46,18 +66,29 @@ impl Tunnel {
     }
 }
 
-/// Maps a stream reset with any reason to a TCP connection reset.
+/// Maps a stream reset with any reason, and a session that ends unannounced, to a TCP connection reset.
 fn to_io(error: h2::Error) -> io::Error {
-    if error.is_io() {
-        error.into_io().unwrap_or_else(|| io::ErrorKind::ConnectionReset.into())
-    } else {
-        io::Error::new(io::ErrorKind::ConnectionReset, error)
+    match error.get_io().map(io::Error::kind) {
+        None | Some(io::ErrorKind::UnexpectedEof) => io::Error::new(io::ErrorKind::ConnectionReset, error),
+        Some(kind) => io::Error::new(kind, error),
     }
 }
 
-/// Only the connection that carries it has timeouts.
 impl ByteStream for Tunnel {
-    fn set_user_timeout(&self, _: Duration) {}
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if matches!(self.sending, Sending::Open) {
+            self.sending = Sending::Reset;
+            if self.outgoing.send_trailers(HeaderMap::from_iter([(RESET, HeaderValue::from_static("1"))])).is_err() {
+                return Poll::Ready(());
+            }
+        }
+        // With both directions ended, dropping the stream cancels nothing. The reader is woken by the end of the other one.
+        if self.incoming.has_ended() || self.outgoing.poll_reset(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        let Sending::Ended(timer) = &mut self.sending else { return Poll::Pending };
+        timer.get_or_insert_with(|| Box::pin(sleep(QUEUED_FOR))).as_mut().poll(cx)
+    }
 }
 
 impl AsyncRead for Tunnel {
@@ -70,7 +101,11 @@ impl AsyncRead for Tunnel {
             match ready!(self.incoming.poll(cx)) {
                 Some(Ok(data)) => self.unread = data,
                 Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
-                None => return Poll::Ready(Ok(())),
+                None => {
+                    let trailers = ready!(self.incoming.poll_trailers(cx)).and_then(Result::ok);
+                    let is_reset = trailers.is_some_and(|trailers| trailers.contains_key(RESET));
+                    return Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) });
+                }
             }
         }
         let count = self.unread.len().min(buf.remaining());
@@ -84,7 +119,8 @@ impl AsyncRead for Tunnel {
 impl AsyncWrite for Tunnel {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
-            return Poll::Ready(Ok(0));
+            let is_broken = self.outgoing.poll_reset(cx).is_ready();
+            return Poll::Ready(if is_broken { Err(self.refusal(cx)) } else { Ok(0) });
         }
         self.outgoing.reserve_capacity(bytes.len());
         while self.outgoing.capacity() == 0 {
@@ -106,6 +142,7 @@ impl AsyncWrite for Tunnel {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.sending = Sending::Ended(None);
         match self.outgoing.send_data(Bytes::new(), true) {
             Ok(()) => Poll::Ready(Ok(())),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),

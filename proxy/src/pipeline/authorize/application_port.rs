@@ -16,6 +16,7 @@ use crate::http::head::BadRequest;
 use crate::pipeline::Connection;
 use crate::pipeline::read::Exchange;
 use crate::pipeline::respond::Error;
+use crate::upstream::application::Pooling;
 
 /// The port of the application beside this sidecar, from which a connection was redirected.
 pub(crate) struct ApplicationPort {
@@ -57,8 +58,14 @@ impl ApplicationPort {
         let target = PolicyTarget::Workload(own.as_ref().and_then(SpiffeId::as_workload), self.address);
         let permitted = evaluate_policies(view.access_rules_for(target, request.port), &request)?;
         let (addresses, protocol) = (vec![self.application], self.protocol);
-        let endpoints =
-            LocalEndpoints { addresses, protocol, tls: None, idle_timeout: None, istio: BTreeMap::new(), permitted };
+        let endpoints = LocalEndpoints {
+            addresses,
+            protocol,
+            tls: None,
+            pooling: Pooling::default(),
+            istio: BTreeMap::new(),
+            permitted,
+        };
         match exchange {
             Some(exchange) => unread::check_connect(connection, &self.services, &endpoints, exchange)?,
             None => only_requests(&endpoints.permitted)?,

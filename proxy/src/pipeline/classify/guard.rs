@@ -9,9 +9,9 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 
 use super::{is_tls, is_token};
 use crate::metrics::{Reason, ReasonLabels};
@@ -165,8 +165,12 @@ impl AsyncWrite for Guarded {
 }
 
 impl ByteStream for Guarded {
-    fn set_user_timeout(&self, after: Duration) {
-        self.client.set_user_timeout(after);
+    fn socket(&self) -> Option<&TcpStream> {
+        self.client.socket()
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.client.poll_reset(cx)
     }
 }
 

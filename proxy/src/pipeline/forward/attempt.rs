@@ -11,6 +11,7 @@ use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
+use super::watch::Waiting;
 use super::{Outgoing, SESSIONS_PER_ATTEMPT};
 use crate::data_plane::DataPlane;
 use crate::http::fields::{DeliveryStatus, take_delivery_status, take_peer};
@@ -23,11 +24,12 @@ use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::dry_run;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
+use crate::upstream::application::Pooling;
 use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::Delivery;
 use crate::upstream::balance::circuit_breaker::{Kind, Overflow};
-use crate::upstream::balance::outliers::Failure;
+use crate::upstream::balance::ending::Ending;
 use crate::upstream::dial::DialError;
 use crate::upstream::session::{Callee, SendError};
 use crate::upstream::suspicion::Suspicion;
@@ -56,7 +58,12 @@ pub(super) struct Ended {
 
 impl Attempt<'_> {
     pub(super) async fn run(self, mut pick: Pick) -> Ended {
-        let result = self.send_in_time(&mut pick).await;
+        let result = {
+            let mut waiting = Waiting::new(&mut pick, self.outgoing, self.destination.port.port);
+            let result = self.send_in_time(waiting.pick()).await;
+            waiting.end();
+            result
+        };
         Ended { pick, pair: self.pair.into_inner().unwrap_or_else(PoisonError::into_inner), result }
     }
 
@@ -98,7 +105,7 @@ impl Attempt<'_> {
             let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
             let sent = applications
-                .send(address, *is_http2, outgoing.reuse_conditions(policy.idle_timeout), body, &request)
+                .send(address, *is_http2, outgoing.reuse_conditions(Pooling::of(policy)), body, &request)
                 .await;
             return sent.map_err(|error| error.into_attempt(*is_http2));
         }
@@ -182,8 +189,7 @@ pub(super) enum AttemptError {
         delivery: Delivery,
         /// The client's status if this is the last attempt.
         status: StatusCode,
-        /// The failure for outlier detection, if the upstream is at fault.
-        fault: Option<Failure>,
+        ending: Ending,
         reason: String,
         /// The step that failed.
         cause: Cause,
@@ -195,17 +201,17 @@ pub(super) enum AttemptError {
 impl AttemptError {
     fn not_delivered(cause: Cause, reason: String) -> Self {
         let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
-        Self::Failed { delivery, status, fault: Some(Failure::Connect), reason, cause }
+        Self::Failed { delivery, status, ending: Ending::Unreachable, reason, cause }
     }
 
     fn no_capacity(reason: String) -> Self {
         let (delivery, status) = (Delivery::NoCapacity, StatusCode::SERVICE_UNAVAILABLE);
-        Self::Failed { delivery, status, fault: None, reason, cause: Cause::Connection }
+        Self::Failed { delivery, status, ending: Ending::NoCapacity, reason, cause: Cause::Connection }
     }
 
     fn no_response(reason: String) -> Self {
         let (delivery, status) = (Delivery::Delivered, StatusCode::BAD_GATEWAY);
-        Self::Failed { delivery, status, fault: Some(Failure::Reset), reason, cause: Cause::Instance }
+        Self::Failed { delivery, status, ending: Ending::BrokeOff, reason, cause: Cause::Instance }
     }
 
     /// Converts the delivery status that the landing side reports with its own response.
@@ -233,8 +239,8 @@ impl From<DialError> for AttemptError {
             DialError::Tls(..) | DialError::Identity(_) => Self::not_delivered(Cause::Identity, error.to_string()),
             DialError::Connect(..) | DialError::Silent(..) | DialError::SilentInstance(_) => {
                 let (delivery, status) = (Delivery::from(&error), StatusCode::SERVICE_UNAVAILABLE);
-                let (fault, reason) = (error.outlier_failure(), error.to_string());
-                Self::Failed { delivery, status, fault, reason, cause: Cause::Connection }
+                let (ending, reason) = (error.ending(), error.to_string());
+                Self::Failed { delivery, status, ending, reason, cause: Cause::Connection }
             }
         }
     }
@@ -261,8 +267,8 @@ impl AppError {
             Self::Exchange(..) => {
                 let delivery = if is_http2 { Delivery::NoCapacity } else { Delivery::NotDelivered };
                 let status = StatusCode::SERVICE_UNAVAILABLE;
-                let (fault, cause) = (Some(Failure::Connect), Cause::Instance);
-                AttemptError::Failed { delivery, status, fault, reason, cause }
+                let (ending, cause) = (Ending::Unreachable, Cause::Instance);
+                AttemptError::Failed { delivery, status, ending, reason, cause }
             }
             Self::Response(_, status, _) => AttemptError::Refused(Error::new(status, reason)),
         }

@@ -34,9 +34,9 @@ use crate::pipeline::read::{Exchange, is_grpc};
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::pipeline::{Connection, dry_run};
-use crate::upstream::application::{Pool, Reuse};
+use crate::upstream::application::{Pool, Pooling, Reuse};
 use crate::upstream::balance::attempts::Delivery;
-use crate::upstream::balance::outliers::Failure;
+use crate::upstream::balance::ending::Ending;
 use crate::upstream::private::PrivateUpstream;
 
 /// An outgoing request, which can be resent.
@@ -157,9 +157,9 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the conditions for using a connection to an application again.
-    pub(super) fn reuse_conditions(&self, idle_timeout: Option<Duration>) -> Reuse<'_> {
+    pub(super) fn reuse_conditions(&self, pooling: Pooling) -> Reuse<'_> {
         let is_repeatable = self.is_idempotent() && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
-        Reuse { private: self.private, idle_timeout, is_repeatable, is_counted: self.is_counted }
+        Reuse { private: self.private, pooling, is_repeatable, is_counted: self.is_counted }
     }
 
     /// Whether the request may be delivered twice. An upgrade uses a safe method, whatever form it has here.
@@ -193,12 +193,17 @@ impl<'a> Outgoing<'a> {
         self.deadline.is_some_and(|deadline| deadline <= Deadline::now())
     }
 
+    /// Whether the upstream may be waiting for the rest of the request.
+    pub(super) fn is_uploading(&self) -> bool {
+        self.body.is_upload() || self.body.upload().is_open() || self.body.broke()
+    }
+
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
     pub(super) fn timeout_error(&self) -> AttemptError {
-        let fault = matches!(self.body, Replay::Whole(..)).then_some(Failure::Reset);
+        let ending = if self.is_uploading() { Ending::ClientFailed } else { Ending::TimedOut };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Delivered } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
-        AttemptError::Failed { delivery, status, fault, reason, cause: Cause::Connection }
+        AttemptError::Failed { delivery, status, ending, reason, cause: Cause::Connection }
     }
 
     /// Builds the request for an application, and marks it as sent.
@@ -306,8 +311,8 @@ impl<'a> Outgoing<'a> {
 /// decides. So it does for gRPC, whatever the port's name: charts call such ports `http`.
 pub(super) fn speaks_http2(protocol: AppProtocol, client_does: bool, headers: &HeaderMap) -> bool {
     match protocol {
-        AppProtocol::Detect => client_does,
+        AppProtocol::Detect | AppProtocol::Tcp => client_does,
         AppProtocol::Http => client_does && is_grpc(headers),
-        declared => declared == AppProtocol::Http2,
+        AppProtocol::Http2 => true,
     }
 }

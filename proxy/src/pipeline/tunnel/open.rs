@@ -4,24 +4,25 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
-use isthmus_model::view::Site;
-use tokio::io::{AsyncRead, AsyncWrite};
+use isthmus_model::view::{Extent, Site};
+use tokio::io::AsyncRead;
 use tokio::net::TcpStream;
 
+use super::watch::WatchedClient;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take_peer};
 use crate::http::server::Protocol;
 use crate::http::upgrade::Switched;
 use crate::metrics::{Reason, ReasonLabels};
-use crate::net::copy::{IDLE_MAX, copy_counted};
+use crate::net::copy::{Until, copy};
 use crate::net::limits::ConnectionPermit;
-use crate::net::socket::{Prefixed, Stream, connect};
+use crate::net::socket::{ByteStream, Prefixed, Stream, connect_probed};
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::Connection;
@@ -31,10 +32,10 @@ use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::CONNECT_WITHIN;
+use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{Attempts, Delivery, Leaving};
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
-use crate::upstream::balance::outliers::Failure;
-use crate::upstream::balance::{Load, Pick};
+use crate::upstream::balance::ending::Ending;
 use crate::upstream::session::{Callee, Lease};
 use crate::upstream::suspicion::Suspicion;
 
@@ -46,7 +47,8 @@ pub(super) struct Opened {
     /// The port of an instance without our sidecar that another Service's `appProtocol` reserves for requests. The stream
     /// then serves only to see whether the server speaks first.
     http_only_port: Option<u16>,
-    _load: Load,
+    until: Until,
+    pick: Pick,
     _permit: Permit,
     _place: Option<ConnectionPermit>,
 }
@@ -73,36 +75,35 @@ impl Opened {
 
     /// Copies to and from `client` until both sides have ended, starting with `said`, the bytes already read from the
     /// instance.
-    pub(super) async fn copy<S>(self, said: Bytes, client: S) -> io::Result<()>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send,
-    {
+    pub(super) async fn copy(self, said: Bytes, client: impl ByteStream) -> io::Result<()> {
         if let Some(port) = self.http_only_port {
             return Err(io::Error::other(unread::only_http(port)));
         }
+        let mut client = WatchedClient::new(client, &self.pick, self.ends.port);
         let flow = self.ends.begin();
-        match self.transport {
-            Transport::Secured(stream, lease) => {
-                let copied = copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await;
-                drop(lease);
-                copied
-            }
-            Transport::Direct(stream) => {
-                copy_counted(client, Prefixed::new(said, stream), IDLE_MAX, flow.bytes()).await
-            }
-        }
+        let (stream, _lease): (Stream, _) = match self.transport {
+            Transport::Secured(stream, lease) => (stream, lease),
+            Transport::Direct(stream) => (Box::new(stream), None),
+        };
+        copy(&mut client, &mut Prefixed::new(said, stream), self.until, Some(flow.bytes())).await
+    }
+
+    /// Ends the connection after `limit` without a byte, unless its policy does so sooner.
+    pub(super) fn with_idle_max(mut self, limit: Option<Duration>) -> Self {
+        self.until.idle = self.until.idle.into_iter().chain(limit).min();
+        self
     }
 }
 
 /// An upstream's failure to open the stream. None of the client's bytes was sent, so a retry is always safe.
 enum NotOpened {
-    Failed(Delivery, Option<Failure>, String),
+    Failed(Delivery, Ending, String),
     Denied(String),
 }
 
 impl NotOpened {
     fn not_reached(error: &dyn std::fmt::Display) -> Self {
-        Self::Failed(Delivery::NotDelivered, Some(Failure::Connect), error.to_string())
+        Self::Failed(Delivery::NotDelivered, Ending::Unreachable, error.to_string())
     }
 }
 
@@ -155,22 +156,22 @@ pub(super) async fn open_with(
         let Ok(opened) = opened else { continue };
         match opened {
             Ok((transport, pair)) => {
-                pick.record_success(Instant::now());
+                pick.record_opened(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
                 let is_direct = !matches!(transport, Transport::Secured(_, Some(_)));
                 let is_promised = |to: &SocketAddr| plane.view().promised_http(*to, Some(&name.namespace)).is_some();
                 let http_only_port = upstream.filter(|to| is_direct && is_promised(to)).map(|to| to.port());
-                let _load = pick.into_load();
-                return Ok(Opened { transport, ends, http_only_port, _load, _permit: permit, _place: place });
+                let until = until(plane, destination, &pick);
+                return Ok(Opened { transport, ends, http_only_port, until, pick, _permit: permit, _place: place });
             }
             Err(NotOpened::Denied(reason)) => {
-                pick.record_success(Instant::now());
+                attempts.record_ending(&pick, Ending::Refused);
                 return Err(Error::unavailable(format!("{name} refuses this caller: {reason}")));
             }
-            Err(NotOpened::Failed(delivery, fault, reason)) => {
+            Err(NotOpened::Failed(delivery, ending, reason)) => {
                 tracing::debug!(service = %name, upstream = ?pick.key(), reason, "not reached");
-                attempts.record_failure(&pick, delivery, fault);
+                attempts.record_failure(&pick, delivery, ending);
                 last = Some(reason);
             }
         }
@@ -179,6 +180,21 @@ pub(super) async fn open_with(
         Some(reason) => format!("{name} cannot be reached: {}", plane.failure_reason(reason)),
         None => return Err(Error::no_instance(plane.no_instance(service))),
     }))
+}
+
+/// The conditions that end a connection to the instance of `pick`. Other clusters watch their own instances.
+fn until(
+    plane: &DataPlane,
+    ServiceDestination { service, port, extent, .. }: &ServiceDestination,
+    pick: &Pick,
+) -> Until {
+    // A call to a pod's address is attributed to any of its services.
+    let is_meant = service.headless.is_some() || !matches!(extent, Extent::Instance(_));
+    let cut = match pick.key() {
+        UpstreamKey::Local(address) if is_meant => plane.departure(&service.name, address.ip()),
+        _ => None,
+    };
+    Until { idle: service.traffic_policy(port.port).tcp.idle_timeout, cut }
 }
 
 /// Opens the stream at one upstream. An overdue answer is reported to `suspicion`.
@@ -204,8 +220,8 @@ async fn open_at(
     for _ in 0..SESSIONS_PER_ATTEMPT {
         let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
         let lease = plane.sessions().lease_stream(callee, suspicion).await;
-        let lease = lease
-            .map_err(|error| NotOpened::Failed(Delivery::from(&error), error.outlier_failure(), error.to_string()))?;
+        let lease =
+            lease.map_err(|error| NotOpened::Failed(Delivery::from(&error), error.ending(), error.to_string()))?;
         pick.restart_timer(Instant::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
@@ -234,7 +250,7 @@ async fn open_at(
             }
             (_, Some((DeliveryStatus::Denied, reason))) => return Err(NotOpened::Denied(reason)),
             (_, Some((DeliveryStatus::Busy, reason))) => {
-                return Err(NotOpened::Failed(Delivery::NoCapacity, None, reason));
+                return Err(NotOpened::Failed(Delivery::NoCapacity, Ending::NoCapacity, reason));
             }
             (_, Some((_, reason))) => return Err(NotOpened::not_reached(&reason)),
             (status, None) => return Err(NotOpened::not_reached(&format!("CONNECT was answered with {status}"))),
@@ -252,7 +268,8 @@ async fn open_direct(
     let (observer, DirectCall { destination, endpoint, .. }) = (plane.observer(), &call);
     let istio = call.istio_pool(plane).map_err(|error| NotOpened::Denied(error.reason.into_owned()))?;
     let not_reached = |error| NotOpened::not_reached(&error);
-    let stream = connect(address, CONNECT_WITHIN).await.map_err(not_reached)?;
+    let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
+    let stream = connect_probed(address, keepalive, CONNECT_WITHIN).await.map_err(not_reached)?;
     let (transport, instance) = match istio {
         Some(istio) => {
             let stream = istio.start_tls(stream, Protocol::Bytes).await.map_err(not_reached)?;

@@ -9,12 +9,12 @@
 
 mod other_way;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::StatusCode;
-use isthmus_model::decision::plan::UpstreamKey;
+use http::{Method, Request, Uri};
+use isthmus_model::decision::plan::{PathKey, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::http::Retry;
 use isthmus_model::rules::traffic::RetryBudget;
@@ -23,7 +23,7 @@ pub(crate) use other_way::Leaving;
 use tokio::time::{Instant, sleep_until};
 
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
-use crate::upstream::balance::outliers::Failure;
+use crate::upstream::balance::ending::{Ending, Verdict};
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::dial::DialError;
 use crate::upstream::session::{Pool, Readiness};
@@ -41,7 +41,7 @@ pub const TRIES_PER_GATEWAY: usize = 3;
 pub struct Tried {
     destinations: Vec<Destination>,
     /// The addresses that did not respond, with one entry per failed attempt.
-    silent: Vec<SocketAddr>,
+    silent: Vec<PathKey>,
     /// Destinations that have not failed, but are being tried already.
     racing: Vec<(UpstreamKey, Proximity)>,
 }
@@ -86,7 +86,7 @@ impl Tried {
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
             || self.racing.iter().any(|(racing, _)| racing == key)
-            || self.silent.iter().filter(|address| **address == key.address()).count() >= TRIES_PER_GATEWAY
+            || self.silent.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
     }
 
     /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
@@ -149,6 +149,8 @@ pub(crate) struct Attempts<'a> {
     deadline: Option<Instant>,
     /// The client's address; `None` for this sidecar's own workload.
     client: Option<IpAddr>,
+    /// The request's method and target; `None` for a connection.
+    request: Option<(&'a Method, &'a Uri)>,
     /// The client's affinity key, if the request has one.
     affinity: Option<u64>,
     /// The destination for the next attempt, if the service has it.
@@ -199,6 +201,7 @@ impl<'a> Attempts<'a> {
             port,
             deadline,
             client,
+            request: None,
             affinity: None,
             preferred,
             found: None,
@@ -230,6 +233,11 @@ impl<'a> Attempts<'a> {
     /// Keeps this request's failures from outlier detection.
     pub(crate) fn ignore_failures(&mut self) {
         self.counts_failures = false;
+    }
+
+    /// Sets the request's head, by which it is compared with abandoned requests.
+    pub(crate) fn set_request<B>(&mut self, head: &'a Request<B>) {
+        self.request = Some((head.method(), head.uri()));
     }
 
     /// Sets the affinity key: the first attempt goes to the same destination as other requests with this key.
@@ -287,38 +295,28 @@ impl<'a> Attempts<'a> {
         self.pick()
     }
 
-    /// Records a response for outlier detection: a 5xx other than 501 is a failure.
-    pub(crate) fn record_status(&self, pick: &Pick, status: StatusCode) {
-        if matches!(status.as_u16(), 502..=504) {
-            self.record_outlier(pick, Failure::GatewayError);
-        } else if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-            self.record_outlier(pick, Failure::ServerError);
-        } else {
-            pick.record_success(Instant::now().into_std());
+    /// Records the end of an attempt for outlier detection. A destination that has already failed this request is only
+    /// charged if it is on trial.
+    pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
+        let is_excused = |failure| !self.counts_failures || (self.revisits > 0 && !pick.is_on_trial(failure));
+        if !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
+            pick.record_ending(ending, Instant::now().into_std());
         }
     }
 
-    /// Records a `failure` for outlier detection. A destination that has already failed this request is only charged if
-    /// it is on trial.
-    fn record_outlier(&self, pick: &Pick, failure: Failure) {
-        let now = Instant::now().into_std();
-        match self.revisits {
-            _ if !self.counts_failures => {}
-            0 => pick.record_failure(failure, now),
-            _ => pick.failed_again(failure, now),
-        }
+    /// Records an attempt that got no response.
+    pub(crate) fn record_failure(&mut self, pick: &Pick, delivery: Delivery, ending: Ending) {
+        self.record_ending(pick, ending);
+        self.tried.silent.extend((ending == Ending::AddressSilent).then(|| pick.key().path()));
+        self.record_tried(pick, delivery);
     }
 
-    /// Records a failed attempt. `failure` is set if the destination is at fault.
-    pub(crate) fn record_failure(&mut self, pick: &Pick, delivery: Delivery, failure: Option<Failure>) {
+    /// Records that another attempt has to follow this one.
+    pub(crate) fn record_tried(&mut self, pick: &Pick, delivery: Delivery) {
         let now = Instant::now();
-        if let Some(failure) = failure {
-            self.record_outlier(pick, failure);
-        }
-        self.tried.silent.extend((failure == Some(Failure::Address)).then(|| pick.key().address()));
         self.delivery = Some(delivery);
         // A route with its own retry policy accepts the time that retries take.
-        let round_trip = self.sessions.and_then(|sessions| sessions.round_trip(pick.key().address()));
+        let round_trip = self.sessions.and_then(|sessions| sessions.round_trip(pick.key()));
         let promptly =
             self.retry.is_some() || now - self.at <= PROMPT + round_trip.unwrap_or_default() * PROMPT_ROUND_TRIPS;
         self.is_over |= delivery == Delivery::TimedOut;
@@ -377,22 +375,25 @@ impl<'a> Attempts<'a> {
             self.at = Instant::now();
         }
         let now = self.at.into_std();
-        let preferred = match self.preferred.take() {
-            Some(key) => self.traffic.pick_at(self.service, self.port, &key, now),
-            None if self.begun > 0 => None,
-            None => match self.affinity {
-                Some(key) => self.traffic.pick_for(self.service, self.port, key, now),
-                None if self.service.keeps_clients => {
-                    let client = self.client.ok_or(self.balancer.own_client);
-                    self.traffic.pick_for(self.service, self.port, client, now)
-                }
-                None => None,
-            },
+        let preferred = self.preferred.take().and_then(|key| self.traffic.pick_at(self.service, self.port, &key, now));
+        if preferred.is_some() {
+            return preferred;
+        }
+        let kept = match self.affinity {
+            _ if self.begun > 0 => None,
+            Some(key) => self.traffic.pick_for(self.service, self.port, key, now),
+            None if self.service.keeps_clients => {
+                self.traffic.pick_for(self.service, self.port, self.client.ok_or(self.balancer.own_client), now)
+            }
+            None => None,
         };
-        preferred.or_else(|| {
+        let pick = kept.or_else(|| {
             let pick = self.traffic.pick(self.service, self.port, &self.tried, self.balancer.random(), now)?;
             Some(self.with_session(pick, now))
-        })
+        })?;
+        let probe =
+            || self.traffic.pick_probe(self.service, (self.port, self.request), &pick, || self.balancer.random(), now);
+        Some((self.begun == 0 && self.counts_failures).then(probe).flatten().unwrap_or(pick))
     }
 
     /// Returns `pick`, or another destination with an open session if `pick` is a remote sidecar without one.
@@ -407,10 +408,9 @@ impl<'a> Attempts<'a> {
         };
         if let Some(opening) = opening {
             tokio::spawn(async move {
-                match opening.wait_for_error().await.map(|error| error.outlier_failure()) {
+                match opening.wait_for_error().await {
                     None => pick.record_session_opened(Instant::now().into_std()),
-                    Some(Some(failure)) => pick.record_failure(failure, Instant::now().into_std()),
-                    Some(None) => {}
+                    Some(error) => pick.record_ending(error.ending(), Instant::now().into_std()),
                 }
             });
         }
@@ -460,7 +460,7 @@ mod tests {
             let (delivery, after) = fails(last);
             sleep(after).await;
             tried.push(last);
-            attempts.record_failure(&pick, delivery, None);
+            attempts.record_tried(&pick, delivery);
         }
         (tried, began.elapsed())
     }
@@ -561,7 +561,7 @@ mod tests {
         let mut attempts = Attempts::new(&balancer, &traffic, &only, PORT, None, None);
         let mut retries = 0;
         while let Some(pick) = attempts.next().await {
-            attempts.record_failure(&pick, Delivery::Delivered, Some(Failure::Reset));
+            attempts.record_failure(&pick, Delivery::Delivered, Ending::BrokeOff);
             if !attempts.take_retry() {
                 break;
             }

@@ -10,6 +10,7 @@ use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::rules::traffic::Warmup;
 
 use super::outliers::Record;
+use super::silence::Silence;
 
 /// The time constant of the average: after it, an old sample has lost two thirds of its weight. An upstream without a
 /// response for this long has an unknown latency again; otherwise one response that is a thousand times slower than
@@ -168,6 +169,16 @@ impl Target {
         self.latency.record_latency(took, now);
     }
 
+    /// The time since the last response, or since the upstream is known.
+    pub(super) fn silent_for(&self, now: Instant) -> Duration {
+        Duration::from_micros(self.latency.age_micros(now))
+    }
+
+    /// Whether the calls that were abandoned since the last answer satisfy `holds`.
+    pub(super) fn has_silence(&self, holds: impl FnOnce(&Silence) -> bool) -> bool {
+        self.is_marked() && self.lock().silence().is_some_and(|silence| holds(silence))
+    }
+
     fn lock(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -204,7 +215,7 @@ impl Target {
 
 /// Counts one request in flight to an upstream until it is dropped.
 #[derive(Debug)]
-pub struct Load(pub(super) Arc<Target>);
+pub(super) struct Load(pub(super) Arc<Target>);
 
 impl Load {
     pub(super) fn for_target(target: &Arc<Target>) -> Self {

@@ -1,29 +1,33 @@
 //! The balancer of one service: its cached locality plans, and the choice of a destination within them.
 
+mod pick;
+
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use http::uri::Authority;
+use http::{Method, Uri};
 use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::failback::{Shares, hold_back};
-use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, plan};
+use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
-use isthmus_model::rules::traffic::{OutlierDetection, TrafficPolicy};
+use isthmus_model::rules::traffic::OutlierDetection;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
-use isthmus_model::view::Service;
+use isthmus_model::view::{Extent, Service};
+pub use pick::Pick;
 
 use super::attempts::Tried;
 use super::candidates::{Candidate, Candidates};
-use super::circuit_breaker::{Kind, Overflow, Permit, Permits, RetryTokens};
-use super::load::{Load, Target};
-use super::outliers::Failure;
-use crate::metrics::{Metrics, ServiceLabels};
+use super::circuit_breaker::{Permits, RetryTokens};
+use super::load::Target;
+use super::silence::{CallKind, Silence};
+use crate::metrics::Metrics;
 
 /// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
 /// more, each data plane uses a different subset.
@@ -45,14 +49,20 @@ pub struct PortBalancer {
     permits: Permits,
     metrics: Arc<Metrics>,
     targets: Mutex<HashMap<UpstreamKey, Arc<Target>>>,
-    /// The cached plans, by port and by whether calls may leave the cluster. The model bounds the number of ports.
-    plans: Mutex<BTreeMap<(u16, bool), Arc<Planned>>>,
+    plans: Mutex<BTreeMap<PlanKey, Arc<Planned>>>,
+    /// The latest version of the service, and the time at which it came.
+    latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
     turn: AtomicU64,
+    /// A bit for each [`CallKind`] of connections on which the server has spoken first.
+    greeted: AtomicU64,
     budget: Mutex<RetryTokens>,
     /// The authority of each port, as used between data planes.
     authorities: Mutex<BTreeMap<u16, Authority>>,
 }
+
+/// The port of a cached plan, whether its calls may leave the cluster, and their alias.
+type PlanKey = (u16, bool, Option<Extent>);
 
 /// A plan with the shared state of its destinations, level by level.
 #[derive(Debug)]
@@ -76,104 +86,6 @@ impl Planned {
     }
 }
 
-/// A destination chosen for one attempt.
-#[derive(Debug)]
-pub struct Pick {
-    /// The chosen upstream.
-    pub destination: Arc<Upstream>,
-    pub(super) proximity: Proximity,
-    traffic: Arc<PortBalancer>,
-    policy: Arc<TrafficPolicy>,
-    load: Load,
-    /// The state of the destination's gateway, if that serves other destinations too.
-    gateway: Option<Arc<Target>>,
-    /// The start of the latency measurement; `None` if latency is not measured.
-    asked_at: Option<Instant>,
-}
-
-impl Pick {
-    /// The destination's key.
-    #[must_use]
-    pub fn key(&self) -> &UpstreamKey {
-        &self.load.0.key
-    }
-
-    /// Takes one of the service's circuit breaker permits.
-    ///
-    /// # Errors
-    /// [`Overflow`], if the limit for `kind` is reached.
-    pub fn try_acquire(&self, kind: Kind) -> Result<Permit, Overflow> {
-        self.traffic.permits.try_acquire(kind, &self.policy.limits)
-    }
-
-    /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
-    /// open.
-    pub fn restart_timer(&mut self, now: Instant) {
-        self.asked_at = Some(now);
-    }
-
-    /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
-    /// would keep requests away for seconds.
-    pub fn ignore_latency(&mut self) {
-        self.asked_at = None;
-    }
-
-    /// Records a response: updates the latency, and readmits a destination that is on trial.
-    pub fn record_success(&self, now: Instant) {
-        if let Some(asked_at) = self.asked_at {
-            self.load.0.record_latency(now.saturating_duration_since(asked_at), now);
-        }
-        for target in self.gateway.iter().chain([&self.load.0]) {
-            if target.is_marked() && target.update_record(super::outliers::Record::record_success) {
-                target.begin_slow_start(now);
-                self.traffic.turn.fetch_add(1, Ordering::AcqRel);
-                tracing::info!(service = %self.traffic.service, destination = ?target.key, "answers again");
-            }
-        }
-    }
-
-    /// Records that the destination's session has opened, while the request went to another destination.
-    pub(super) fn record_session_opened(&self, now: Instant) {
-        for target in self.gateway.iter().chain([&self.load.0]) {
-            target.update_record(|record| record.pass_trial_on(now));
-        }
-    }
-
-    /// Returns the target that a failure counts against: the gateway, if its address failed.
-    fn blamed_target(&self, failure: Failure) -> &Arc<Target> {
-        self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(&self.load.0)
-    }
-
-    /// Records a failure, which may eject the destination or its gateway.
-    pub fn record_failure(&self, failure: Failure, now: Instant) {
-        let target = self.blamed_target(failure);
-        let policy = &self.policy.outliers;
-        let spare = !failure.is_certain() && self.traffic.is_ejected_enough(policy, now);
-        let Some(ejected_for) = target.update_record(|record| record.record_failure(failure, policy, spare, now))
-        else {
-            return;
-        };
-        self.traffic.turn.fetch_add(1, Ordering::AcqRel);
-        let labels = ServiceLabels { service: self.traffic.service.to_string() };
-        self.traffic.metrics.ejections.get_or_create(&labels).inc();
-        tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");
-    }
-
-    /// Records a repeated failure of the same request. It adds no information, and counts only if the destination is on
-    /// trial.
-    pub fn failed_again(&self, failure: Failure, now: Instant) {
-        if self.blamed_target(failure).is_on_trial() {
-            self.record_failure(failure, now);
-        }
-    }
-
-    /// Keeps only the guard that counts the request as load on the destination until dropped.
-    #[must_use]
-    pub fn into_load(self) -> Load {
-        self.load
-    }
-}
-
 impl PortBalancer {
     pub(super) fn new(service: &Service, port: u16, place: Place, seed: u64, metrics: Arc<Metrics>) -> Self {
         metrics.begin_service(service.name.to_string());
@@ -185,7 +97,9 @@ impl PortBalancer {
             permits: Permits::default(),
             targets: Mutex::default(),
             plans: Mutex::default(),
+            latest: Mutex::default(),
             turn: AtomicU64::new(0),
+            greeted: AtomicU64::new(0),
             budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, Instant::now())),
             authorities: Mutex::default(),
         }
@@ -276,6 +190,29 @@ impl PortBalancer {
         (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
+    /// Returns another destination for a `request` or connection, if that of `pick` may hang and is due for a probe.
+    pub(super) fn pick_probe(
+        self: &Arc<Self>,
+        service: &Arc<Service>,
+        (port, request): (u16, Option<(&Method, &Uri)>),
+        pick: &Pick,
+        random: impl FnOnce() -> u64,
+        now: Instant,
+    ) -> Option<Pick> {
+        let kind = || CallKind::of(port, request);
+        let suspect = Some(pick.target()).filter(|one| one.has_silence(|its| its.wants_probe(kind(), now)))?;
+        let (planned, random) = (self.current_plan(service, port, now), random());
+        let is_silent = |one: &Candidate| one.target.has_silence(|its: &Silence| its.is_recent(now));
+        let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
+        let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
+            let chosen = candidates.pick_of_two(random, &service.traffic_policy(port).warmup, now, fits)?;
+            Some(self.to_pick(service, port, level.proximity, &candidates.members[chosen], now))
+        })?;
+        suspect.update_record(|record| record.silence().map(|silence| silence.begin_probe(kind(), now)));
+        probe.suspect = Some(suspect.clone());
+        Some(probe)
+    }
+
     /// Chooses a destination from `open` that is on the same level as `pick`.
     #[must_use]
     pub(super) fn pick_open(
@@ -288,7 +225,7 @@ impl PortBalancer {
         now: Instant,
     ) -> Option<Pick> {
         let planned = self.current_plan(service, port, now);
-        let has_pick = |level: &&Candidates| level.members.iter().any(|m| Arc::ptr_eq(&m.target, &pick.load.0));
+        let has_pick = |level: &&Candidates| level.members.iter().any(|m| Arc::ptr_eq(&m.target, pick.target()));
         let level = planned.levels.iter().find(has_pick)?;
         let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.is_usable(now);
         let members: Vec<&Candidate> = level.members.iter().filter(is_open).collect();
@@ -335,17 +272,7 @@ impl PortBalancer {
         candidate: &Candidate,
         now: Instant,
     ) -> Pick {
-        let (traffic, policy) = (self.clone(), service.traffic_policy(port).clone());
-        let (destination, gateway) = (candidate.upstream.clone(), candidate.gateway.clone());
-        Pick {
-            destination,
-            proximity,
-            traffic,
-            policy,
-            load: Load::for_target(&candidate.target),
-            gateway,
-            asked_at: Some(now),
-        }
+        Pick::new(self, service.traffic_policy(port), proximity, candidate, now)
     }
 
     fn new_candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {
@@ -381,7 +308,7 @@ impl PortBalancer {
             return Arc::new(self.build_plan(service, port, turn, None, now));
         }
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (port, service.spans_clusters());
+        let key = (port, service.spans_clusters(), service.alias);
         if let Some(known) = plans.get(&key) {
             let fresh = Arc::ptr_eq(&known.service, service)
                 && known.turn == turn
@@ -390,8 +317,10 @@ impl PortBalancer {
                 return known.clone();
             }
         }
-        // Ports that the service no longer has would otherwise stay for ever.
-        plans.retain(|(port, _), _| service.port(*port).is_some());
+        // Ports and aliases that the service has lost would otherwise stay for ever.
+        plans.retain(|(port, _, alias), known| {
+            service.port(*port).is_some() && (alias.is_none() || Arc::strong_count(&known.service) > 1)
+        });
         let before = plans.get(&key).cloned();
         let planned = Arc::new(self.build_plan(service, port, turn, before.as_deref(), now));
         plans.insert(key, planned.clone());
@@ -420,18 +349,35 @@ impl PortBalancer {
         let mut plan = plan(service, port, self.place.by(service.preference), |key| {
             is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
         });
-        let (known, since) = before.map_or((Shares::default(), now), |before| (before.shares.clone(), before.at));
-        let shares = if service.locality_shares(port).is_empty() {
-            let warmup = &service.traffic_policy(port).warmup;
-            hold_back(&mut plan, &known, now.saturating_duration_since(since), warmup)
-        } else {
-            // Locality weights fix each locality's share, so there is no gradual failback.
+        let shares = if has_fixed_shares(service, port) {
             Shares::default()
+        } else {
+            let known = before.map(|before| before.shares.clone()).unwrap_or_default();
+            let since = before.map_or(now, |before| self.failback_since(before, service, now));
+            hold_back(&mut plan, &known, now.saturating_duration_since(since), &service.traffic_policy(port).warmup)
         };
         let moves = shares.are_moving().then(|| now + MOVING_FOR);
         let expires = expires.get().into_iter().chain(moves).min();
         let levels = plan.levels.iter().map(|level| Candidates::new(self.level_members(level, port, now))).collect();
         Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels }
+    }
+
+    /// Notes that `service` has arrived in a new view.
+    pub(super) fn note_version(&self, service: &Arc<Service>, now: Instant) {
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some((Arc::downgrade(service), now));
+    }
+
+    /// The time from which a failback advances. Plans are made only for requests, so a level may have recovered long
+    /// before this one: when its ejection ended, or when the view changed.
+    fn failback_since(&self, before: &Planned, service: &Arc<Service>, now: Instant) -> Instant {
+        if before.shares.are_moving() {
+            return before.at;
+        }
+        let changed = (!Arc::ptr_eq(&before.service, service)).then(|| {
+            let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            latest.as_ref().filter(|(known, _)| known.as_ptr() == Arc::as_ptr(service)).map_or(now, |(_, at)| *at)
+        });
+        before.expires.filter(|expires| *expires <= now).max(changed).unwrap_or(now)
     }
 
     /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.

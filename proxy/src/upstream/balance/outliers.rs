@@ -7,15 +7,24 @@
 //! | ejected | time is up and it is picked | on trial (half-open): one request |
 //! | on trial | failure | ejected, twice as long as the last time |
 //! | on trial | the request went elsewhere, and a session has opened | on trial: the next request |
-//! | on trial | response | healthy, history forgotten |
+//! | on trial | a response begins | on probation: all requests |
+//! | on trial or probation | a response ends well | healthy, history forgotten |
+//! | on probation | failure | as on trial |
+//! | healthy | another destination answers calls that are abandoned here ([`silence`](super::silence)) | ejected for 10 s at least |
+//! | on trial after that | the call is abandoned | ejected, twice as long as the last time |
+//! | ejected for that | response | healthy |
 //!
-//! Results that arrive during an ejection belong to earlier requests, and change nothing. All destinations can be
+//! Other results that arrive during an ejection belong to earlier requests, and change nothing. All destinations can be
 //! ejected at once: the plan then ignores ejections.
 
 use std::time::{Duration, Instant};
 
 use isthmus_model::rules::traffic::{COUNT_MAX, OutlierDetection};
 
+use super::silence::{CallKind, Silence};
+
+/// The least ejection of a destination that hangs. Each trial costs a client its whole timeout, and is not retried.
+const HUNG_EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
 pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
 
@@ -61,6 +70,8 @@ enum State {
     Trial {
         until: Instant,
     },
+    /// The trial's response has begun. It may be a stream that lasts for hours.
+    Probation,
 }
 
 /// The state of one destination of one service.
@@ -71,6 +82,9 @@ pub struct Record {
     /// The number of the latest failures that are no [`Failure::ServerError`].
     gateway_errors: u32,
     ejections: u32,
+    silence: Option<Silence>,
+    /// Set if it was ejected because it hangs: the time in which another destination answered.
+    answered_elsewhere: Option<Duration>,
 }
 
 impl Record {
@@ -98,7 +112,7 @@ impl Record {
     /// Whether the destination may take a request now. Starts the trial when an ejection has ended.
     pub fn try_admit(&mut self, now: Instant) -> bool {
         match self.state {
-            State::Healthy => true,
+            State::Healthy | State::Probation => true,
             State::Ejected { until } | State::Trial { until } => {
                 let admitted = now >= until;
                 if admitted {
@@ -116,19 +130,69 @@ impl Record {
         }
     }
 
-    /// Records a response. True if it ended a trial.
-    pub fn record_success(&mut self) -> bool {
+    /// Records the beginning of a response. True if the destination gets all requests again.
+    pub fn record_answer(&mut self) -> bool {
+        self.silence = None;
         match self.state {
-            State::Healthy => {
-                (self.failures, self.gateway_errors) = (0, 0);
-                false
-            }
-            State::Ejected { .. } => false,
-            State::Trial { .. } => {
-                *self = Self::default();
-                true
-            }
+            State::Ejected { .. } if self.answered_elsewhere.is_some() => *self = Self::default(),
+            State::Trial { .. } => (self.state, self.answered_elsewhere) = (State::Probation, None),
+            State::Healthy | State::Probation | State::Ejected { .. } => return false,
         }
+        true
+    }
+
+    /// Records a response that has ended well. True if the destination gets all requests again.
+    pub fn record_success(&mut self) -> bool {
+        let is_back = self.record_answer();
+        if matches!(self.state, State::Healthy | State::Probation) {
+            *self = Self::default();
+        }
+        is_back
+    }
+
+    /// Records that a TCP connection has opened: a success, except that a hanging application's kernel opens it too.
+    pub fn record_opened(&mut self) -> bool {
+        if self.answered_elsewhere.is_some() {
+            return false;
+        }
+        let silence = self.silence.take();
+        let is_back = self.record_success();
+        self.silence = silence;
+        is_back
+    }
+
+    /// Records a call that its client abandoned after `waited`. The destination has answered nothing `since`. Returns the
+    /// duration of the ejection that it caused, if any.
+    pub(super) fn record_abandoned(
+        &mut self,
+        (kind, waited): (CallKind, Duration),
+        since: Instant,
+        policy: &OutlierDetection,
+        now: Instant,
+    ) -> Option<Duration> {
+        match self.state {
+            State::Healthy | State::Probation => {
+                self.silence.get_or_insert_with(|| Silence::new(since)).record_abandoned(kind, waited, now);
+                None
+            }
+            State::Trial { .. } if self.answered_elsewhere.is_some_and(|took| took < waited) => {
+                Some(self.eject(policy, now))
+            }
+            State::Trial { .. } | State::Ejected { .. } => None,
+        }
+    }
+
+    /// The calls that were abandoned since the last answer.
+    pub(super) fn silence(&mut self) -> Option<&mut Silence> {
+        self.silence.as_mut()
+    }
+
+    /// Records that another destination has answered a probe after `took`. Returns the duration of the ejection that it
+    /// caused, if any.
+    pub(super) fn record_probe(&mut self, took: Duration, policy: &OutlierDetection, now: Instant) -> Option<Duration> {
+        self.silence.take_if(|silence| silence.is_proven_by(took))?;
+        self.answered_elsewhere = Some(took);
+        Some(self.eject(policy, now))
     }
 
     /// Records a failure. Returns the duration of the ejection that it caused, if any. `spare` keeps a healthy
@@ -144,6 +208,9 @@ impl Record {
             self.record_success();
             return None;
         }
+        if matches!(failure, Failure::GatewayError | Failure::ServerError) {
+            self.silence = None;
+        }
         match self.state {
             State::Ejected { .. } => return None,
             State::Healthy => {
@@ -158,20 +225,27 @@ impl Record {
                     return None;
                 }
             }
-            State::Trial { .. } => {}
+            State::Trial { .. } | State::Probation => {}
         }
-        let doubled = policy.first.saturating_mul(1 << self.ejections.min(10));
-        let ejected_for = doubled.min(policy.longest);
+        self.answered_elsewhere = None;
+        Some(self.eject(policy, now))
+    }
+
+    fn eject(&mut self, policy: &OutlierDetection, now: Instant) -> Duration {
+        let least = self.answered_elsewhere.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
+        let doubled = policy.first.max(least).saturating_mul(1 << self.ejections.min(10));
+        let ejected_for = doubled.min(policy.longest.max(least));
+        self.silence = None;
         self.ejections = self.ejections.saturating_add(1);
         (self.failures, self.gateway_errors) = (0, 0);
         self.state = State::Ejected { until: now + ejected_for };
-        Some(ejected_for)
+        ejected_for
     }
 
     /// Whether the destination is healthy, without failures.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.state == State::Healthy && self.failures == 0
+        self.state == State::Healthy && self.failures == 0 && self.silence.is_none()
     }
 }
 

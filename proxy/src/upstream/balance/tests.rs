@@ -47,6 +47,8 @@ fn remote(number: u8, instances: u32) -> RemoteBackend {
         reach: Reach::Up,
         keeps_clients: false,
         knows_sidecars: false,
+        fallbacks: Vec::new(),
+        is_indirect: false,
     };
     let cluster = RemoteCluster {
         name: format!("cluster-{number}").parse().expect("valid"),
@@ -258,6 +260,31 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
         }
     }
     assert!((250..650).contains(&shares[0]) && shares[1] == 1_000, "{shares:?}");
+}
+
+#[test]
+fn a_failback_goes_on_while_nobody_calls() {
+    let with = |endpoints| Arc::new(Service { remotes: vec![remote(1, 10)], ..Service::clone(&service(endpoints)) });
+    let is_near = |fixture: &Fixture, now| {
+        (0..100).all(|_| {
+            fixture.pick(&Tried::default(), now).is_some_and(|pick| matches!(pick.key(), UpstreamKey::Local(_)))
+        })
+    };
+    let start = Instant::now();
+    let later = start + Duration::from_secs(60);
+
+    let ejected = Fixture { service: with(1), ..Fixture::of(1) };
+    ejected.pick(&Tried::default(), start).expect("the near one").record_failure(Failure::Connect, start);
+    assert!(!is_near(&ejected, start));
+    let trial = ejected.pick(&Tried::default(), later).expect("a destination");
+    trial.record_success(later);
+    assert!(matches!(trial.key(), UpstreamKey::Local(_)) && is_near(&ejected, later));
+
+    let mut scaled = Fixture { service: with(0), ..Fixture::of(1) };
+    assert!(!is_near(&scaled, start));
+    scaled.service = with(1);
+    scaled.traffic.note_version(&scaled.service, start);
+    assert!(is_near(&scaled, later));
 }
 
 #[test]

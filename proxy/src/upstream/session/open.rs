@@ -1,5 +1,7 @@
 //! An open session, and the task that drives it.
 
+use std::future::pending;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -40,6 +42,8 @@ pub(super) struct Session {
     pub(super) pulse: Arc<Pulse>,
     /// Set for a session to another cluster.
     pub(super) flow: Option<Arc<Flow>>,
+    /// The gateway that passes it on because the destination's address did not accept it.
+    fallback: Option<SocketAddr>,
     pub(super) streams: Arc<Streams>,
     /// The peer's stream limit, once its settings have arrived.
     streams_max: OnceLock<usize>,
@@ -54,7 +58,7 @@ pub(super) struct Session {
 impl Session {
     /// Starts driving the connection.
     pub(super) fn start(opened: Opened, pool: &Arc<PoolState>, key: Key) -> Arc<Self> {
-        let Opened { sender, mut connection, peer, renewals, heard, path, round_trip, flow } = opened;
+        let Opened { sender, mut connection, peer, renewals, heard, path, round_trip, flow, fallback, moves } = opened;
         let pulse = Arc::new(Pulse::new(path));
         let session = Arc::new(Self {
             sender: Mutex::new(sender),
@@ -63,6 +67,7 @@ impl Session {
             heard: heard.clone(),
             pulse: pulse.clone(),
             flow,
+            fallback,
             streams: Arc::default(),
             streams_max: OnceLock::new(),
             over: AtomicBool::new(false),
@@ -71,7 +76,21 @@ impl Session {
             last_pair: SessionPair::default(),
         });
         let (pinger, word) = (connection.pinger(), heard.clone());
-        let watching = OnWake::new(async move { pulse.watch(pinger, round_trip, word).await });
+        let (own, moved) = (Arc::downgrade(&session), pool.metrics.sessions_moved.clone());
+        let watching = OnWake::new(async move {
+            let on_move = || {
+                moved.inc();
+                // The pool and the path know the session by an address that it has left.
+                own.upgrade().inspect(|session| session.retire());
+                pulse.leave_path();
+            };
+            let moving =
+                async { if let Some(moves) = moves { OnWake::new(moves.run(on_move)).await } else { pending().await } };
+            tokio::select! {
+                () = pulse.watch(pinger, round_trip, word) => {}
+                never = moving => match never {},
+            }
+        });
         tokio::spawn(drive_connection(
             connection,
             watching,
@@ -163,7 +182,7 @@ async fn drive_connection(
             () = &mut check => {
                 check = OnWake::new(sleep(NEED_CHECK));
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
-                    && (session.idle_for() >= SESSION_IDLE || !session.is_open() || pool.is_gateway_down(&key))
+                    && (session.idle_for() >= SESSION_IDLE || !session.is_open() || pool.is_gateway_down(&key, session.fallback))
                 {
                     pool.remove_session(&key, &session);
                 }

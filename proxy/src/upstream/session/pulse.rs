@@ -25,7 +25,6 @@ const SILENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The signs of life of one session's peer.
 pub(super) struct Pulse {
-    path: Arc<Path>,
     /// Whether `state` has a doubt. Every request asks.
     is_silent: AtomicBool,
     state: Mutex<State>,
@@ -36,6 +35,7 @@ pub(super) struct Pulse {
 }
 
 struct State {
+    path: Arc<Path>,
     /// The peer has answered at this time or later. The handshake does not count: it may say nothing afterwards.
     heard_at: Option<Instant>,
     doubt: Option<Doubt>,
@@ -54,12 +54,17 @@ impl Pulse {
     /// The pulse of a peer that has just answered a handshake.
     pub(super) fn new(path: Arc<Path>) -> Self {
         path.record_answer(Instant::now());
-        let state = Mutex::new(State { heard_at: None, doubt: None });
-        Self { path, is_silent: AtomicBool::new(false), state, changed: Notify::new(), waiting: AtomicUsize::new(0) }
+        let state = Mutex::new(State { path, heard_at: None, doubt: None });
+        Self { is_silent: AtomicBool::new(false), state, changed: Notify::new(), waiting: AtomicUsize::new(0) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stops reporting to the path on which the session was opened.
+    pub(super) fn leave_path(&self) {
+        self.lock().path = Arc::new(Path::new(true));
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -101,7 +106,7 @@ impl Pulse {
     /// Pings the peer until it counts as dead, and then fails the connection. `measured` has the handshake's round trip.
     pub(super) async fn watch(&self, mut pinger: Pinger, mut measured: RoundTrip, word: watch::Receiver<Word>) {
         loop {
-            let (sent, patience) = (Instant::now(), self.path.patience(measured));
+            let (sent, patience) = (Instant::now(), self.lock().path.patience(measured));
             let mut looked = sent;
             let look = |silence: Silence| {
                 let before = std::mem::replace(&mut looked, Instant::now());
@@ -128,13 +133,13 @@ impl Pulse {
     }
 
     fn record_answer(&self, at: Instant) {
-        self.path.record_answer(at);
         let mut state = self.lock();
+        state.path.record_answer(at);
         state.heard_at = state.heard_at.max(Some(at));
         if let Some(doubt) = state.doubt.take() {
             // The answer to an old ping ends this silence too.
             state.heard_at = state.heard_at.max(Some(doubt.since));
-            self.path.record_answer(doubt.since);
+            state.path.record_answer(doubt.since);
             self.is_silent.store(false, Ordering::Release);
             self.changed.notify_waiters();
         }
@@ -144,7 +149,7 @@ impl Pulse {
         let mut state = self.lock();
         if state.doubt.is_none() {
             state.doubt = Some(doubt);
-            self.path.record_silence(doubt.since);
+            state.path.record_silence(doubt.since);
             self.is_silent.store(true, Ordering::Release);
             self.changed.notify_waiters();
         }

@@ -1,11 +1,10 @@
 //! The session pool's table: the sessions to each destination, by service.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::decision::plan::{PathKey, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 
@@ -87,7 +86,7 @@ pub(super) struct Slots {
     /// The number of destinations, as counted against [`DESTINATIONS_MAX`].
     places: usize,
     /// The paths that sessions or dials use.
-    paths: HashMap<SocketAddr, Weak<Path>>,
+    paths: HashMap<PathKey, Weak<Path>>,
     /// The services that have sessions, or have lately had long streams: that outlasts the sessions.
     long_streams: HashMap<ServiceName, Arc<LastLong>>,
 }
@@ -115,19 +114,19 @@ impl Slots {
         Some(slots.entry(destination.clone()).or_insert_with(|| Slot { last_long, ..Slot::default() }))
     }
 
-    /// The path to `address`, if it is in use.
-    pub(super) fn known_path(&self, address: SocketAddr) -> Option<Arc<Path>> {
-        self.paths.get(&address)?.upgrade()
+    /// The path to `destination`, if it is in use.
+    pub(super) fn known_path(&self, destination: &UpstreamKey) -> Option<Arc<Path>> {
+        self.paths.get(&destination.path())?.upgrade()
     }
 
     pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<Path> {
-        self.known_path(destination.address()).unwrap_or_else(|| {
+        self.known_path(destination).unwrap_or_else(|| {
             // Only before the table would grow, so that the cost is constant on average.
             if self.paths.len() == self.paths.capacity() {
                 self.paths.retain(|_, path| path.strong_count() > 0);
             }
             let path = Arc::new(Path::new(matches!(destination, UpstreamKey::Remote(..))));
-            self.paths.insert(destination.address(), Arc::downgrade(&path));
+            self.paths.insert(destination.path(), Arc::downgrade(&path));
             path
         })
     }

@@ -1,17 +1,19 @@
 //! Plans over one service with local endpoints and remote clusters at every distance.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::IpAddr;
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::health::Reach;
+use crate::name::ServiceName;
 use crate::rules::traffic::TrafficPolicy;
 use crate::service::selection::{SidecarGroup, SidecarId, Sidecars, VariantId};
-use crate::service::{AppProtocol, Capacity};
-use crate::view::{Gateway, RemoteCluster, Site};
+use crate::service::{AppProtocol, Capacity, ServicePort};
+use crate::view::{Coverage, Extent, Gateway, RemoteCluster, Site, View};
 
-const PORT: u16 = 9080;
+pub(super) const PORT: u16 = 9080;
 
 /// Plans for a client whose zone and node are unknown.
 fn plan(service: &Service, port: u16, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
@@ -43,14 +45,22 @@ fn endpoint(host: u8, ready: bool) -> Endpoint {
 }
 
 /// Returns a remote cluster with one gateway per element of `reaches`. `number` makes its name and addresses unique.
-fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready: u32, total: u32) -> RemoteBackend {
+pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready: u32, total: u32) -> RemoteBackend {
     let gateway = |(index, reach): (usize, &Reach)| {
         let index = u8::try_from(index).expect("few gateways");
         let east_west = SocketAddr::from(([127, 1, number, index], 15443));
         let name = format!("gw-{index}").parse().expect("a label");
         (
             NodeId::from(number) * 100 + NodeId::from(index),
-            Gateway { name, east_west, reach: *reach, keeps_clients: false, knows_sidecars: false },
+            Gateway {
+                name,
+                east_west,
+                reach: *reach,
+                keeps_clients: false,
+                knows_sidecars: false,
+                fallbacks: Vec::new(),
+                is_indirect: false,
+            },
         )
     };
     let cluster = RemoteCluster {
@@ -71,7 +81,7 @@ fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready: u32, total
 }
 
 /// `ready` of `total` local endpoints, then the remotes.
-fn service(ready: u8, total: u8, remotes: Vec<RemoteBackend>) -> Service {
+pub(super) fn service(ready: u8, total: u8, remotes: Vec<RemoteBackend>) -> Service {
     Service {
         vip: Some([127, 11, 0, 1].into()),
         ports: vec![ServicePort { name: None, port: PORT, protocol: AppProtocol::Http }],

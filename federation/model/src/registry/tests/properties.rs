@@ -42,6 +42,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         east_west: ([127, 0, 9, host], 15443).into(),
         control: None,
         locality: "us-west-2".parse().expect("a locality"),
+        advertised: Vec::new(),
     });
     let name = || (0..3_u8).prop_map(|number| service(&format!("shop/s{number}")));
     prop_oneof![

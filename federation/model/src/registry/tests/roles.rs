@@ -59,6 +59,25 @@ fn a_cluster_cannot_raise_its_own_role() {
 }
 
 #[test]
+fn a_default_role_begins_when_another_cluster_has_dialed_the_new_one() {
+    let mut fed = Federated::of_keepers();
+    let confirm = |name| Command::ConfirmRole { cluster: cluster(name) };
+    for (name, key) in [("shop", 3), ("eu", 4), ("lab", 5)] {
+        let by_default = |invitation: &mut Invitation| (invitation.role, invitation.if_dialed) = (Some(Keeper), true);
+        fed.changes("us-east", mint(key, invite(name, by_default)));
+        let admitted = fed.apply("us-east", redeem(key, fixture::introduction(name, "gw-1", "r1", key)));
+        let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
+        fed.changes("us-east", issue(node, key, ROOT));
+        assert_eq!(fed.registry.role_of(&cluster(name)), Guest);
+    }
+    fed.refuses("shop", confirm("shop"), Refusal::NotAdministrator { origin: cluster("shop") });
+    fed.changes("us-east", set_role("lab", Guest));
+    assert_eq!(fed.apply("us-west", confirm("lab")), Ok(Outcome::Unchanged), "an administrator has decided");
+    ["eu", "shop"].into_iter().for_each(|name| fed.changes("us-west", confirm(name)));
+    assert_eq!(["eu", "shop"].map(|name| fed.registry.role_of(&cluster(name))), [Keeper, Voter], "three keepers");
+}
+
+#[test]
 fn a_token_admits_no_gateway_to_a_member_with_more_rights() {
     let all = [Keeper, Voter, Witness, Guest];
     let admitted_to = [&all[..], &all[1..], &[Witness], &[Guest]];

@@ -9,8 +9,8 @@ use crate::rules::http::{Action as HttpAction, HttpRoute, Match, Parent, PathMat
 use crate::rules::selector::Selector;
 use crate::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use crate::rules::{RouteKind, RouteName};
-use crate::service::ServiceSettings;
 use crate::service::selection::SidecarGroup;
+use crate::service::{Claim, ServiceSettings};
 
 const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.
@@ -43,10 +43,12 @@ fn name(number: u8) -> ServiceName {
     service(&format!("shop/s{number}"))
 }
 
-/// Some services are headless, wherever they run.
+/// Some services are headless and some are steered, wherever they run.
 fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
-    let headless = ServiceSettings { headless: true, ..ServiceSettings::default() };
-    number.is_multiple_of(3).then(|| Arc::new(headless))
+    let (headless, has_cluster_name) = (number.is_multiple_of(3), number.is_multiple_of(5));
+    let claim = number.is_multiple_of(4).then_some(Claim::Share(300));
+    let settings = ServiceSettings { headless, claim, has_cluster_name, ..ServiceSettings::default() };
+    (settings != ServiceSettings::default()).then(|| Arc::new(settings))
 }
 
 /// An instance at an address that the local cluster may use too.
@@ -75,22 +77,29 @@ fn any_agreed() -> impl Strategy<Value = Command> {
         (1..6_u64, 1..3_u8, prop::option::of(1..3_u16), any::<bool>()).prop_map(|(node, host, control, near)| {
             let control = control.map(|port| ([127, 0, 0, 1], port).into());
             let locality = if near { "us-east-1/b" } else { "eu-1/a" }.parse().expect("a locality");
-            Command::UpdateNode { node, east_west: ([127, 0, 9, host], 15443).into(), control, locality }
+            Command::UpdateNode {
+                node,
+                east_west: ([127, 0, 9, host], 15443).into(),
+                control,
+                locality,
+                advertised: Vec::new(),
+            }
         });
-    let membership = (any_cluster(), 0..4_u8, any::<bool>()).prop_map(|(name, kind, flag)| {
+    let membership = (any_cluster(), 0..6_u8, any::<bool>()).prop_map(|(name, kind, flag)| {
         let cluster = cluster(name);
         match kind {
             0 => Command::Drain { cluster, draining: flag },
             1 => Command::Leave { cluster },
             2 => Command::Fence { cluster, why: "because".to_owned() },
-            _ => Command::Unfence { cluster },
+            3 => Command::Unfence { cluster },
+            _ => Command::Evacuate { cluster, percent: if flag { 50 } else { 0 } },
         }
     });
     prop_oneof![
         6 => set,
         3 => (0..SERVICES).prop_map(|number| Command::WithdrawExport { service: name(number) }),
         1 => moved,
-        1 => membership,
+        2 => membership,
         1 => Just(Command::StartRotation { root: fixture::root(0xbb, [fixture::FOUNDER]) }),
         1 => Just(Command::AbortRotation),
     ]

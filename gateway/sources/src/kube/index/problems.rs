@@ -8,7 +8,7 @@ use isthmus_model::rules::tenancy::SharedLimit;
 use super::{Index, IndexedObject};
 use crate::catalog::service_of;
 use crate::kube::attachment::is_foreign;
-use crate::object::{Kind, Object, ObjectKey};
+use crate::object::{Exporting, Kind, Object, ObjectKey};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
 impl Index {
@@ -31,6 +31,12 @@ impl Index {
             problems.push(limit, Problem::of_source(&reason));
         }
         self.overflow.reasons().for_each(|reason| problems.push(limit, Problem::of_source(&reason)));
+        for (namespace, error) in
+            self.namespaces.iter().filter_map(|(name, labels)| Some((name, Exporting::of(labels).err()?)))
+        {
+            let problem = Problem::of_source(&format!("namespace {namespace}: {}", error.reason));
+            problems.push(limit, Problem { severity: Severity::Warning, ..problem });
+        }
         let about = |key: &ObjectKey, severity, reason: &str, cause| Problem {
             cause,
             object: Some(key.clone()),
@@ -74,8 +80,9 @@ impl Index {
         service.is_some_and(|service| self.has_export(&service))
     }
 
-    fn has_export(&self, ServiceName { namespace, name }: &ServiceName) -> bool {
-        let (kind, namespace, name) = (Kind::ServiceExport, namespace.clone(), name.to_string());
+    fn has_export(&self, service: &ServiceName) -> bool {
+        let (kind, namespace, name) = (Kind::ServiceExport, service.namespace.clone(), service.name.to_string());
         self.objects.contains_key(&ObjectKey { kind, namespace, name })
+            || self.catalog.services.get(service).is_some_and(|known| known.exported)
     }
 }

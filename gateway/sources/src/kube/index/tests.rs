@@ -151,7 +151,8 @@ fn an_invalid_version_leaves_the_last_good_one_in_use() {
     let problems = index.problems().list;
     assert!(problems.iter().any(|problem| problem.severity == Severity::Error), "{problems:?}");
     index.apply(Change::ObjectGone(key(Kind::ServiceExport, "reviews")));
-    assert!(index.problems().list.is_empty(), "who does not export it has not asked for remarks");
+    index.catalog();
+    assert!(index.problems().list.is_empty(), "a Service that is not exported gets no remarks");
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! `localityLbSetting`: the localities that receive the local cluster's requests.
 
+use std::collections::BTreeSet;
+
 use isthmus_model::name::Label;
 use isthmus_model::name::locality::Locality;
-use isthmus_model::rules::traffic::LocalityShare;
+use isthmus_model::rules::traffic::{LocalityShare, PARTS_MAX};
 
 use super::super::{FieldError, label};
-use super::manifest::{DistributeSpec, FailoverSpec, LocalitySpec};
+use super::manifest::{DistributeSpec, FailoverSpec, LocalitySpec, PolicySpec};
 
 const DISTRIBUTE: &str = "localityLbSetting.distribute";
 
@@ -34,6 +36,19 @@ pub(super) fn read(
     }
     let shares = shares(&distribute, own)?;
     Ok(if enabled == Some(false) { (None, Vec::new()) } else { (next, shares) })
+}
+
+/// Returns the localities that these policies name, each once.
+pub(super) fn named_in<'a>(policies: impl Iterator<Item = &'a PolicySpec>) -> Vec<LocalityShare> {
+    let balancers = policies.flat_map(|policy| {
+        policy.load_balancer.iter().chain(policy.port_level_settings.iter().flat_map(|port| &port.load_balancer))
+    });
+    let places = balancers.flat_map(|balancer| &balancer.locality_lb_setting).flat_map(|spec| {
+        let divided = spec.distribute.iter().flat_map(|one| one.to.keys().chain([&one.from]));
+        divided.chain(spec.failover.iter().flat_map(|one| [&one.from, &one.to]))
+    });
+    let places: BTreeSet<&String> = places.collect();
+    places.into_iter().filter_map(|place| share(place, 0).ok()).take(PARTS_MAX).collect()
 }
 
 fn shares(spec: &[DistributeSpec], own: Option<&Locality>) -> Result<Vec<LocalityShare>, FieldError> {

@@ -71,9 +71,17 @@ pub(super) struct PoolSpec {
 pub(super) struct TcpSpec {
     pub(super) max_connections: Option<u64>,
     pub(super) connect_timeout: Option<Value>,
-    pub(super) tcp_keepalive: Option<Value>,
+    pub(super) tcp_keepalive: Option<KeepaliveSpec>,
     pub(super) max_connection_duration: Option<Value>,
-    pub(super) idle_timeout: Option<Value>,
+    pub(super) idle_timeout: Option<String>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct KeepaliveSpec {
+    pub(super) time: Option<String>,
+    pub(super) interval: Option<String>,
+    pub(super) probes: Option<u64>,
 }
 
 #[derive(Default, Deserialize, Serialize)]

@@ -106,3 +106,19 @@ fn what_cannot_be_followed_is_named() {
         assert!(refused.as_ref().is_err_and(|error| error.contains(reason)), "{spec}: {refused:?}");
     }
 }
+
+#[test]
+fn settings_of_tcp_may_last_for_days_and_a_wrong_one_leaves_the_rule_in_force() {
+    let settings = |tcp: Value| {
+        let (record, warnings) =
+            read(json!({"host": "db", "trafficPolicy": {"connectionPool": {"tcp": tcp}}})).expect("valid");
+        (record.traffic.tcp, warnings)
+    };
+    let keepalive = Keepalive { time_secs: 32_767, interval_secs: 1, probes: 12 };
+    assert_eq!(
+        settings(json!({"idleTimeout": "168h", "tcpKeepalive": {"time": "48h", "interval": "0.5s"}})),
+        (TcpSettings { keepalive, idle_timeout: Some(Duration::from_hours(168)) }, 0)
+    );
+    assert_eq!(settings(json!({"idleTimeout": "0s", "tcpKeepalive": {}})), (TcpSettings::default(), 0));
+    assert_eq!(settings(json!({"idleTimeout": "a week"})), (TcpSettings::default(), 1));
+}

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{ATTEMPTS_MAX, Attempts, Delivery, TRIES_PER_GATEWAY};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::outliers::Failure;
+use crate::upstream::balance::ending::Ending;
 use crate::upstream::session::{Callee, Pool};
 use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
 
@@ -98,8 +98,8 @@ impl Attempts<'_> {
         let delivery = if cost() == Leaving::Free { Delivery::NotDelivered } else { Delivery::Delivered };
         if let Some(left) = pick_same().filter(|_| found.key() != to) {
             if doubt.is_grave() {
-                let is_instance = sessions.has_answered_since(to.address(), doubt.since);
-                self.record_outlier(&left, if is_instance { Failure::Connect } else { Failure::Address });
+                let is_instance = sessions.has_answered_since(to, doubt.since);
+                self.record_ending(&left, if is_instance { Ending::Unreachable } else { Ending::AddressSilent });
             }
             if delivery == Delivery::Delivered {
                 self.tried.record_failed(&left, false);
@@ -162,8 +162,8 @@ impl Attempts<'_> {
         let mut others = self.tried.clone();
         others.racing.extend_from_slice(racing);
         let mut elsewhere = others.clone();
-        let silent = racing.iter().map(|(key, _)| key.address()).filter(|at| !sessions.has_answered_since(*at, since));
-        elsewhere.silent.extend(silent.flat_map(|address| [address; TRIES_PER_GATEWAY]));
+        let silent = racing.iter().filter(|(key, _)| !sessions.has_answered_since(key, since));
+        elsewhere.silent.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [elsewhere, others].iter().find_map(|avoided| {
             let now = Instant::now().into_std();
             let pick = self.traffic.pick(self.service, self.port, avoided, self.balancer.random(), now)?;

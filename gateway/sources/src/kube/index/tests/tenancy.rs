@@ -39,8 +39,10 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         vip_range: None,
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
+        has_flat_network: false,
         forwarders: Arc::default(),
         agreement: Default::default(),
+        targets: Default::default(),
     };
     sources.build(1)
 }

@@ -1,0 +1,308 @@
+//! Chooses the paths from one gateway to the others, from the answers to its probes and from their reports.
+//!
+//! | preference | path | condition |
+//! | --- | --- | --- |
+//! | 1 | [`Path::Dial`] | An address answers, directly or through the HTTP proxy. The lowest rank wins. |
+//! | 2 | [`Path::DialBack`] | The gateway has attached itself to this one. |
+//! | 3 | [`Path::Relay`] | It has attached itself to a gateway that this one dials. The shortest round trip wins. |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::health::{DialTargets, Links, PeerTable, Reach};
+use crate::name::ClusterName;
+use crate::name::host::HostPort;
+use crate::registry::node::{Contact, NodeId};
+
+/// The most gateways that one attaches itself to. Each costs a few idle connections on both sides.
+const ATTACHMENTS_MAX: usize = 16;
+/// The most paths to one gateway that share its sessions.
+const PREFERRED_MAX: usize = 8;
+/// The most further paths that are kept ready, and the most fallbacks of a data plane.
+pub const STANDBY_MAX: usize = 4;
+/// A round trip is similar to another if it is longer by at most a quarter and this.
+const SIMILAR_WITHIN: Duration = Duration::from_millis(10);
+
+/// A connection to a gateway's east-west port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hop {
+    /// A TCP connection.
+    Direct(SocketAddr),
+    /// A tunnel through the HTTP proxy, which resolves names itself.
+    Proxy(HostPort),
+}
+
+impl fmt::Display for Hop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Direct(address) => address.fmt(f),
+            Self::Proxy(host) => write!(f, "{host} by the proxy"),
+        }
+    }
+}
+
+/// A path to a gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Path {
+    /// A connection to the gateway.
+    Dial(Hop),
+    /// A connection that the gateway has opened to this one.
+    DialBack,
+    /// A connection to the gateway with this id, which passes it on.
+    Relay(NodeId, Hop),
+}
+
+impl Path {
+    /// The address at which a sidecar can take this path by itself.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Dial(Hop::Direct(address)) | Self::Relay(_, Hop::Direct(address)) => Some(*address),
+            Self::Dial(Hop::Proxy(_)) | Self::Relay(_, Hop::Proxy(_)) | Self::DialBack => None,
+        }
+    }
+
+    /// The gateway that the target has attached itself to, for a path of gateway `own`.
+    #[must_use]
+    pub fn relay(&self, own: NodeId) -> Option<NodeId> {
+        match self {
+            Self::Dial(_) => None,
+            Self::DialBack => Some(own),
+            Self::Relay(relay, _) => Some(*relay),
+        }
+    }
+}
+
+/// The latest result of a probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// The first answer is not overdue yet.
+    #[default]
+    Pending,
+    /// The intended gateway answers.
+    Answers,
+    /// It does not, for this reason.
+    Failed(String),
+}
+
+/// One hop to a gateway, and whether it works.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// The hop.
+    pub hop: Hop,
+    /// Its place in the order of preference. The addresses of one name have the same.
+    pub rank: usize,
+    /// The result.
+    pub verdict: Verdict,
+}
+
+/// The paths to one gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Paths {
+    /// The best ones, which share its sessions.
+    pub preferred: Vec<Path>,
+    /// The next best ones.
+    pub standby: Vec<Path>,
+}
+
+impl Paths {
+    /// The hop by which the gateway itself is dialed, if there is one.
+    #[must_use]
+    pub fn hop(&self) -> Option<&Hop> {
+        self.preferred.iter().find_map(|path| if let Path::Dial(hop) = path { Some(hop) } else { None })
+    }
+}
+
+/// The way in which a cluster's sidecars reach other clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SidecarPath {
+    /// By themselves, and through their own gateways if that fails.
+    Auto,
+    /// By themselves, except where only their gateways have a path.
+    Direct,
+    /// Through their own gateways.
+    Gateway,
+}
+
+/// A gateway's knowledge of the network.
+pub struct Observations<'a> {
+    /// The gateway's id.
+    pub own: NodeId,
+    /// Its cluster.
+    pub cluster: &'a ClusterName,
+    /// The other gateways.
+    pub members: &'a BTreeMap<NodeId, Contact>,
+    /// Their reports.
+    pub peers: &'a PeerTable,
+    /// The probes of each.
+    pub probes: &'a BTreeMap<NodeId, Vec<Probe>>,
+    /// The gateways that have attached themselves to this one.
+    pub attached: &'a BTreeSet<NodeId>,
+    /// Pairs of a gateway and a relay that has claimed to reach it and did not. This gateway is the relay of a dial-back.
+    pub avoided: &'a BTreeSet<(NodeId, NodeId)>,
+}
+
+fn is_similar(round_trip: Duration, to: Duration) -> bool {
+    round_trip <= longest_similar(to)
+}
+
+fn longest_similar(round_trip: Duration) -> Duration {
+    round_trip + round_trip / 4 + SIMILAR_WITHIN
+}
+
+impl Observations<'_> {
+    fn is_up(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.reach == Reach::Up)
+    }
+
+    fn round_trip(&self, id: NodeId) -> Duration {
+        self.peers.get(&id).and_then(|peer| peer.round_trip).unwrap_or_default()
+    }
+
+    /// The last report of a gateway, also if it is down.
+    fn last_links(&self, id: NodeId) -> Option<&Links> {
+        self.peers.get(&id)?.links.as_deref()
+    }
+
+    /// The reports of the gateways that are up.
+    fn live_links(&self) -> impl Iterator<Item = (NodeId, &Links)> {
+        let up = self.peers.iter().filter(|(_, peer)| peer.reach == Reach::Up);
+        up.filter_map(|(id, peer)| Some((*id, peer.links.as_deref()?)))
+    }
+
+    /// The hops to a gateway that answer, of the lowest rank.
+    fn hops(&self, id: NodeId) -> impl Iterator<Item = &Hop> {
+        let answering = self.probes.get(&id).into_iter().flatten().filter(|probe| probe.verdict == Verdict::Answers);
+        let best = answering.clone().map(|probe| probe.rank).min();
+        answering.filter(move |probe| Some(probe.rank) == best).map(|probe| &probe.hop)
+    }
+
+    /// Returns the paths to every other gateway. `last` is the previous result.
+    #[must_use]
+    pub fn choose<'l>(&self, last: impl Fn(NodeId) -> Option<&'l Paths>) -> BTreeMap<NodeId, Paths> {
+        let relays: Vec<_> = self.live_links().filter(|(_, links)| !links.attached.is_empty()).collect();
+        self.members.keys().map(|id| (*id, self.paths_to(*id, &relays, last(*id)))).collect()
+    }
+
+    fn paths_to(&self, id: NodeId, relays: &[(NodeId, &Links)], last: Option<&Paths>) -> Paths {
+        let dialed: Vec<Path> = self.hops(id).cloned().map(Path::Dial).take(PREFERRED_MAX).collect();
+        if !dialed.is_empty() {
+            return Paths { preferred: dialed, standby: Vec::new() };
+        }
+        let mut relayed: Vec<(Duration, Path)> = Vec::new();
+        for (relay, links) in relays.iter().filter(|(_, links)| !links.absent.contains(&id)) {
+            let Some(beyond) = links.attached.get(&id) else { continue };
+            let round_trip = self.round_trip(*relay) + *beyond;
+            relayed.extend(self.hops(*relay).map(|hop| (round_trip, Path::Relay(*relay, hop.clone()))));
+        }
+        let is_avoided = |path: &Path| path.relay(self.own).is_some_and(|relay| self.avoided.contains(&(id, relay)));
+        let mut is_attached = self.attached.contains(&id);
+        if (is_attached && !is_avoided(&Path::DialBack)) || relayed.iter().any(|(_, path)| !is_avoided(path)) {
+            relayed.retain(|(_, path)| !is_avoided(path));
+            is_attached &= !is_avoided(&Path::DialBack);
+        }
+        // A path in use gets twice the margin, so that noise in the measurements moves no sessions.
+        let nearest = relayed.iter().map(|(round_trip, _)| *round_trip).min().unwrap_or_default();
+        let is_used = |path: &Path| last.is_some_and(|last| last.preferred.contains(path));
+        let (near, far): (Vec<_>, Vec<_>) = relayed.into_iter().partition(|(round_trip, path)| {
+            !is_attached && is_similar(*round_trip, if is_used(path) { longest_similar(nearest) } else { nearest })
+        });
+        let near = is_attached.then_some(Path::DialBack).into_iter().chain(near.into_iter().map(|(_, path)| path));
+        let standby = far.into_iter().map(|(_, path)| path).take(STANDBY_MAX).collect();
+        Paths { preferred: near.take(PREFERRED_MAX).collect(), standby }
+    }
+
+    /// Returns this gateway's report. A round trip stays as in `last` while it is similar, so that reports rarely change.
+    #[must_use]
+    pub fn links(&self, relays: bool, last: &Links) -> Links {
+        let round_trip = |id: &NodeId| {
+            let now = self.round_trip(*id);
+            let kept = last.attached.get(id).filter(|last| is_similar(now, **last) && is_similar(**last, now));
+            (*id, kept.copied().unwrap_or(now))
+        };
+        let has_failed = |id: &NodeId| {
+            self.probes.get(id).into_iter().flatten().all(|probe| matches!(probe.verdict, Verdict::Failed(_)))
+        };
+        Links {
+            relays,
+            attached: self.attached.iter().filter(|_| relays).map(round_trip).collect(),
+            undialed: self.members.keys().copied().filter(has_failed).collect(),
+            absent: self.members.keys().copied().filter(|id| !self.is_up(*id)).collect(),
+        }
+    }
+
+    /// Whether a live gateway of another cluster cannot dial this one: it says so, or only others hear it. While this one
+    /// `is_attached`, reports of gateways that are down count too, so that their restart changes nothing.
+    #[must_use]
+    pub fn is_missed(&self, is_attached: bool) -> bool {
+        let mut others = self.members.iter().filter(|(_, member)| member.cluster != *self.cluster);
+        others.any(|(id, _)| {
+            let says_so = self.last_links(*id).is_some_and(|links| links.undialed.contains(&self.own));
+            match self.is_up(*id) {
+                true => says_so,
+                false => (says_so && is_attached) || self.heard_by(*id).is_some(),
+            }
+        })
+    }
+
+    /// A gateway that hears the one with this id.
+    #[must_use]
+    pub fn heard_by(&self, id: NodeId) -> Option<NodeId> {
+        self.live_links().find(|(_, links)| !links.absent.contains(&id)).map(|(other, _)| other)
+    }
+
+    /// Returns the gateways that this one attaches itself to if it is missed: the oldest of other clusters that it can
+    /// dial. One that does not relay is useful only for its own calls.
+    #[must_use]
+    pub fn attachments<'p>(&self, paths: impl Fn(NodeId) -> Option<&'p Paths>) -> BTreeSet<NodeId> {
+        let is_useful = |id: &NodeId| match self.last_links(*id) {
+            Some(links) => links.relays || links.undialed.contains(&self.own),
+            // Version 0.2.0 reports no links.
+            None => !self.is_up(*id),
+        };
+        let others = self.members.iter().filter(|(_, member)| member.cluster != *self.cluster).map(|(id, _)| *id);
+        let dialed = others.filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
+        dialed.filter(is_useful).take(ATTACHMENTS_MAX).collect()
+    }
+
+    /// Returns the addresses at which the cluster's data planes reach gateway `id`. `controls` are the control ports of the
+    /// cluster's gateways, which pass sessions on.
+    #[must_use]
+    pub fn dial_targets(
+        &self,
+        id: NodeId,
+        paths: &Paths,
+        sidecars: SidecarPath,
+        controls: &[(NodeId, SocketAddr)],
+    ) -> DialTargets {
+        let hears = |sibling: NodeId| {
+            self.is_up(sibling) && self.last_links(sibling).is_some_and(|links| !links.absent.contains(&id))
+        };
+        let own = controls.iter().filter(|(gateway, _)| *gateway == self.own || hears(*gateway));
+        let own = distinct(own.map(|(_, control)| *control), STANDBY_MAX);
+        let by_itself = |paths: &[Path]| {
+            distinct(paths.iter().filter_map(Path::address).filter(|_| sidecars != SidecarPath::Gateway), PREFERRED_MAX)
+        };
+        let (addresses, standby) = (by_itself(&paths.preferred), by_itself(&paths.standby));
+        if addresses.is_empty() {
+            let (addresses, fallbacks) = if own.is_empty() { (standby, own) } else { (own, standby) };
+            return DialTargets { addresses, fallbacks, is_indirect: true };
+        }
+        let own = own.into_iter().filter(|_| sidecars == SidecarPath::Auto);
+        let standby = standby.into_iter().filter(|address| !addresses.contains(address)).take(STANDBY_MAX / 2);
+        let fallbacks = distinct(standby.chain(own), STANDBY_MAX);
+        DialTargets { addresses, fallbacks, is_indirect: paths.hop().is_none() }
+    }
+}
+
+/// The first different addresses, at most `most`.
+fn distinct(addresses: impl Iterator<Item = SocketAddr>, most: usize) -> Vec<SocketAddr> {
+    let mut seen = BTreeSet::new();
+    addresses.filter(|address| seen.insert(*address)).take(most).collect()
+}
+
+#[cfg(test)]
+mod tests;

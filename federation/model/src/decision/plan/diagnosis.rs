@@ -1,0 +1,65 @@
+//! Explains a plan to people.
+
+use super::follows_claims;
+use crate::name::ClusterName;
+use crate::service::Preference;
+use crate::view::{Extent, Service};
+
+/// Says which rule divides the calls for `port` among clusters. `own` is the calling cluster.
+#[must_use]
+pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String {
+    let steering = service.steering();
+    let standings = || {
+        let others = steering.into_iter().flat_map(|steering| &steering.others);
+        steering.and_then(|steering| steering.own.as_ref()).map(|standing| (own, standing)).into_iter().chain(others)
+    };
+    let claims = standings().filter_map(|(cluster, standing)| Some(format!("{cluster} {}", standing.claim?)));
+    let claims = claims.collect::<Vec<_>>().join(", ");
+    let rule = match &service.traffic_policy(port).next_region {
+        _ if !service.locality_shares(port).is_empty() => "the shares of localities in a DestinationRule".to_owned(),
+        Some(region) => format!("the nearest healthy instances first, then {region}, as a DestinationRule says"),
+        None if claims.is_empty() => "the nearest healthy instances first".to_owned(),
+        None if steering.is_some_and(|steering| steering.keeps_own) => format!(
+            "the instances of {own} first, because its export states no share or priority and no export rule names the others; \
+             then the exports ({claims})"
+        ),
+        None => format!("the exports ({claims})"),
+    };
+    let overruled =
+        (!claims.is_empty() && !follows_claims(service, port)).then(|| format!("it overrules the exports ({claims})"));
+    let evacuated = standings().filter(|(_, standing)| standing.evacuated > 0);
+    let evacuated =
+        evacuated.map(|(cluster, standing)| format!("{cluster} is evacuated by {} %", standing.evacuated / 10));
+    std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
+}
+
+/// Says why a call finds no instance. `called` is the part of the `whole` service that it may reach.
+#[must_use]
+pub fn why_no_instance(called: &Service, whole: &Service) -> String {
+    let name = &called.name;
+    let here = whole.endpoints.iter().any(|endpoint| endpoint.ready).then_some("this cluster");
+    let elsewhere = whole.remotes.iter().filter(|remote| remote.capacity.ready > 0);
+    let having: Vec<&str> = here.into_iter().chain(elsewhere.map(|remote| remote.cluster.name.as_str())).collect();
+    let having = having.join(", ");
+    if called.preference == Preference::OnlyNode {
+        format!("no instance of {name} is ready on this node")
+    } else if let Some(subset) = &called.subset {
+        format!("no instance of {name} is ready in the subset {subset}")
+    } else if having.is_empty() {
+        let has_any = !whole.endpoints.is_empty() || whole.remotes.iter().any(|remote| remote.capacity.total > 0);
+        format!("no instance of {name} is {}", if has_any { "ready in any cluster" } else { "known anywhere" })
+    } else if matches!(called.alias, Some(Extent::Exporter(_))) {
+        format!("no instance of {name} is ready in the cluster that was named; there are some in {having}")
+    } else if !called.spans_clusters() && here.is_none() {
+        format!(
+            "no instance of {name} is ready in this cluster; there are some in {having}: call {}, or annotate the Service with \
+             isthmus.dev/failover: clusterset",
+            name.host()
+        )
+    } else {
+        format!(
+            "no instance of {name} may take this call; there are some in {having}, but a DestinationRule leaves them out, or they \
+             are not exported with this port"
+        )
+    }
+}

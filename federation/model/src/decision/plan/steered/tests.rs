@@ -1,0 +1,133 @@
+//! Shares, priorities and evacuations among the local cluster and three others, of which the first two are in one zone.
+
+use std::sync::Arc;
+
+use proptest::prelude::*;
+
+use super::super::tests::{PORT, remote, service};
+use super::super::{LocalityPlan, deciding_rule, plan};
+use super::*;
+use crate::health::Reach;
+use crate::name::locality::Proximity;
+use crate::rules::traffic::{LocalityShare, TrafficPolicy};
+use crate::view::{Extent, Service};
+
+const NONE: Standing = Standing { claim: None, evacuated: 0 };
+const WELL: [u8; 4] = [4; 4];
+
+fn share(percent: u16) -> Standing {
+    Standing { claim: Some(Claim::Share(10 * percent)), ..NONE }
+}
+
+fn priority(priority: u8) -> Standing {
+    Standing { claim: Some(Claim::Priority(priority)), ..NONE }
+}
+
+fn evacuated(percent: u32) -> Standing {
+    Standing { evacuated: 10 * percent, ..NONE }
+}
+
+/// A service with `ready` of four instances in each cluster.
+fn steered(standings: [Standing; 4], ready: [u8; 4]) -> Service {
+    let proximities = [Proximity::SameZone, Proximity::SameZone, Proximity::OtherRegion];
+    let remotes =
+        (1..).zip(proximities).map(|(n, near)| remote(n, near, &[Reach::Up], ready[usize::from(n)].into(), 4));
+    let service = service(ready[0], 4, remotes.collect());
+    let others =
+        service.remotes.iter().map(|remote| remote.cluster.name.clone()).zip(standings.into_iter().skip(1)).collect();
+    let steering =
+        Steering { own: Some(standings[0]), others, keeps_own: standings[0].claim.is_none(), ..Steering::default() };
+    Service { steering: Some(Arc::new(steering)), ..service }
+}
+
+/// Each cluster's share, in per mille.
+fn by_cluster(plan: &LocalityPlan) -> [u32; 4] {
+    [None, Some("c1"), Some("c2"), Some("c3")].map(|cluster| {
+        let part = |level: &Priority| {
+            let meant = level.destinations.iter().filter(|one| one.cluster().map(ClusterName::as_str) == cluster);
+            level.share * meant.map(|one| one.weight()).sum::<u32>()
+                / level.destinations.iter().map(|one| one.weight()).sum::<u32>()
+        };
+        plan.levels.iter().map(part).sum()
+    })
+}
+
+fn shares(service: &Service) -> [u32; 4] {
+    by_cluster(&plan(service, PORT, None, |_| true))
+}
+
+#[test]
+fn the_exports_divide_the_calls() {
+    for (what, standings, ready, expected) in [
+        ("a canary", [share(90), NONE, NONE, share(10)], WELL, [900, 0, 0, 100]),
+        ("the rest goes to the nearest", [share(20), NONE, NONE, share(10)], WELL, [200, 350, 350, 100]),
+        ("one zone", [share(0), share(80), share(20), NONE], WELL, [0, 800, 200, 0]),
+        ("above 100 %", [share(100), share(100), share(50), NONE], WELL, [400, 400, 200, 0]),
+        ("below 100 %", [share(30), share(10), share(0), share(0)], WELL, [750, 250, 0, 0]),
+        ("an unserved share", [share(90), NONE, NONE, share(10)], [0, 4, 0, 4], [0, 900, 0, 100]),
+        ("a share that is served in part", [share(80), share(20), share(0), share(0)], [1, 4, 4, 4], [280, 720, 0, 0]),
+        ("its rest goes to the nearest", [share(100), NONE, share(0), NONE], [1, 4, 4, 4], [350, 650, 0, 0]),
+        ("no share but 0 is left", [share(90), share(10), share(0), share(0)], [0, 0, 4, 4], [0, 0, 1_000, 0]),
+        ("a standby calls the active site", [priority(2), NONE, NONE, priority(1)], [4, 4, 4, 1], [0, 0, 0, 1_000]),
+        ("no priority stands between", [priority(2), NONE, priority(3), priority(1)], [4, 4, 4, 0], [0, 1_000, 0, 0]),
+        (
+            "the standby takes over",
+            [priority(2), priority(3), priority(3), priority(1)],
+            [4, 4, 4, 0],
+            [1_000, 0, 0, 0],
+        ),
+        ("equal priorities", [priority(2), priority(1), NONE, priority(1)], WELL, [0, 1_000, 0, 0]),
+        ("no grabbing", [NONE, share(100), NONE, priority(0)], WELL, [1_000, 0, 0, 0]),
+        ("the overflow follows the claims", [NONE, NONE, NONE, priority(1)], [2, 4, 4, 4], [700, 0, 0, 300]),
+        ("the own cluster is evacuated", [evacuated(25), NONE, NONE, NONE], WELL, [750, 125, 125, 0]),
+        ("two are evacuated", [evacuated(100), evacuated(50), NONE, NONE], WELL, [0, 250, 750, 0]),
+        ("nowhere else", [evacuated(100), NONE, NONE, NONE], [4, 0, 0, 0], [1_000, 0, 0, 0]),
+        (
+            "a share is evacuated",
+            [share(90), NONE, NONE, Standing { evacuated: 500, ..share(10) }],
+            [4, 0, 0, 4],
+            [950, 0, 0, 50],
+        ),
+    ] {
+        assert_eq!(shares(&steered(standings, ready)), expected, "{what}");
+    }
+}
+
+#[test]
+fn a_destination_rule_wins_except_over_an_evacuation() {
+    let everywhere = LocalityShare { region: None, zone: None, own: true, permille: WHOLE };
+    let traffic = Arc::new(TrafficPolicy { shares: vec![everywhere], ..TrafficPolicy::default() });
+    let service =
+        Service { traffic, ..steered([Standing { evacuated: 200, ..priority(2) }, NONE, NONE, priority(1)], WELL) };
+    assert_eq!(shares(&service), [800, 100, 100, 0]);
+    assert_eq!(
+        deciding_rule(&service, PORT, &"own".parse().expect("valid")),
+        "the shares of localities in a DestinationRule; it overrules the exports (own priority 2, c3 priority 1); own is evacuated by 20 %"
+    );
+}
+
+#[test]
+fn a_gateway_beside_the_pods_sends_more_of_its_calls_away() {
+    let mut service = Service { fails_over: true, ..steered([share(90), NONE, NONE, share(10)], WELL) };
+    Arc::make_mut(service.steering.as_mut().expect("steered")).gateways = 4;
+    assert_eq!(shares(&Arc::new(service).for_extent(Extent::Diverted)), [800, 0, 0, 200], "it gets half of the calls");
+}
+
+fn any_standing() -> impl Strategy<Value = Standing> {
+    let claim = prop_oneof![(0..=1_000_u16).prop_map(Claim::Share), (0..4_u8).prop_map(Claim::Priority)];
+    (prop::option::of(claim), prop_oneof![Just(0), 0..=WHOLE])
+        .prop_map(|(claim, evacuated)| Standing { claim, evacuated })
+}
+
+proptest! {
+    #[test]
+    fn all_calls_are_assigned_and_every_healthy_cluster_is_a_fallback(
+        standings in prop::array::uniform4(any_standing()),
+        ready in prop::array::uniform4(0..=4_u8),
+    ) {
+        let plan = plan(&steered(standings, ready), PORT, None, |_| true);
+        let listed: BTreeSet<_> = plan.levels.iter().flat_map(|level| &level.destinations).map(|one| one.cluster()).collect();
+        prop_assert_eq!(listed.len(), ready.iter().filter(|ready| **ready > 0).count());
+        prop_assert_eq!(plan.levels.iter().map(|level| level.share).sum::<u32>(), if listed.is_empty() { 0 } else { WHOLE });
+    }
+}

@@ -1,0 +1,212 @@
+//! The instances that a call may reach, by the name or address that it uses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use super::{RemoteBackend, Service, Steering};
+use crate::name::alias::AliasId;
+use crate::name::{ClusterName, ServiceName};
+use crate::rules::http::ServiceRoutes;
+use crate::service::{Capacity, Endpoint, Preference};
+
+/// The instances of a service that a call may reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Extent {
+    /// The instances of all clusters that export the service.
+    Clusterset,
+    /// The instances of the local cluster, exported or not: local names keep their meaning (KEP-1645).
+    Cluster,
+    /// The instance at this address, as clients of headless services and of StatefulSets choose it.
+    Instance(IpAddr),
+    /// The instances of the exporting cluster with this alias.
+    Exporter(AliasId),
+    /// The instances of all clusters, for a call to the ClusterIP that Kubernetes has sent to a gateway.
+    Diverted,
+}
+
+/// A restricted form of a service. It is built once, because a balancer identifies a service by pointer. A copy of the
+/// service, which may be changed, builds its own.
+#[derive(Debug, Default)]
+pub struct Derived(OnceLock<Arc<Service>>);
+
+impl Derived {
+    fn get_or_build(&self, build: impl FnOnce() -> Service) -> Arc<Service> {
+        self.0.get_or_init(|| Arc::new(build())).clone()
+    }
+}
+
+impl Clone for Derived {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl PartialEq for Derived {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Derived {}
+
+/// The ClusterIPs of a service, and the service as calls to them see it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterIps {
+    /// The addresses.
+    pub addresses: Arc<[IpAddr]>,
+    own: Derived,
+}
+
+impl From<Arc<[IpAddr]>> for ClusterIps {
+    fn from(addresses: Arc<[IpAddr]>) -> Self {
+        Self { addresses, own: Derived::default() }
+    }
+}
+
+/// An exporting cluster whose instances have a name of their own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedCluster {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// Whether it is the local cluster.
+    pub is_own: bool,
+    /// The virtual address of its name in the local cluster.
+    pub vip: Option<IpAddr>,
+    id: AliasId,
+    service: Derived,
+}
+
+impl NamedCluster {
+    /// The record of `cluster` for `service`.
+    #[must_use]
+    pub fn new(service: &ServiceName, cluster: ClusterName, is_own: bool, vip: Option<IpAddr>) -> Self {
+        Self { id: AliasId::of(service, Some(&cluster)), cluster, is_own, vip, service: Derived::default() }
+    }
+
+    /// The extent of calls to its name.
+    #[must_use]
+    pub fn extent(&self) -> Extent {
+        Extent::Exporter(self.id)
+    }
+}
+
+impl Service {
+    /// Its virtual addresses and its ClusterIPs.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        let named = self.named_clusters.iter().filter_map(|named| named.vip);
+        self.vip.into_iter().chain(self.cluster_ips.addresses.iter().copied()).chain(named)
+    }
+
+    /// The extent of a call to one of its addresses.
+    #[must_use]
+    pub fn extent_of(&self, address: IpAddr) -> Extent {
+        let is_instance = || {
+            self.endpoints.iter().any(|endpoint| endpoint.address == address)
+                || self.instances().any(|(_, instance)| instance.addressable && instance.address == address)
+        };
+        if self.cluster_ips.addresses.contains(&address) {
+            Extent::Cluster
+        } else if let Some(named) = self.named_clusters.iter().find(|named| named.vip == Some(address)) {
+            named.extent()
+        } else if self.vip != Some(address) && is_instance() {
+            Extent::Instance(address)
+        } else {
+            Extent::Clusterset
+        }
+    }
+
+    /// The record of `cluster`, if its instances have a name of their own.
+    #[must_use]
+    pub fn named_cluster(&self, cluster: &str) -> Option<&NamedCluster> {
+        self.named_clusters.iter().find(|named| named.cluster.as_str() == cluster)
+    }
+
+    /// Whether it fails over, and has no local instance that will go on serving.
+    #[must_use]
+    pub fn has_failed_over(&self) -> bool {
+        self.fails_over && (self.is_terminating || !self.endpoints.iter().any(|own| own.ready))
+    }
+
+    /// Whether calls to its ClusterIPs may go to other clusters at present.
+    #[must_use]
+    pub fn leaves_cluster(&self) -> bool {
+        self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::moves_own_calls))
+    }
+
+    /// The service as calls of that extent see it.
+    #[must_use]
+    pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
+        match extent {
+            Extent::Instance(address) => Arc::new(self.for_instance(address)),
+            Extent::Cluster if self.spans_clusters() && !self.leaves_cluster() => self
+                .cluster_ips
+                .own
+                .get_or_build(|| Self { remotes: Vec::new(), federated: false, ..Self::clone(self) }),
+            Extent::Cluster | Extent::Clusterset => self.clone(),
+            Extent::Exporter(id) => match self.named_clusters.iter().find(|named| named.id == id) {
+                Some(named) => named.service.get_or_build(|| self.for_exporter(extent, Some(named))),
+                None => Arc::new(self.for_exporter(extent, None)),
+            },
+            Extent::Diverted => self.diverted.get_or_build(|| self.for_diverted()),
+        }
+    }
+
+    /// The service restricted to one cluster, or to no instance if that has given up its name. Routes do not apply,
+    /// because their backends mean all clusters.
+    fn for_exporter(&self, extent: Extent, named: Option<&NamedCluster>) -> Self {
+        let is_own = named.is_some_and(|named| named.is_own);
+        let is_meant = |remote: &&RemoteBackend| named.is_some_and(|named| named.cluster == remote.cluster.name);
+        Self {
+            alias: Some(extent),
+            exported_here: is_own,
+            endpoints: if is_own { self.endpoints.clone() } else { Arc::from([]) },
+            remotes: self.remotes.iter().filter(is_meant).cloned().collect(),
+            routes: ServiceRoutes::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Kubernetes divides the connections to a ClusterIP evenly among the ready pods and the gateways. The pods' part
+    /// counts towards the local cluster's share. Routes do not apply, as they do not to that part.
+    fn for_diverted(&self) -> Self {
+        let pods = self.endpoints.iter().filter(|own| own.accepts_traffic() && !self.is_terminating).count();
+        let steering = self.steering.as_ref().filter(|_| self.leaves_cluster());
+        Self {
+            alias: Some(Extent::Diverted),
+            // A local name means the local instances first, exported or not.
+            exported_here: true,
+            steering: steering.map(|steering| Arc::new(steering.beside_pods(pods))),
+            routes: ServiceRoutes::default(),
+            ..self.clone()
+        }
+    }
+
+    /// The service restricted to one instance. A local instance gets its traffic whether it is ready or not, because
+    /// the members of a database find each other before they are ready.
+    fn for_instance(&self, address: IpAddr) -> Self {
+        let chosen = self.endpoints.iter().filter(|endpoint| endpoint.address == address);
+        let chosen = chosen.map(|endpoint| Endpoint {
+            ready: true,
+            silent: BTreeSet::new(),
+            secondary: false,
+            unconfirmed: false,
+            ..endpoint.clone()
+        });
+        let endpoints: Arc<[Endpoint]> = chosen.collect();
+        let elsewhere = self.instances().find(|(_, instance)| endpoints.is_empty() && instance.address == address);
+        let remotes =
+            self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
+        Self {
+            instance: Some(address),
+            remotes: remotes
+                .map(|remote| RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() })
+                .collect(),
+            endpoints,
+            federated: false,
+            routes: ServiceRoutes::default(),
+            preference: Preference::None,
+            ..self.clone()
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The instances of headless services, and their addresses in the local cluster.
+//!
+//! The real address of another cluster's instance may lead nowhere here, or to an unrelated pod. It therefore gets an
+//! [alias](crate::name::alias) with a virtual address, and data planes and DNS know only that one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::{InstancesByCluster, RemoteCluster, Sources};
+use crate::name::{ClusterName, Label, ServiceName};
+use crate::registry::exports::Offers;
+use crate::rules::external::is_metadata_service;
+use crate::service::headless::{EXPORTED_INSTANCES_MAX, NamedInstance};
+use crate::service::{Endpoint, Export, LocalService};
+
+/// An instance of another cluster that is known by a virtual address, or waits for one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AliasedInstance {
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name within service and cluster.
+    pub hostname: Label,
+    /// Its own ports.
+    pub ports: BTreeSet<u16>,
+    /// Its virtual address. Without one, it has no name in the local cluster.
+    pub vip: Option<IpAddr>,
+}
+
+impl Sources {
+    /// The instances of a headless service in the clusters that export it, and those of them that have an alias.
+    pub(super) fn headless_instances(
+        &self,
+        name: &ServiceName,
+        offers: Option<&Offers>,
+        clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
+        local: Option<&LocalService>,
+        endpoints: &[Endpoint],
+    ) -> Option<(InstancesByCluster, Arc<[AliasedInstance]>)> {
+        let is_headless = match offers.and_then(Offers::oldest) {
+            Some(oldest) => oldest.export.is_headless(),
+            None => local.is_some_and(LocalService::is_headless),
+        };
+        if !is_headless {
+            return None;
+        }
+        let own = local.filter(|local| local.exported || offers.is_none());
+        let mut all: InstancesByCluster =
+            own.map(|local| (self.site.cluster.clone(), local.instances(endpoints))).into_iter().collect();
+        let mut aliased = Vec::new();
+        for (cluster, offer) in offers.into_iter().flat_map(Offers::iter) {
+            let Some(remote) = clusters.get(cluster) else { continue };
+            let keeps_address = |one: &NamedInstance| one.addressable || !self.has_alias(&offer.export, &one.hostname);
+            let (mut known, others): (Vec<_>, Vec<_>) =
+                self.instances_of(remote, name).into_iter().partition(keeps_address);
+            // The addresses of a dual-stack pod share their name.
+            let by_name: BTreeMap<Label, _> = others.into_iter().map(|one| (one.hostname, one.ports)).collect();
+            for (hostname, ports) in by_name {
+                let (vip, own) =
+                    (self.address_of(&name.instance_alias(cluster, &hostname)), ports.values().copied().collect());
+                aliased.push(AliasedInstance { cluster: cluster.clone(), hostname: hostname.clone(), ports: own, vip });
+                known.extend(vip.map(|address| NamedInstance { hostname, address, ports, addressable: true }));
+            }
+            all.insert(cluster.clone(), known.into());
+        }
+        Some((all, aliased.into()))
+    }
+
+    /// Whether the instance `hostname` of another cluster's `export` gets a virtual address.
+    fn has_alias(&self, export: &Export, hostname: &Label) -> bool {
+        // Without Kubernetes, only the names in the registry do. A name that is missing from a list with room is on its way there,
+        // unless it is of a kind that the list lacks: Kubernetes leaves out pods that are named by their address.
+        let is_named = || match export.instances().count() {
+            EXPORTED_INSTANCES_MAX.. => export.instances().any(|named| named == hostname),
+            _ => export.instances().any(|named| is_address(named) || !is_address(hostname)),
+        };
+        !self.has_flat_network && (self.catalog.imports.is_some() || (self.vip_range.is_some() && is_named()))
+    }
+
+    /// The instances that another cluster reports. Its gateways agree unless one lags behind, so the longest list wins.
+    fn instances_of(&self, cluster: &RemoteCluster, service: &ServiceName) -> Vec<NamedInstance> {
+        let reported = self.health_reports(cluster).filter_map(|peer| peer.instances.get(service));
+        let reported =
+            reported.max_by_key(|instances| instances.len()).into_iter().flat_map(|instances| instances.iter());
+        let is_there = |instance: &NamedInstance| {
+            let mut networks = self.pod_networks.iter().filter(|(_, owner)| *owner == cluster.name);
+            networks.any(|(network, _)| network.contains(&instance.address))
+        };
+        // Reject the same addresses as for local endpoints, and those that belong to other clusters' instances here.
+        let is_possible = |NamedInstance { address, .. }: &&NamedInstance| {
+            let is_virtual = self.vip_range.is_some_and(|range| range.contains(address));
+            !address.is_unspecified() && !address.is_multicast() && !is_metadata_service(*address) && !is_virtual
+        };
+        reported
+            .filter(is_possible)
+            .map(|instance| NamedInstance { addressable: is_there(instance), ..instance.clone() })
+            .collect()
+    }
+}
+
+/// Whether a name is an address with dashes.
+fn is_address(name: &Label) -> bool {
+    [".", ":"].into_iter().any(|separator| name.as_str().replace('-', separator).parse::<IpAddr>().is_ok())
+}

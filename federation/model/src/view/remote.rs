@@ -1,0 +1,100 @@
+//! Other clusters as a data plane sees them: their gateways and their exports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::health::Reach;
+use crate::name::locality::{Locality, Proximity};
+use crate::name::spiffe::{Principal, SpiffeId, WorkloadName};
+use crate::name::{ClusterName, Label};
+use crate::registry::node::NodeId;
+use crate::service::Capacity;
+use crate::service::selection::{SidecarId, Sidecars, VariantId};
+
+/// A gateway of another cluster, at one address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gateway {
+    /// Its name, as in its SPIFFE ID.
+    pub name: Label,
+    /// Its east-west address, or that of a gateway which passes sessions on to it.
+    pub east_west: SocketAddr,
+    /// Whether sessions are passed on.
+    pub is_indirect: bool,
+    /// The addresses of gateways that pass a session on if `east_west` does not accept it.
+    pub fallbacks: Vec<SocketAddr>,
+    /// Whether the local cluster's gateway can reach it.
+    pub reach: Reach,
+    /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
+    pub keeps_clients: bool,
+    /// Whether it forwards a session to the specific sidecar that the TLS server name selects.
+    pub knows_sidecars: bool,
+}
+
+/// Another member of the federation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteCluster {
+    /// Its name.
+    pub name: ClusterName,
+    /// Its locality.
+    pub locality: Locality,
+    /// Its proximity to the local cluster.
+    pub proximity: Proximity,
+    /// Its gateways, by id. Further addresses of a gateway have ids of their own, so that sidecars of version 0.2.0 use
+    /// them too.
+    pub gateways: BTreeMap<NodeId, Gateway>,
+}
+
+impl RemoteCluster {
+    /// The gateways at `east_west` that are not down.
+    pub fn up_at(&self, east_west: SocketAddr) -> impl Iterator<Item = &Gateway> {
+        self.gateways.values().filter(move |gateway| gateway.east_west == east_west && gateway.reach != Reach::Down)
+    }
+
+    /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support
+    /// this, unless they are down, because a load balancer may choose any of them.
+    #[must_use]
+    pub fn knows_sidecars_at(&self, east_west: SocketAddr) -> bool {
+        let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
+        there().any(|gateway| gateway.knows_sidecars)
+            && there().all(|gateway| gateway.knows_sidecars || gateway.reach == Reach::Down)
+    }
+}
+
+/// Another cluster's export of a service, or of one variant of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteBackend {
+    /// The exporting cluster.
+    pub cluster: Arc<RemoteCluster>,
+    /// The ports that it exports.
+    pub ports: Vec<u16>,
+    /// The workload identities that may serve the service in that cluster.
+    pub identities: BTreeSet<WorkloadName>,
+    /// Whether the cluster's gateways may terminate TLS for the service, presenting their own identity.
+    pub terminated: bool,
+    /// The numbers of ready and total instances; both are 1 until the cluster's gateway has reported.
+    pub capacity: Capacity,
+    /// The selected variant; `None` for all instances.
+    pub variant: Option<VariantId>,
+    /// The sidecars of all variants, as far as they are known.
+    pub sidecars: Sidecars,
+}
+
+impl RemoteBackend {
+    /// Whether a server with identity `id` may serve this backend (secure naming).
+    #[must_use]
+    pub fn may_answer(&self, id: &SpiffeId) -> bool {
+        id.trust_domain.cluster == self.cluster.name
+            && match &id.principal {
+                Principal::Workload(workload) => self.identities.contains(workload),
+                Principal::Gateway(_) => self.terminated,
+            }
+    }
+
+    /// The sidecars of the selected variant.
+    pub fn own_sidecars(&self) -> impl Iterator<Item = SidecarId> + '_ {
+        let is_meant = |variant: Option<VariantId>| self.variant.is_none() || variant == self.variant;
+        let groups = self.sidecars.iter().filter(move |group| is_meant(group.variant));
+        groups.flat_map(|group| group.ids.iter().copied())
+    }
+}

@@ -1,0 +1,112 @@
+//! Services, and the destinations of their calls.
+
+use std::net::{IpAddr, SocketAddr};
+
+use isthmus_model::health::Reach;
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::service::ServicePort;
+use serde::{Deserialize, Serialize};
+
+/// Every service that the gateway knows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Services {
+    /// The services, sorted by name.
+    pub services: Vec<Service>,
+}
+
+/// A service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// `namespace/name`.
+    pub name: ServiceName,
+    /// Its global host name; resolves only while `federated`.
+    pub host: String,
+    /// Whether any cluster exports it.
+    pub federated: bool,
+    /// Its virtual address in the own cluster.
+    pub vip: Option<IpAddr>,
+    /// Its ports.
+    pub ports: Vec<ServicePort>,
+    /// The clusters that can answer, the own one first, then the nearest.
+    pub backends: Vec<Backend>,
+}
+
+/// A cluster's instances of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// Its proximity to this gateway.
+    pub proximity: Proximity,
+    /// Whether it exports the service.
+    pub exported: bool,
+    /// Whether the cluster answers.
+    pub reach: Reach,
+    /// Ready instances.
+    pub ready: u32,
+    /// All instances.
+    pub total: u32,
+}
+
+/// The destinations of requests for a service port, as the gateway itself would send them. A data plane also avoids
+/// destinations that failed recently.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// The service.
+    pub service: ServiceName,
+    /// Its global host name.
+    pub host: String,
+    /// Its virtual address.
+    pub vip: Option<IpAddr>,
+    /// The port that the answer is about; null when the service has none.
+    pub port: Option<u16>,
+    /// The rule that decides the shares, in words.
+    pub rule: Option<String>,
+    /// The host names for the instances of single clusters.
+    #[serde(default)]
+    pub cluster_names: Vec<String>,
+    /// The levels, nearest first.
+    pub levels: Vec<Level>,
+}
+
+/// The destinations of one proximity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Level {
+    /// The proximity.
+    pub proximity: Proximity,
+    /// Its share of all requests, per mille.
+    pub share_permille: u32,
+    /// All destinations, including those that get no requests at present.
+    pub destinations: Vec<Destination>,
+}
+
+/// An instance in the own cluster, or another cluster's gateway with the instances behind it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The gateway; null for an instance in the own cluster.
+    pub gateway: Option<Label>,
+    /// The address that is dialed.
+    pub address: SocketAddr,
+    /// Whether requests are sent to it.
+    pub used: bool,
+    /// Its share of all requests, per mille: the level's share is divided by capacity. 0 when it is not used.
+    #[serde(default)]
+    pub share_permille: u32,
+    /// Whether the gateway answers; null for an instance in the own cluster.
+    pub reach: Option<Reach>,
+    /// Ready instances behind the address.
+    pub ready: u32,
+    /// All instances behind the address.
+    pub total: u32,
+    /// Whether mutual TLS ends at the instance's sidecar. Otherwise it ends at a gateway, or is not used.
+    pub sidecar: bool,
+    /// The identities that may answer there.
+    pub identities: Vec<SpiffeId>,
+    /// The reason the gateway refuses the instance's sidecar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}

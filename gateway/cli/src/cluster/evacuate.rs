@@ -1,0 +1,237 @@
+//! `isthmus cluster evacuate`: moves a cluster's calls away in steps, and compares the errors with those before.
+//!
+//! The registry holds only the present part, so a command that is interrupted leaves calls where they are.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isthmus_api::{Calls, EvacuatedService, EvacuationPlan, MembershipChange, Sum, TrafficReport};
+use isthmus_config::duration;
+use isthmus_model::name::ClusterName;
+use tokio::time::{Instant, sleep};
+
+use super::{ask, change};
+use crate::client::unreadable;
+use crate::table::Table;
+use crate::{Asker, CliError, notify};
+
+pub(super) const EXAMPLES: &str = "\
+It first lists the services that no other cluster has, which stay, and those that would have too few instances.
+If more calls fail than before, it takes all steps back and exits with 1. Run it in a cluster that administers
+the federation: other clusters see only the calls that begin or end in them.
+
+Examples:
+  isthmus cluster evacuate us-west --dry-run
+  isthmus cluster evacuate us-west
+  isthmus cluster evacuate us-west --percent 50 --step 10 --interval 1m
+  isthmus cluster evacuate us-west --undo";
+
+/// The interval at which errors are read.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// The seconds over which a report's rates are averaged.
+const REPORTED_SECONDS: f64 = 10.0;
+/// Fewer failed calls than this are no reason to return. It lies below the five after which an instance is ejected.
+const FAILED_MIN: f64 = 2.5;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The cluster
+    cluster: ClusterName,
+    /// The part of its calls that is to go elsewhere
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
+    percent: u8,
+    /// The percentage that one step moves
+    #[arg(long, value_name = "PERCENT", default_value_t = 25, value_parser = clap::value_parser!(u8).range(1..=100))]
+    step: u8,
+    /// How long errors are watched after each step
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse)]
+    interval: Duration,
+    /// By how many percentage points the errors of a service's moved calls may rise
+    #[arg(long, value_name = "POINTS", default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=100))]
+    max_error_rise: u8,
+    /// Only list the services
+    #[arg(long)]
+    dry_run: bool,
+    /// Let all calls come back at once
+    #[arg(long, conflicts_with_all = ["percent", "step", "interval", "max_error_rise", "dry_run"])]
+    undo: bool,
+}
+
+pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
+    let cluster = &args.cluster;
+    if args.undo {
+        return change(asker, cluster, &MembershipChange::Evacuate { percent: 0 }).await;
+    }
+    let answer = asker.client.get(&format!("/v1/clusters/{cluster}/evacuation")).await?;
+    let plan: EvacuationPlan = serde_json::from_value(answer.clone()).map_err(|error| unreadable(&error))?;
+    asker.print(answer, |plan| describe(plan, args.percent))?;
+    if args.dry_run {
+        return Ok(());
+    }
+    let before = Errors::read(asker, &plan).await?;
+    notify(format_args!("before: {}", before.summary(cluster)));
+    let mut percent = plan.evacuated_percent;
+    while percent != args.percent {
+        percent = args.percent.clamp(percent.saturating_sub(args.step), percent + args.step);
+        ask(asker, cluster, &MembershipChange::Evacuate { percent }).await?;
+        if let Err(reason) = watch(asker, args, &plan, &before, percent).await {
+            let percent = plan.evacuated_percent;
+            let returned = match ask(asker, cluster, &MembershipChange::Evacuate { percent }).await {
+                Ok(_) => format!("{cluster} is back at {percent} % evacuated"),
+                Err(error) => format!(
+                    "run `isthmus cluster evacuate {cluster} --undo`, because the calls did not return: {error}"
+                ),
+            };
+            return Err(CliError::Failed(format!("{reason}; {returned}")));
+        }
+    }
+    notify(format_args!(
+        "{cluster} is {percent} % evacuated. To take that back: isthmus cluster evacuate {cluster} --undo"
+    ));
+    Ok(())
+}
+
+/// Watches the errors for one interval. Fails with the reason to return.
+async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Errors, percent: u8) -> Result<(), String> {
+    let began = Instant::now();
+    loop {
+        sleep(LOOK_INTERVAL.min(args.interval)).await;
+        let now = Errors::read(asker, plan).await;
+        if let Some(reason) =
+            now.as_ref().ok().and_then(|now| now.rise_since(before, f64::from(args.max_error_rise) / 100.0))
+        {
+            return Err(format!("at {percent} %, {reason}"));
+        }
+        if began.elapsed() >= args.interval {
+            let now = now.map_err(|error| format!("at {percent} %, the errors cannot be read: {error}"))?;
+            notify(format_args!("{percent:>3} % evacuated: {}", now.summary(&args.cluster)));
+            return Ok(());
+        }
+    }
+}
+
+/// Lists the services that need attention, and counts the others.
+fn describe(plan: &EvacuationPlan, percent: u8) -> String {
+    let (mut table, mut noted) = (Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]), 0);
+    for EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
+        let load = 1.0 + f64::from(*ready) * f64::from(percent) / 100.0 / f64::from(*ready_elsewhere);
+        let effect = match ready_elsewhere {
+            0 => "stays: it exists nowhere else".to_owned(),
+            // Two equal clusters are usually sized for each other's calls.
+            _ if load > 2.0 => format!("too few instances: each gets {load:.1} times its calls"),
+            _ => continue,
+        };
+        table.row([service.to_string(), ready.to_string(), ready_elsewhere.to_string(), effect]);
+        noted += 1;
+    }
+    let (cluster, all) = (&plan.cluster, plan.services.len());
+    let table = if noted > 0 { format!("\n{table}\n") } else { String::new() };
+    format!(
+        "{} of the {all} services that {cluster} exports have enough instances elsewhere.\n\
+         Calls by local names move only if their Service has the annotation isthmus.dev/failover: clusterset.\n{table}",
+        all - noted
+    )
+}
+
+/// The recent calls of the services that can move.
+#[derive(Default)]
+struct Errors {
+    /// By service: all calls, and those that the evacuated cluster did not answer.
+    services: BTreeMap<String, [Sum; 2]>,
+    all: [Sum; 2],
+    silent_gateways: Vec<String>,
+}
+
+impl Errors {
+    async fn read(asker: &Asker, plan: &EvacuationPlan) -> Result<Self, CliError> {
+        let report =
+            serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))?;
+        Ok(Self::of(report, plan))
+    }
+
+    fn of(TrafficReport { calls, silent_gateways, .. }: TrafficReport, plan: &EvacuationPlan) -> Self {
+        let movable = plan.services.iter().filter(|service| service.ready_elsewhere > 0);
+        let services = movable.map(|one| (one.service.to_string(), Default::default())).collect();
+        let mut errors = Self { services, silent_gateways, ..Self::default() };
+        for row @ Calls { service, cluster, .. } in &calls {
+            let Some(sums) = service.as_ref().and_then(|service| errors.services.get_mut(service)) else { continue };
+            let counted = if cluster.as_deref() == Some(plan.cluster.as_str()) { 1 } else { 2 };
+            sums.iter_mut().take(counted).chain(errors.all.iter_mut().take(counted)).for_each(|sum| sum.add(row));
+        }
+        errors
+    }
+
+    fn summary(&self, cluster: &ClusterName) -> String {
+        let [all, elsewhere] = &self.all;
+        let here = 100.0 * (all.per_second - elsewhere.per_second) / all.per_second.max(f64::MIN_POSITIVE);
+        let silent = self.silent_gateways.iter().map(|gateway| format!("; no report of {gateway}")).collect::<String>();
+        format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{silent}", all.rate(), all.errors())
+    }
+
+    /// Names a service whose calls fail more often elsewhere than they did `before`, by more than `allowed` and by more
+    /// than chance. The calls that stay do not count: outlier detection sends most back, which would hide the failures.
+    fn rise_since(&self, before: &Self, allowed: f64) -> Option<String> {
+        self.services.iter().find_map(|(service, [_, elsewhere])| {
+            let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);
+            let (calls, failed) =
+                (elsewhere.per_second * REPORTED_SECONDS, elsewhere.failed_per_second * REPORTED_SECONDS);
+            let by_chance = 3.0 * (calls * usual * (1.0 - usual)).max(0.0).sqrt();
+            let has_risen = failed > FAILED_MIN.max(calls * (usual + allowed) + by_chance);
+            has_risen.then(|| {
+                format!(
+                    "{} of the calls of {service} fail in other clusters, and {:.1} % did before",
+                    elsewhere.errors(),
+                    100.0 * usual
+                )
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan() -> EvacuationPlan {
+        let service = |(name, ready, ready_elsewhere): (&str, u32, u32)| EvacuatedService {
+            service: name.parse().expect("valid"),
+            ready,
+            ready_elsewhere,
+        };
+        let services = [("shop/db", 1, 0), ("shop/ratings", 6, 2), ("shop/reviews", 3, 3)].map(service).into();
+        EvacuationPlan { cluster: "us-west".parse().expect("valid"), evacuated_percent: 0, services }
+    }
+
+    #[test]
+    fn the_plan_names_services_that_stay_or_lack_instances() {
+        let text = describe(&plan(), 100);
+        assert!(text.starts_with("1 of the 3 services") && !text.contains("reviews"), "{text}");
+        assert!(text.contains("it exists nowhere else") && text.contains("each gets 4.0 times"), "{text}");
+        assert!(!describe(&plan(), 25).contains("ratings"));
+    }
+
+    #[test]
+    fn only_errors_that_the_move_causes_are_a_rise() {
+        let errors = |rows: &[(&str, &str, f64, f64)]| {
+            let row = |(service, cluster, per_second, failed_per_second): &(&str, &str, f64, f64)| Calls {
+                service: Some((*service).to_owned()),
+                cluster: Some((*cluster).to_owned()),
+                per_second: *per_second,
+                failed_per_second: *failed_per_second,
+                ..Calls::default()
+            };
+            Errors::of(TrafficReport { calls: rows.iter().map(row).collect(), ..TrafficReport::default() }, &plan())
+        };
+        let before = errors(&[("shop/reviews", "us-west", 100.0, 0.0), ("shop/ratings", "us-west", 10.0, 2.0)]);
+        for (rows, has_risen) in [
+            (&[("shop/reviews", "us-west", 99.5, 0.0), ("shop/reviews", "us-east", 0.5, 0.5)][..], true),
+            (&[("shop/reviews", "us-east", 100.0, 1.0)], false),
+            (&[("shop/reviews", "us-east", 0.2, 0.2)], false),
+            (&[("shop/ratings", "us-east", 2.0, 0.7)], false),
+            (&[("shop/ratings", "us-east", 10.0, 5.0)], true),
+            (&[("shop/db", "us-east", 10.0, 10.0)], false),
+        ] {
+            assert_eq!(errors(rows).rise_since(&before, 0.02).is_some(), has_risen, "{rows:?}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The label of a namespace that exports its Services without a ServiceExport for each.
+//!
+//! The roles `edit` and `admin` cannot change a Namespace, so a Service's own label exports nothing by itself.
+
+use isthmus_model::service::selection::Labels;
+
+use super::FieldError;
+
+pub(super) const EXPORT_LABEL: &str = "isthmus.dev/export";
+
+/// The Services that a namespace exports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exporting {
+    /// Every Service, unless its label is `false`.
+    All,
+    /// Only the Services whose label is `true`.
+    Labeled,
+}
+
+impl Exporting {
+    /// Reads the labels of a namespace.
+    pub(crate) fn of(labels: &Labels) -> Result<Option<Self>, FieldError> {
+        match labels.get(EXPORT_LABEL).map(String::as_str) {
+            None => Ok(None),
+            Some("all") => Ok(Some(Self::All)),
+            Some("labeled") => Ok(Some(Self::Labeled)),
+            Some(other) => {
+                let reason = format!("label {EXPORT_LABEL}: {other:?} exports nothing: write `all` or `labeled`");
+                Err(FieldError::about(EXPORT_LABEL, reason))
+            }
+        }
+    }
+
+    /// Whether a Service with these labels is exported.
+    pub(crate) fn covers(self, labels: &Labels) -> bool {
+        let own = labels.get(EXPORT_LABEL).map(String::as_str);
+        match self {
+            Self::All => own != Some("false"),
+            Self::Labeled => own == Some("true"),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Attaches this gateway to a relay, and opens the connections that the relay asks for.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
+use isthmus_federation::raft::types::PeerAddress;
+use isthmus_federation::route::Segments;
+use isthmus_identity::LiveIdentity;
+use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_model::decision::paths::Hop;
+use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::rules::traffic::Keepalive;
+use isthmus_proxy::net::socket::keep_alive;
+use isthmus_wire::peer::Heartbeat;
+use isthmus_wire::peer::relay_client::RelayClient;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, ClientConnection};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::Connector;
+
+/// The interval of heartbeats to the relay.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The pause before the next attempt to attach.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The probes on a waiting connection. Some NATs forget a flow after seconds.
+const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
+/// The most unused connections to one relay: twice its tickets.
+const WAITING_MAX: usize = 256;
+/// The most connections that wait for the listener, which takes them at once.
+const QUEUED_MAX: usize = 64;
+
+/// Opens connections to relays, and hands them to the east-west listener once they are used. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Attacher {
+    dialer: Dialer,
+    connector: Connector,
+    tls: Arc<ClientConfig>,
+    used: mpsc::Sender<(TcpStream, CancellationToken)>,
+    /// A token for each cluster, cancelled and replaced when one of its relays stops. Behind a load balancer, a connection may
+    /// pass any of them.
+    epochs: Arc<Mutex<HashMap<ClusterName, CancellationToken>>>,
+    stops: watch::Sender<()>,
+    shutdown: CancellationToken,
+}
+
+/// The listener's end of an [`Attacher`].
+pub(crate) struct DialedBack {
+    /// The connections on which a relay has begun to send, each with a token that asks its session to move.
+    pub(super) used: mpsc::Receiver<(TcpStream, CancellationToken)>,
+    /// Changes when a relay stops.
+    pub(super) stops: watch::Receiver<()>,
+}
+
+impl Attacher {
+    pub(crate) fn new(
+        dialer: Dialer,
+        connector: Connector,
+        identity: &LiveIdentity,
+        shutdown: CancellationToken,
+    ) -> (Self, DialedBack) {
+        let ((used, queue), (stops, stopped)) = (mpsc::channel(QUEUED_MAX), watch::channel(()));
+        let tls = identity.client_config(Arc::new(|_: &_| false), &[ALPN_H2]);
+        let attacher = Self { dialer, connector, tls, used, epochs: Arc::default(), stops, shutdown };
+        (attacher, DialedBack { used: queue, stops: stopped })
+    }
+
+    fn lock_epochs(&self) -> MutexGuard<'_, HashMap<ClusterName, CancellationToken>> {
+        self.epochs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets the clusters that have left.
+    pub(crate) fn retain_clusters(&self, is_member: impl Fn(&ClusterName) -> bool) {
+        self.lock_epochs().retain(|cluster, _| is_member(cluster));
+    }
+
+    /// Stays attached to `relay`, which `hop` leads to. `report` gets the reason of each failure, and `None` on success.
+    pub(crate) async fn stay_attached(
+        self,
+        relay: PeerAddress,
+        hop: impl Fn() -> Option<Hop>,
+        report: impl Fn(Option<String>),
+    ) {
+        loop {
+            match self.attach(&relay, &hop, &report).await {
+                Ok(()) => {}
+                Err(status) if status.code() == Code::Unimplemented => {
+                    report(Some("it has an earlier version".to_owned()))
+                }
+                Err(status) => report(Some(root_cause(&status))),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn attach(
+        &self,
+        relay: &PeerAddress,
+        hop: &impl Fn() -> Option<Hop>,
+        report: &impl Fn(Option<String>),
+    ) -> Result<(), Status> {
+        // Ends the heartbeats, which the channel would otherwise go on sending.
+        let attached = CancellationToken::new();
+        let _detach = attached.clone().drop_guard();
+        let heartbeats = stream::repeat(()).then(|()| sleep(HEARTBEAT)).map(|()| Heartbeat {});
+        let mut client = RelayClient::new(self.dialer.channel(relay));
+        let mut orders = client.attach(heartbeats.take_until(attached.cancelled_owned())).await?.into_inner();
+        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway, which reaches this one that way");
+        report(None);
+        let mut waiting = JoinSet::new();
+        while let Some(order) = orders.message().await? {
+            let Ok(ticket) = order.ticket.parse::<Label>() else {
+                self.lock_epochs().remove(&relay.cluster).inspect(CancellationToken::cancel);
+                self.stops.send_replace(());
+                return Ok(());
+            };
+            while waiting.try_join_next().is_some() {}
+            if let Some(hop) = hop().filter(|_| waiting.len() < WAITING_MAX) {
+                let name = self.dialer.federation().trust_domain(&relay.cluster).dial_back_sni(&relay.gateway, &ticket);
+                let epoch = self
+                    .lock_epochs()
+                    .entry(relay.cluster.clone())
+                    .or_insert_with(|| self.shutdown.child_token())
+                    .clone();
+                waiting.spawn(self.clone().dial_back(hop, name, epoch));
+            }
+        }
+        Ok(())
+    }
+
+    async fn dial_back(self, hop: Hop, name: String, epoch: CancellationToken) {
+        match epoch.run_until_cancelled(self.wait_for_use(&hop, name)).await {
+            // Sending fails only when the gateway stops.
+            Some(Ok(Some(stream))) => drop(self.used.send((stream, epoch)).await),
+            Some(Err(error)) => tracing::debug!(%hop, %error, "a connection to a relay has failed"),
+            Some(Ok(None)) | None => {}
+        }
+    }
+
+    /// Opens a connection, and returns it when the relay sends; `None` if it closes it instead.
+    async fn wait_for_use(&self, hop: &Hop, name: String) -> io::Result<Option<TcpStream>> {
+        // The caller cannot ask for small segments on this leg, and the lines of such sites often need them.
+        let mut stream = timeout(OPEN_WITHIN, self.connector.open(hop, Segments::Small)).await??;
+        stream.write_all(&self.client_hello(name)?).await?;
+        keep_alive(&stream, KEEP_ALIVE);
+        let is_used = stream.peek(&mut [0]).await? > 0;
+        keep_alive(&stream, Keepalive::DEFAULT);
+        Ok(is_used.then_some(stream))
+    }
+
+    /// A ClientHello, which load balancers and the relay's port route by. No handshake follows.
+    fn client_hello(&self, name: String) -> io::Result<Vec<u8>> {
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
+        let mut hello = Vec::new();
+        ClientConnection::new(self.tls.clone(), name).map_err(io::Error::other)?.write_tls(&mut hello)?;
+        Ok(hello)
+    }
+}

@@ -1,0 +1,172 @@
+//! Tunnels through an HTTP proxy (RFC 9110 §9.3.6).
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use data_encoding::BASE64;
+use futures_util::future::select_ok;
+use http::uri::Scheme;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use isthmus_config::EastWest;
+use isthmus_federation::route::Segments;
+use isthmus_model::name::host::HostPort;
+use isthmus_proxy::net::socket::connect_with;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, lookup_host};
+
+/// The longest head of a proxy's response, in bytes, and its most fields.
+const HEAD_LEN_MAX: usize = 16 << 10;
+const FIELDS_MAX: usize = 64;
+/// The most bytes that are read of a file with credentials.
+const CREDENTIALS_LEN_MAX: u64 = 4 << 10;
+
+/// A proxy, and the hosts that it is for.
+pub(super) struct HttpProxy {
+    rules: Matcher,
+    origin: Origin,
+}
+
+enum Origin {
+    /// `east_west.proxy`, with the file of its credentials.
+    Configuration(Option<PathBuf>),
+    Environment,
+}
+
+impl HttpProxy {
+    pub(super) fn configured(settings: &EastWest) -> Option<Self> {
+        let rules = Matcher::builder().https(settings.proxy.as_ref()?.to_string()).build();
+        Some(Self { rules, origin: Origin::Configuration(settings.proxy_credentials.clone()) })
+    }
+
+    /// The proxy of `HTTPS_PROXY` and `NO_PROXY`, in upper or lower case.
+    pub(super) fn of_environment() -> Option<Self> {
+        let read = |name: &str| {
+            let values = [name.to_owned(), name.to_lowercase()].map(|name| std::env::var(name).unwrap_or_default());
+            values.into_iter().find(|value| !value.is_empty())
+        };
+        Self::of_variables(&read("HTTPS_PROXY")?, &read("NO_PROXY").unwrap_or_default())
+    }
+
+    fn of_variables(proxy: &str, exceptions: &str) -> Option<Self> {
+        // The library applies `*` only to names.
+        let excepts_all = exceptions.split(',').any(|exception| exception.trim() == "*");
+        let rules = Matcher::builder().https(proxy).no(exceptions).build();
+        (!excepts_all).then_some(Self { rules, origin: Origin::Environment })
+    }
+
+    pub(super) fn is_configured(&self) -> bool {
+        matches!(self.origin, Origin::Configuration(_))
+    }
+
+    pub(super) fn serves(&self, host: &HostPort) -> bool {
+        self.intercept(host).is_some()
+    }
+
+    fn intercept(&self, host: &HostPort) -> Option<Intercept> {
+        self.rules.intercept(&format!("https://{host}").parse().ok()?)
+    }
+
+    /// Opens a tunnel to `host`. Its errors name the proxy, and never the credentials.
+    pub(super) async fn tunnel(&self, host: &HostPort, segments: Segments) -> io::Result<TcpStream> {
+        let proxy = self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY keeps it from the proxy"))?;
+        let tunnel = async {
+            let credentials = match &self.origin {
+                Origin::Configuration(Some(file)) => Some(read_credentials(file).await?),
+                _ => proxy.basic_auth().and_then(|value| value.to_str().ok()).map(str::to_owned),
+            };
+            let authorization =
+                credentials.map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default();
+            let mut stream = connect(&proxy, segments).await?;
+            stream
+                .write_all(format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n{authorization}\r\n").as_bytes())
+                .await?;
+            match read_status(&mut stream).await? {
+                200..=299 => Ok(stream),
+                status => Err(io::Error::other(format!("it answers {status}: {}", self.remedy(status)))),
+            }
+        };
+        tunnel.await.map_err(|error: io::Error| io::Error::other(format!("proxy {}: {error}", proxy.uri())))
+    }
+
+    fn remedy(&self, status: u16) -> &'static str {
+        match status {
+            407 if self.is_configured() => "check `east_west.proxy_credentials`; only Basic authentication works",
+            407 => "check the user and password in HTTPS_PROXY; only Basic authentication works",
+            403 | 405 => "allow CONNECT to this host and port, or advertise port 443 there",
+            _ => "check that it reaches this host",
+        }
+    }
+}
+
+async fn connect(proxy: &Intercept, segments: Segments) -> io::Result<TcpStream> {
+    let uri = proxy.uri();
+    if uri.scheme() != Some(&Scheme::HTTP) {
+        return Err(io::Error::other("only a proxy with http:// works"));
+    }
+    let address = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+    let attempts: Vec<_> = lookup_host(address).await?.map(|one| Box::pin(connect_with(one, segments))).collect();
+    if attempts.is_empty() {
+        return Err(io::Error::other("its name has no address"));
+    }
+    Ok(select_ok(attempts).await?.0)
+}
+
+/// Returns the value of `Proxy-Authorization`. The file is read for each tunnel, so that it can change.
+async fn read_credentials(file: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    let read = async { tokio::fs::File::open(file).await?.take(CREDENTIALS_LEN_MAX).read_to_string(&mut text).await };
+    read.await.map_err(|error| io::Error::other(format!("cannot read {}: {error}", file.display())))?;
+    let login = text.trim_start_matches('\u{feff}').lines().next().filter(|line| line.contains(':'));
+    let login = login.ok_or_else(|| io::Error::other(format!("write USER:PASSWORD into {}", file.display())))?;
+    Ok(format!("Basic {}", BASE64.encode(login.as_bytes())))
+}
+
+/// Reads the head of the response. Nothing follows a successful one, because the gateway behind it waits for TLS.
+async fn read_status(stream: &mut TcpStream) -> io::Result<u16> {
+    let mut head = Vec::with_capacity(1024);
+    while head.len() < HEAD_LEN_MAX && stream.read_buf(&mut head).await? > 0 {
+        let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
+        let mut response = httparse::Response::new(&mut fields);
+        match response.parse(&head) {
+            Ok(httparse::Status::Complete(_)) => return Ok(response.code.unwrap_or_default()),
+            Ok(httparse::Status::Partial) => {}
+            Err(_) => break,
+        }
+    }
+    Err(io::Error::other("it does not answer as an HTTP proxy"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_covers_names_networks_and_everything() {
+        let serves = |exceptions: &str, host: &str| {
+            let proxy = HttpProxy::of_variables("proxy:3128", exceptions);
+            proxy.is_some_and(|proxy| proxy.serves(&host.parse().expect("valid")))
+        };
+        for (host, exception) in [
+            ("gw.example.com:443", ".example.com"),
+            ("10.1.2.3:443", "10.0.0.0/8"),
+            ("[2001:db8::1]:443", "2001:db8::1"),
+        ] {
+            assert!(
+                serves("localhost", host) && !serves(&format!("a, {exception}"), host) && !serves("*", host),
+                "{host}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn credentials_are_the_first_line_of_their_file() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        for text in ["me:p@ss word", "me:p@ss word\n", "\u{feff}me:p@ss word\r\n\r\n"] {
+            std::fs::write(&file, text).expect("written");
+            assert_eq!(read_credentials(file.path()).await.expect(text), "Basic bWU6cEBzcyB3b3Jk");
+        }
+        std::fs::write(&file, "hunter2").expect("written");
+        let refused = read_credentials(file.path()).await.expect_err("no user").to_string();
+        assert!(refused.starts_with("write USER:PASSWORD") && !refused.contains("hunter2"), "{refused}");
+    }
+}

@@ -1,0 +1,179 @@
+//! Passes connections on to the members that have attached themselves to this gateway, and to no other address.
+//!
+//! The relay reads only the server name. TLS runs between the caller and the attached cluster, so the relay cannot tell who
+//! calls: its limits are by target and source address.
+
+mod attachment;
+mod service;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use attachment::Attachment;
+use bytes::Bytes;
+use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::rules::tenancy::ElasticLimit;
+use isthmus_proxy::Metrics;
+use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
+use isthmus_proxy::metrics::{Direction, Reason};
+use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use isthmus_proxy::net::socket::set_user_timeout;
+use isthmus_proxy::net::splice;
+use rustix::process::{Resource, getrlimit};
+pub(crate) use service::RelayService;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// The relayed connections, which do not count against the limits of the gateway's own cluster. The gateways of 100 clusters
+/// behind NAT need 9,900 among themselves.
+const LIMITS: Limits = Limits { total: 32_768, ..Limits::PUBLIC };
+/// The share of one target cluster, and that of one source address at one target.
+const OF_TARGET: ElasticLimit = ElasticLimit { each: 16_384, all: LIMITS.total };
+const OF_SOURCE_AT_TARGET: ElasticLimit = ElasticLimit { each: 8_192, all: LIMITS.total };
+/// How long the connections to a former member stay open, so that the registry's leader can tell it.
+const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
+
+/// The attached gateways. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Relay(Arc<RelayState>);
+
+struct RelayState {
+    /// Whether connections of other clusters are passed on. The own cluster's always are.
+    is_open: bool,
+    registry: watch::Receiver<Arc<Registry>>,
+    peers: watch::Receiver<Arc<PeerTable>>,
+    metrics: Metrics,
+    limit: ConnectionLimit,
+    attachments: watch::Sender<BTreeMap<NodeId, Arc<Attachment>>>,
+    /// A token for each member that has been attached, cancelled when it is none any more. Its connections outlive an attachment.
+    expulsions: Mutex<HashMap<NodeId, CancellationToken>>,
+    /// The round-robin counter among a cluster's gateways.
+    turn: AtomicUsize,
+}
+
+/// The next step of a connection for another cluster.
+pub(super) enum Next {
+    Attached(Arc<Attachment>),
+    /// The target is attached to this other gateway of the own cluster, which may share a load balancer with this one.
+    Sibling(Label),
+}
+
+impl Relay {
+    pub(crate) fn new(
+        is_open: bool,
+        registry: watch::Receiver<Arc<Registry>>,
+        peers: watch::Receiver<Arc<PeerTable>>,
+        metrics: &Metrics,
+    ) -> Self {
+        // Each connection takes two files. A sixteenth of them stays for the gateway's own work.
+        let files = getrlimit(Resource::Nofile).maximum.and_then(|files| usize::try_from(files).ok());
+        let total = files.map_or(LIMITS.total, |files| LIMITS.total.min(files / 32 * 15));
+        let limit = ConnectionLimit::with_gauge(Limits { total, ..LIMITS }, Direction::Relay, metrics);
+        let (attachments, expulsions, turn) = Default::default();
+        Self(Arc::new(RelayState {
+            is_open,
+            registry,
+            peers,
+            metrics: metrics.clone(),
+            limit,
+            attachments,
+            expulsions,
+            turn,
+        }))
+    }
+
+    /// The attached gateways.
+    pub(crate) fn attached(&self) -> BTreeSet<NodeId> {
+        self.0.attachments.borrow().keys().copied().collect()
+    }
+
+    /// Returns a connection to an attached gateway, for this gateway or a sidecar of its cluster.
+    pub(crate) async fn open(&self, node: NodeId) -> io::Result<TcpStream> {
+        let attachment = self.0.attachments.borrow().get(&node).cloned();
+        attachment.ok_or_else(|| io::Error::other("it is not attached to this gateway"))?.take(None).await
+    }
+
+    /// Ends the connections to gateways that are fenced, have left, or were replaced. Runs for ever.
+    pub(crate) async fn expel_former_members(self) {
+        let mut registry = self.0.registry.clone();
+        while registry.changed().await.is_ok() {
+            let registry = registry.borrow_and_update().clone();
+            let is_gone = |node: &NodeId| !registry.nodes().contains_key(node);
+            let gone: Vec<_> = self.lock_expulsions().extract_if(|node, _| is_gone(node)).collect();
+            for (node, expelled) in gone {
+                self.0.attachments.send_if_modified(|all| all.remove(&node).inspect(|one| one.close()).is_some());
+                tokio::spawn(async move {
+                    sleep(DEPARTURE_GRACE).await;
+                    expelled.cancel();
+                });
+            }
+        }
+    }
+
+    fn lock_expulsions(&self) -> std::sync::MutexGuard<'_, HashMap<NodeId, CancellationToken>> {
+        self.0.expulsions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the connection that an attached gateway has opened with `ticket`. Returns whether the ticket was valid.
+    pub(super) fn accept_dial_back(&self, ticket: &Label, stream: TcpStream, permit: ConnectionPermit) -> bool {
+        let attachment = attachment::node_of(ticket).and_then(|node| self.0.attachments.borrow().get(&node).cloned());
+        attachment.is_some_and(|attachment| attachment.redeem(ticket, stream, permit))
+    }
+
+    /// Finds the way from a gateway of `own` to `cluster`, or to one `gateway` of it.
+    pub(super) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
+        let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
+        let targets = registry.members().filter(|(_, node)| {
+            self.0.is_open && node.cluster == *cluster && gateway.is_none_or(|gateway| node.gateway == *gateway)
+        });
+        let targets: Vec<NodeId> = targets.map(|(id, _)| *id).collect();
+        let mut here: Vec<_> = targets.iter().filter_map(|id| self.0.attachments.borrow().get(id).cloned()).collect();
+        let turn = self.0.turn.fetch_add(1, Ordering::Relaxed) % here.len().max(1);
+        here.rotate_left(turn);
+        let is_up = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
+        if let Some(attachment) = here.into_iter().min_by_key(|attachment| !is_up(&attachment.node)) {
+            return Some(Next::Attached(attachment));
+        }
+        let has_target = |id: &NodeId| {
+            let links = peers.get(id).and_then(|peer| peer.links.as_ref());
+            links.is_some_and(|links| targets.iter().any(|target| links.attached.contains_key(target)))
+        };
+        let sibling = registry.members().find(|(id, node)| node.cluster == *own && is_up(id) && has_target(id));
+        sibling.map(|(_, node)| Next::Sibling(node.gateway.clone()))
+    }
+
+    /// Counts a connection from `source` to `target` against the relay's limits.
+    pub(super) fn admit(&self, target: &ClusterName, source: IpAddr) -> Result<ConnectionPermit, Reason> {
+        let shares =
+            [(target.as_str().into(), OF_TARGET), (format!("{source} to {target}").into(), OF_SOURCE_AT_TARGET)];
+        self.0.limit.with_shares(shares).try_admit(source)
+    }
+
+    /// Joins `client`, of which `read` was read, to a connection of the attached gateway.
+    pub(super) async fn pass_on(
+        &self,
+        attachment: Arc<Attachment>,
+        (client, peer, permit): (TcpStream, SocketAddr, ConnectionPermit),
+        read: Bytes,
+        shutdown: &CancellationToken,
+    ) {
+        let (metrics, target, expelled) = (&self.0.metrics, attachment.cluster.clone(), attachment.expelled.clone());
+        let taken = permit.mark_pending().unless_cut(attachment.take(Some(peer)), shutdown, metrics).await;
+        drop(attachment);
+        let Some(taken) = taken else { return };
+        let Ok(upstream) = taken else { return metrics.handshake_failed(Reason::Connect) };
+        set_user_timeout(&client, SESSION_SILENCE_MAX);
+        if let Some(Err(error)) = expelled.run_until_cancelled(splice::relay(client, read, upstream, metrics)).await {
+            tracing::debug!(%target, %peer, %error, "a relayed connection ended");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! One attached gateway at its relay: the connections that it has opened in advance, and the tickets for further ones.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use isthmus_identity::random_digest;
+use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::node::NodeId;
+use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
+use isthmus_proxy::net::limits::ConnectionPermit;
+use isthmus_proxy::net::socket::set_user_timeout;
+use isthmus_wire::peer::DialBack;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// The connections that wait in advance, so that a few callers at once need no further round trip.
+const SPARES: usize = 4;
+/// The age at which one is replaced. Load balancers and proxies close connections that are idle for a minute.
+const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
+/// The most tickets that are not redeemed yet.
+pub(in crate::east_west) const TICKETS_MAX: usize = 128;
+/// The random bytes of a ticket.
+const SECRET_LEN: usize = 16;
+
+pub(super) type Orders = mpsc::Sender<Result<DialBack, Status>>;
+
+/// An attached gateway.
+pub(in crate::east_west) struct Attachment {
+    pub(super) node: NodeId,
+    pub(super) cluster: ClusterName,
+    /// Cancelled when the gateway is no member any more.
+    pub(super) expelled: CancellationToken,
+    /// `None` once the attachment has ended.
+    pool: Mutex<Option<Pool>>,
+}
+
+struct Pool {
+    orders: Orders,
+    tickets: HashMap<Label, Instant>,
+    /// The oldest first.
+    spares: VecDeque<Spare>,
+    /// Callers that found no spare. The limits of their listeners bound them.
+    waiting: VecDeque<oneshot::Sender<TcpStream>>,
+}
+
+struct Spare {
+    stream: TcpStream,
+    since: Instant,
+    _permit: ConnectionPermit,
+}
+
+impl Spare {
+    /// The gateway sends nothing before the connection is used, so anything to read is its end.
+    fn is_open(&self) -> bool {
+        self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+}
+
+/// The gateway that a ticket was given to.
+pub(super) fn node_of(ticket: &Label) -> Option<NodeId> {
+    ticket.as_str().split_once('-')?.0.parse().ok()
+}
+
+fn new_ticket(node: NodeId) -> Option<Label> {
+    format!("{node}-{}", HEXLOWER.encode(&random_digest().ok()?.0[..SECRET_LEN])).parse().ok()
+}
+
+/// A header of version 1 of the PROXY protocol. The gateway has no use for the destination.
+fn proxy_header(source: Option<SocketAddr>) -> String {
+    match source.map(|source| (source.ip().to_canonical(), source.port())) {
+        Some((IpAddr::V4(ip), port)) => format!("PROXY TCP4 {ip} 0.0.0.0 {port} 0\r\n"),
+        Some((IpAddr::V6(ip), port)) => format!("PROXY TCP6 {ip} :: {port} 0\r\n"),
+        None => "PROXY UNKNOWN\r\n".to_owned(),
+    }
+}
+
+impl Attachment {
+    pub(super) fn new(node: NodeId, cluster: ClusterName, expelled: CancellationToken, orders: Orders) -> Self {
+        let pool = Pool { orders, tickets: HashMap::new(), spares: VecDeque::new(), waiting: VecDeque::new() };
+        Self { node, cluster, expelled, pool: Mutex::new(Some(pool)) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes the spares, and fails the waiting callers. Connections in use stay.
+    pub(super) fn close(&self) {
+        *self.lock() = None;
+    }
+
+    /// Replaces spares that are closed, and the oldest if it is due. Returns whether the attachment still lasts.
+    pub(super) fn maintain(&self) -> bool {
+        let mut pool = self.lock();
+        let Some(pool) = pool.as_mut() else { return false };
+        pool.spares.retain(Spare::is_open);
+        pool.spares.pop_front_if(|oldest| oldest.since.elapsed() >= SPARE_AGE_MAX);
+        pool.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
+        pool.waiting.retain(|caller| !caller.is_closed());
+        pool.order(self.node);
+        true
+    }
+
+    /// Takes a connection that the gateway has opened. Returns whether `ticket` was valid.
+    pub(super) fn redeem(&self, ticket: &Label, mut stream: TcpStream, permit: ConnectionPermit) -> bool {
+        let mut pool = self.lock();
+        let Some(pool) = pool.as_mut().filter(|pool| pool.tickets.contains_key(ticket)) else { return false };
+        pool.tickets.remove(ticket);
+        set_user_timeout(&stream, SESSION_SILENCE_MAX);
+        while let Some(caller) = pool.waiting.pop_front() {
+            match caller.send(stream) {
+                Ok(()) => {
+                    pool.order(self.node);
+                    return true;
+                }
+                Err(unwanted) => stream = unwanted,
+            }
+        }
+        pool.spares.push_back(Spare { stream, since: Instant::now(), _permit: permit });
+        true
+    }
+
+    /// Returns a connection to the gateway, which attributes it to `source`.
+    pub(super) async fn take(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
+        let (caller, connection) = oneshot::channel();
+        if let Some(pool) = self.lock().as_mut() {
+            pool.spares.retain(Spare::is_open);
+            match pool.spares.pop_front() {
+                Some(spare) => drop(caller.send(spare.stream)),
+                None => pool.waiting.push_back(caller),
+            }
+            pool.order(self.node);
+        } else {
+            drop(caller);
+        }
+        let mut stream = match timeout(OPEN_WITHIN, connection).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(_)) => return Err(io::Error::other("it is not attached any more")),
+            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "it is attached, but does not dial back")),
+        };
+        stream.write_all(proxy_header(source).as_bytes()).await?;
+        Ok(stream)
+    }
+}
+
+impl Pool {
+    /// Asks for as many connections as the callers and the stock of spares lack.
+    fn order(&mut self, node: NodeId) {
+        let lacking = (SPARES + self.waiting.len()).saturating_sub(self.spares.len()).min(TICKETS_MAX);
+        while self.tickets.len() < lacking
+            && let Some(ticket) = new_ticket(node)
+            && self.orders.try_send(Ok(DialBack { ticket: ticket.to_string() })).is_ok()
+        {
+            self.tickets.insert(ticket, Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+    use isthmus_proxy::net::preface::Preface;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// An attachment, its orders, and a port to dial back to.
+    struct Attached(Attachment, mpsc::Receiver<Result<DialBack, Status>>, TcpListener);
+
+    impl Attached {
+        async fn new() -> Self {
+            let (orders, ordered) = mpsc::channel(TICKETS_MAX);
+            let attachment = Attachment::new(7, "shop".parse().expect("valid"), CancellationToken::new(), orders);
+            assert!(attachment.maintain());
+            Self(attachment, ordered, TcpListener::bind("127.0.0.1:0").await.expect("bound"))
+        }
+
+        fn tickets(&mut self) -> Vec<Label> {
+            let orders = std::iter::from_fn(|| self.1.try_recv().ok());
+            orders.map(|order| order.expect("an order").ticket.parse().expect("a label")).collect()
+        }
+
+        /// Returns the gateway's end of the connection, if the relay has taken it.
+        async fn dial_back(&self, ticket: &Label) -> Option<TcpStream> {
+            let far = TcpStream::connect(self.2.local_addr().expect("bound")).await.expect("connected");
+            let (near, peer) = self.2.accept().await.expect("accepted");
+            let permit = ConnectionLimit::new(Limits::PUBLIC, Default::default()).try_admit(peer.ip());
+            self.0.redeem(ticket, near, permit.expect("admitted")).then_some(far)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_ticket_is_valid_once_and_each_use_orders_the_next() {
+        let mut attached = Attached::new().await;
+        let tickets = attached.tickets();
+        assert_eq!((tickets.len(), node_of(&tickets[0])), (SPARES, Some(7)));
+        assert!(attached.dial_back(&new_ticket(7).expect("drawn")).await.is_none(), "a guess");
+        for (ticket, source) in tickets.iter().zip([Some("192.0.2.1:7"), Some("[2001:db8::1]:7"), None]) {
+            let mut far = attached.dial_back(ticket).await.expect("valid");
+            assert!(attached.dial_back(ticket).await.is_none(), "a replay");
+            let source = source.map(|source| source.parse().expect("valid"));
+            let _near = attached.0.take(source).await.expect("a spare");
+            assert_eq!(Preface::new(&mut far, OPEN_WITHIN).proxy_header().await.expect("a header"), source);
+            assert_eq!(attached.tickets().len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn callers_beyond_the_spares_order_a_bounded_number_and_fail_with_the_attachment() {
+        let mut attached = Attached::new().await;
+        let callers = futures_util::future::join_all((0..2 * TICKETS_MAX).map(|_| attached.0.take(None)));
+        let (taken, ()) = tokio::join!(callers, async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            attached.0.close();
+        });
+        assert!(taken.iter().all(Result::is_err) && !attached.0.maintain());
+        assert_eq!(attached.tickets().len(), TICKETS_MAX);
+    }
+}

@@ -1,0 +1,72 @@
+//! The gRPC service with which members attach themselves to this gateway.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_federation::caller;
+use isthmus_model::name::spiffe::Principal;
+use isthmus_wire::peer::{DialBack, Heartbeat, relay_server};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Relay;
+use super::attachment::{Attachment, Orders, TICKETS_MAX};
+
+/// The silence that ends an attachment. The gateway sends a heartbeat every second.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) struct RelayService {
+    pub(crate) relay: Relay,
+    pub(crate) shutdown: CancellationToken,
+}
+
+impl Relay {
+    /// Holds `attachment` until its stream ends, another one replaces it, or this gateway stops.
+    async fn hold(
+        self,
+        attachment: Arc<Attachment>,
+        mut heartbeats: Streaming<Heartbeat>,
+        orders: Orders,
+        shutdown: CancellationToken,
+    ) {
+        let lasts = async {
+            while attachment.maintain() && matches!(timeout(SILENCE_MAX, heartbeats.message()).await, Ok(Ok(Some(_)))) {
+            }
+        };
+        if shutdown.run_until_cancelled(lasts).await.is_none() {
+            // A full queue loses only the notice.
+            let _ = orders.try_send(Ok(DialBack::default()));
+        }
+        attachment.close();
+        self.0.attachments.send_if_modified(|all| {
+            let is_current = all.get(&attachment.node).is_some_and(|current| Arc::ptr_eq(current, &attachment));
+            is_current && all.remove(&attachment.node).is_some()
+        });
+    }
+}
+
+#[tonic::async_trait]
+impl relay_server::Relay for RelayService {
+    type AttachStream = ReceiverStream<Result<DialBack, Status>>;
+
+    async fn attach(&self, request: Request<Streaming<Heartbeat>>) -> Result<Response<Self::AttachStream>, Status> {
+        let (caller, registry) = (caller::calling_gateway(&request)?, self.relay.0.registry.borrow().clone());
+        let member = match &caller.id().principal {
+            Principal::Gateway(gateway) => registry.member(caller.cluster(), gateway),
+            Principal::Workload(_) => None,
+        };
+        let (node, _) = member.ok_or_else(|| Status::failed_precondition("its registry does not have this gateway"))?;
+        let (orders, stream) = mpsc::channel(TICKETS_MAX + 1);
+        let expelled = self.relay.lock_expulsions().entry(node).or_default().clone();
+        let attachment = Arc::new(Attachment::new(node, caller.cluster().clone(), expelled, orders.clone()));
+        self.relay.0.attachments.send_modify(|all| {
+            all.insert(node, attachment.clone()).inspect(|replaced| replaced.close());
+        });
+        tracing::info!(gateway = caller.name(), "a gateway has attached itself to this one");
+        tokio::spawn(self.relay.clone().hold(attachment, request.into_inner(), orders, self.shutdown.clone()));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}

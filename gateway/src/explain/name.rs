@@ -1,0 +1,120 @@
+//! The first step of an explanation: whether the called name exists, and leads to its instances.
+
+use isthmus_api::ExplainRequest;
+use isthmus_model::name::ServiceName;
+use isthmus_model::service::headless::{InstanceName, NamedInstance};
+use isthmus_model::view::Service;
+use isthmus_wire::observe::DryRunResult;
+
+use super::Finding::{self, Bad, Good};
+use super::{Facts, listed};
+
+/// Returns the instance that is called by its own name.
+pub(crate) fn called_instance<'a>(service: &'a Service, asked: &ExplainRequest) -> Option<&'a NamedInstance> {
+    let name = InstanceName::from_host(asked.host.as_ref()?)?;
+    service.instance_named(&name.cluster, &name.hostname)
+}
+
+impl Facts<'_> {
+    pub(super) fn name(&self) -> Finding {
+        let (to, own) = (&self.asked.to, self.own_cluster());
+        let export = || {
+            let object = format!(
+                "{{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {{name: {}, namespace: {}}}}}",
+                to.name, to.namespace
+            );
+            match self.is_on_kubernetes {
+                true => format!("in the cluster where {to} runs: `echo '{object}' | kubectl apply -f -`"),
+                false => format!("where {to} runs, add this to the gateway's manifests: {object}"),
+            }
+        };
+        if self.now.snapshot.unimported.contains_key(to) {
+            let text = format!("{to} is exported, but {own} lacks its namespace, and so does not import it");
+            return Bad(text, format!("in {own}: `kubectl create namespace {}`", to.namespace));
+        }
+        let Some(service) = self.called() else {
+            return Bad(format!("no cluster exports {to}, and {own} does not have it"), export());
+        };
+        let ports: Vec<u16> = match called_instance(service, self.asked) {
+            Some(instance) => instance.ports.values().copied().collect(),
+            None => service.ports.iter().map(|port| port.port).collect(),
+        };
+        if let Some(port) = self.asked.port.filter(|port| !ports.contains(port)) {
+            let others = listed(ports.iter());
+            let remedy = format!("call port {others}, or add {port} to the Service");
+            return Bad(format!("{to} has no port {port}; it has {others}"), remedy);
+        }
+        if self.asked.host.is_some() && !service.federated {
+            return Bad(format!("no cluster exports {to}"), export());
+        }
+        if self.asked.local || !service.federated {
+            let text = format!("{} in {own}", to.name);
+            return match (service.cluster_ips.addresses.is_empty(), service.federated) {
+                (false, true) => Good(format!("{text}, by its local name")),
+                (false, false) => Good(format!("{text}, by its local name: no cluster exports it")),
+                (true, _) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
+            };
+        }
+        if let Some(reason) = &self.no_names {
+            let text = format!("pods do not find names of the federation: {reason}");
+            let remedy = "let the cluster's DNS forward clusterset.local: `isthmus check` tells what is missing";
+            return Bad(text, remedy.to_owned());
+        }
+        // A failed lookup is the caller's fault only if the service has a virtual address to resolve to.
+        let dry_run_result = self
+            .dry_run_result
+            .as_ref()
+            .filter(|dry_run_result| service.vip.is_some() && !dry_run_result.unresolved.is_empty());
+        if let Some(DryRunResult { unresolved, .. }) = dry_run_result {
+            let remedy = match self.is_on_kubernetes {
+                true => {
+                    "let its pod ask the cluster's DNS: remove `dnsPolicy` from the manifest, or set it to ClusterFirst"
+                }
+                false => "have the resolver of its machine ask the gateways for clusterset.local: see docs/dns.md",
+            };
+            return Bad(format!("the caller does not find {}: {unresolved}", to.host()), remedy.to_owned());
+        }
+        self.resolved(service)
+    }
+
+    /// Describes what the called name resolves to.
+    fn resolved(&self, service: &Service) -> Finding {
+        let (host, to) = (self.asked.host.as_deref().unwrap_or_default(), &service.name);
+        let (instance, cluster) =
+            (InstanceName::from_host(host), ServiceName::from_host_in(host).map(|(_, cluster)| cluster));
+        // Without an address of its own, a name has those of all of its instances.
+        let astray = self.now.unreachable_instances(service).find(|one| match &instance {
+            Some(name) => (one.cluster, one.hostname) == (&name.cluster, &name.hostname),
+            None => service.vip.is_none() && cluster.as_ref().is_none_or(|cluster| cluster == one.cluster),
+        });
+        if let Some(one) = astray {
+            return Bad(
+                format!("the instance {} of {} {}", one.hostname, one.cluster, one.reason),
+                one.remedy.to_owned(),
+            );
+        }
+        let (text, address) = match (instance, cluster) {
+            (Some(InstanceName { hostname, cluster, .. }), _) => {
+                let Some(instance) = called_instance(service, self.asked) else {
+                    let remedy = "check that it runs, and that its Service is headless and exported; a pod that is not ready \
+                                  has a name only with `publishNotReadyAddresses: true`";
+                    return Bad(format!("{cluster} has no ready instance {hostname} of {to}"), remedy.to_owned());
+                };
+                (format!("the instance {hostname} of {cluster}"), Some(instance.address))
+            }
+            (None, Some(cluster)) => {
+                let Some(named) = service.named_cluster(cluster.as_str()) else {
+                    let remedy = format!("in {cluster}, annotate its ServiceExport with isthmus.dev/cluster-name=true");
+                    return Bad(format!("{cluster} does not export {to} with a name of its own"), remedy);
+                };
+                (format!("the instances in {cluster}"), named.vip)
+            }
+            (None, None) => {
+                let here = service.exported_here.then_some(self.own_cluster());
+                let there = service.remotes.iter().map(|remote| &remote.cluster.name);
+                (format!("offered by {}", listed(here.into_iter().chain(there))), service.vip)
+            }
+        };
+        Good(format!("{text}{}", address.map(|address| format!("; DNS answers {address}")).unwrap_or_default()))
+    }
+}

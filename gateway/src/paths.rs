@@ -1,0 +1,132 @@
+//! The paths from this gateway to the others: direct, through an HTTP proxy, over a connection that the other has opened,
+//! or through a relay.
+//!
+//! `finder` gathers what `probe` and `resolver` observe and what other gateways report, and
+//! [`isthmus_model::decision::paths`] chooses. The result moves this gateway's channels, and gives data planes their addresses.
+//! `attachments` keeps this gateway attached to relays while a member cannot dial it. `outbound` passes the sessions of
+//! sidecars on, `advertise` finds this gateway's own addresses, and `roles` confirms clusters that can be dialed.
+
+pub(crate) mod advertise;
+mod attachments;
+mod finder;
+mod outbound;
+mod peer;
+mod probe;
+mod resolver;
+pub(crate) mod roles;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+pub(crate) use finder::{Finder, Settings};
+use isthmus_federation::Addresses;
+use isthmus_model::decision::paths::{Hop, Path, Paths};
+use isthmus_model::health::{DialTargets, Links};
+use isthmus_model::name::ClusterName;
+use isthmus_model::name::host::HostPort;
+use isthmus_model::registry::node::{Contact, NodeId};
+pub(crate) use outbound::Outbound;
+pub(crate) use probe::ping;
+use tokio::sync::{Notify, watch};
+
+/// The results of the search for paths, and the operator's input to it. Clones share them.
+#[derive(Clone, Default)]
+pub struct PathState(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    report: watch::Sender<Arc<Report>>,
+    targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
+    links: watch::Sender<Arc<Links>>,
+    addresses: watch::Sender<Option<Addresses>>,
+    /// Addresses that an operator has named, until the finder takes them.
+    hints: Mutex<BTreeMap<ClusterName, Vec<HostPort>>>,
+    /// Whether this gateway stops, and so is no way out for its sidecars.
+    is_withdrawn: watch::Sender<bool>,
+    /// Wakes the finder.
+    news: Arc<Notify>,
+}
+
+/// The paths to all other gateways, and this one's attachments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Report {
+    pub(crate) peers: BTreeMap<NodeId, PeerPaths>,
+    /// The gateways that this one attaches itself to, each with the reason if that fails.
+    pub(crate) attachments: BTreeMap<NodeId, Option<String>>,
+    /// Whether this gateway may attach itself.
+    pub(crate) is_relayed: bool,
+    /// Whether it has joined, and has waited for the registry for long.
+    pub(crate) is_stranded: bool,
+}
+
+/// The paths to one gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PeerPaths {
+    pub(crate) contact: Arc<Contact>,
+    pub(crate) paths: Paths,
+    /// The path of this gateway's own channel.
+    pub(crate) current: Path,
+    /// Whether one of its addresses answers.
+    pub(crate) is_dialed: bool,
+    /// The addresses that fail, each with its error.
+    pub(crate) failures: Vec<String>,
+    /// Another gateway that hears it while this one does not.
+    pub(crate) heard_by: Option<NodeId>,
+}
+
+impl Report {
+    /// Says for operators which way a path takes: "direct", or "through us-east".
+    pub(crate) fn describe(&self, path: &Path) -> String {
+        let (way, hop) = match path {
+            Path::DialBack => return "direct (dial-back)".to_owned(),
+            Path::Dial(hop) => ("direct".to_owned(), hop),
+            Path::Relay(relay, hop) => {
+                let cluster = self.peers.get(relay).map_or("a relay", |relay| relay.contact.cluster.as_str());
+                (format!("through {cluster}"), hop)
+            }
+        };
+        if matches!(hop, Hop::Proxy(_)) { format!("{way} (proxy)") } else { way }
+    }
+}
+
+impl PathState {
+    pub(crate) fn report(&self) -> Arc<Report> {
+        self.0.report.borrow().clone()
+    }
+
+    /// This gateway's report to the others.
+    pub(crate) fn links(&self) -> Arc<Links> {
+        self.0.links.borrow().clone()
+    }
+
+    /// Watches the addresses at which data planes reach other gateways.
+    pub(crate) fn targets(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>> {
+        self.0.targets.subscribe()
+    }
+
+    /// Watches this gateway's own addresses.
+    pub(crate) fn addresses(&self) -> watch::Receiver<Option<Addresses>> {
+        self.0.addresses.subscribe()
+    }
+
+    /// Also tries `hosts` for each gateway of `cluster`, until its record in the registry changes.
+    pub(crate) fn suggest(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
+        self.0.hints.lock().unwrap_or_else(PoisonError::into_inner).insert(cluster, hosts);
+        self.0.news.notify_one();
+    }
+
+    fn take_hints(&self) -> BTreeMap<ClusterName, Vec<HostPort>> {
+        std::mem::take(&mut self.0.hints.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Publishes `next` unless it equals the last value.
+fn publish<T: PartialEq>(sender: &watch::Sender<Arc<T>>, next: T) {
+    sender.send_if_modified(|last| {
+        **last != next && {
+            *last = Arc::new(next);
+            true
+        }
+    });
+}

@@ -1,0 +1,76 @@
+//! Turns the names and addresses that this gateway advertises into its record in the registry.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_spoken};
+use isthmus_federation::{Addresses, Handle};
+use isthmus_model::health::PeerTable;
+use isthmus_model::name::host::HostPort;
+use isthmus_model::registry::node::NodeId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::PathState;
+use crate::east_west::resolve;
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which names are resolved for gateways of version 0.2.0, and that while none has an address.
+const RESOLVE_EVERY: Duration = Duration::from_secs(30);
+const RESOLVE_AGAIN: Duration = Duration::from_secs(2);
+
+/// The names and addresses to advertise.
+pub(crate) struct Advertised {
+    /// `None` while they are unknown.
+    pub(crate) hosts: watch::Receiver<Option<Vec<HostPort>>>,
+    /// Whether an operator has listed them. A list that was only found must not keep an upgrade from being rolled back.
+    pub(crate) is_configured: bool,
+    pub(crate) allows_loopback: bool,
+}
+
+/// Returns the first address of `hosts`. DNS lists those of a name in any order, so `known` stays while it is among them.
+pub(crate) async fn first_address(
+    hosts: &[HostPort],
+    known: Option<SocketAddr>,
+    allows_loopback: bool,
+) -> Option<SocketAddr> {
+    for host in hosts {
+        if let Ok(found) = resolve(host, allows_loopback).await {
+            return known.filter(|known| found.contains(known)).or(found.first().copied());
+        }
+    }
+    None
+}
+
+/// Publishes the addresses of gateway `own` in `state`, for ever.
+pub(crate) async fn follow(
+    advertised: Advertised,
+    (handle, own): (Handle, NodeId),
+    peers: watch::Receiver<Arc<PeerTable>>,
+    state: PathState,
+) {
+    let (mut resolved, mut first) = (None::<(Vec<HostPort>, Instant)>, None);
+    loop {
+        let (hosts, registry) = (advertised.hosts.borrow().clone(), handle.registry().borrow().clone());
+        if let Some(hosts) = hosts {
+            let recorded = registry.nodes().get(&own).map(|node| node.east_west);
+            let every = if first.is_some() { RESOLVE_EVERY } else { RESOLVE_AGAIN };
+            if resolved.as_ref().is_none_or(|(known, at)| *known != hosts || at.elapsed() >= every) {
+                first = first_address(&hosts, recorded, advertised.allows_loopback).await;
+                resolved = Some((hosts.clone(), Instant::now()));
+            }
+            let mut addresses = Addresses::new(first.or(recorded.filter(|_| !hosts.is_empty())), hosts);
+            let peers = peers.borrow().clone();
+            let is_understood = || match advertised.is_configured {
+                true => is_spoken(ADDRESS_LISTS, &registry, own, &peers),
+                false => in_use(&registry) >= ADDRESS_LISTS,
+            };
+            if !addresses.advertised.is_empty() && !is_understood() {
+                addresses.advertised.clear();
+            }
+            state.0.addresses.send_replace(Some(addresses));
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps this gateway attached to relays while a member cannot dial it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use isthmus_federation::raft::types::PeerAddress;
+use isthmus_model::registry::node::NodeId;
+use tokio::time::Instant;
+
+use super::PathState;
+use super::task::Task;
+use crate::east_west::Attacher;
+
+/// How long this gateway is missed before it attaches. Others need that long to find a gateway that has just started, or to
+/// notice that one is dead.
+const ATTACH_AFTER: Duration = Duration::from_secs(2);
+/// How long it stays attached when it is not missed any more, so that a path that flaps does not take the relays along.
+const DETACH_AFTER: Duration = Duration::from_secs(30);
+
+pub(super) struct Attachments {
+    attacher: Attacher,
+    /// The task for each relay, with the reason of its last failure.
+    tasks: BTreeMap<NodeId, (PeerAddress, Task<Option<String>>)>,
+    /// Whether this gateway is missed, and since when that is so.
+    missed: (bool, Instant),
+    is_attached: bool,
+}
+
+impl Attachments {
+    pub(super) fn new(attacher: Attacher) -> Self {
+        Self { attacher, tasks: BTreeMap::new(), missed: (false, Instant::now()), is_attached: false }
+    }
+
+    pub(super) fn attacher(&self) -> &Attacher {
+        &self.attacher
+    }
+
+    pub(super) fn is_attached(&self) -> bool {
+        self.is_attached
+    }
+
+    /// Notes whether this gateway is missed. One without an address is `certain` to be.
+    pub(super) fn note(&mut self, is_missed: bool, is_certain: bool) {
+        if self.missed.0 != is_missed {
+            self.missed = (is_missed, Instant::now());
+        }
+        if is_certain || self.missed.1.elapsed() >= if is_missed { ATTACH_AFTER } else { DETACH_AFTER } {
+            self.is_attached = is_certain || is_missed;
+        }
+    }
+
+    /// Attaches to those of `relays` that are new, if this gateway is to be attached, and detaches from all others.
+    pub(super) fn keep(&mut self, mut relays: BTreeMap<NodeId, PeerAddress>, state: &PathState) {
+        relays.retain(|_, _| self.is_attached);
+        self.tasks.retain(|id, (address, _)| relays.get(id) == Some(address));
+        let known: BTreeSet<NodeId> = self.tasks.keys().copied().collect();
+        for (id, relay) in relays.into_iter().filter(|(id, _)| !known.contains(id)) {
+            let (attacher, paths, address) = (self.attacher.clone(), state.clone(), relay.clone());
+            let hop = move || paths.report().peers.get(&id)?.paths.hop().cloned();
+            let task = Task::start(Some("no answer".to_owned()), &state.0.news, |outlet| {
+                attacher.stay_attached(address, hop, move |failure| outlet.report(failure))
+            });
+            self.tasks.insert(id, (relay, task));
+        }
+    }
+
+    /// The relays, each with the reason if the attachment fails.
+    pub(super) fn report(&self) -> BTreeMap<NodeId, Option<String>> {
+        self.tasks.iter().map(|(id, (_, task))| (*id, task.latest())).collect()
+    }
+}

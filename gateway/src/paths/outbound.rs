@@ -1,0 +1,166 @@
+//! The way out: passes the sessions of this cluster's data planes on to other clusters, unopened.
+//!
+//! It is on the control port, which sidecars reach anyway, and serves only this machine and the addresses from which sidecars
+//! have authenticated at a gateway of the cluster.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isthmus_federation::route::Segments;
+use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_model::decision::paths::{Path, SidecarPath};
+use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::node::NodeId;
+use isthmus_proxy::Metrics;
+use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
+use isthmus_proxy::metrics::Reason;
+use isthmus_proxy::net::limits::PendingConnection;
+use isthmus_proxy::net::socket::set_user_timeout;
+use isthmus_proxy::net::splice;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{PathState, Settings};
+use crate::east_west::{Connector, Relay};
+use crate::sidecars::SidecarSources;
+
+/// How long a session waits for a sibling's report that its sidecar has attached there: more than two heartbeats.
+const REPORTED_WITHIN: Duration = Duration::from_secs(1);
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// The most paths that one session tries.
+const ATTEMPTS_MAX: usize = 3;
+/// The time for a view to reach the sidecars.
+const VIEW_SENT_WITHIN: Duration = Duration::from_millis(200);
+
+/// The way out. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Outbound(Arc<OutboundState>);
+
+struct OutboundState {
+    sidecars: SidecarPath,
+    sources: SidecarSources,
+    peers: watch::Receiver<Arc<PeerTable>>,
+    paths: PathState,
+    connector: Connector,
+    relay: Relay,
+    metrics: Metrics,
+    /// The sessions so far, which also makes the paths take turns.
+    sessions: AtomicUsize,
+}
+
+impl Outbound {
+    pub(crate) fn new(
+        settings: &Settings,
+        sources: SidecarSources,
+        (peers, paths): (watch::Receiver<Arc<PeerTable>>, PathState),
+        (connector, relay): (Connector, Relay),
+        metrics: &Metrics,
+    ) -> Self {
+        let (sidecars, metrics, sessions) = (settings.sidecars, metrics.clone(), AtomicUsize::new(0));
+        Self(Arc::new(OutboundState { sidecars, sources, peers, paths, connector, relay, metrics, sessions }))
+    }
+
+    /// Takes this gateway's address out of the views, so that data planes end the sessions that pass it.
+    pub(crate) async fn withdraw(&self) {
+        if self.0.sessions.load(Ordering::Relaxed) > 0 {
+            self.0.paths.0.is_withdrawn.send_replace(true);
+            self.0.paths.0.news.notify_one();
+            sleep(VIEW_SENT_WITHIN).await;
+        }
+    }
+
+    /// Passes the session of `client`, of which `read` was read, on to `cluster`.
+    pub(crate) async fn pass_on(
+        &self,
+        cluster: &ClusterName,
+        (client, peer): (TcpStream, SocketAddr),
+        read: Bytes,
+        pending: PendingConnection,
+    ) {
+        let metrics = &self.0.metrics;
+        let is_admitted = tokio::select! {
+            biased;
+            known = timeout(REPORTED_WITHIN, self.wait_until_known(&client, peer)) => known.is_ok(),
+            () = pending.evicted() => false,
+        };
+        drop(pending);
+        if !is_admitted {
+            tracing::debug!(%peer, %cluster, "refused a session for another cluster: no sidecar is attached from there");
+            return metrics.handshake_failed(Reason::Name);
+        }
+        let Ok(Some(upstream)) = timeout(OPEN_WITHIN, self.open(cluster)).await else {
+            return metrics.handshake_failed(Reason::Connect);
+        };
+        set_user_timeout(&upstream, SESSION_SILENCE_MAX);
+        if let Err(error) = splice::relay(client, read, upstream, metrics).await {
+            tracing::debug!(%cluster, %peer, %error, "a session to another cluster ended");
+        }
+    }
+
+    async fn wait_until_known(&self, client: &TcpStream, peer: SocketAddr) {
+        let source = peer.ip().to_canonical();
+        let is_this_machine = client.local_addr().is_ok_and(|own| own.ip().to_canonical() == source);
+        let is_at_sibling = || self.0.peers.borrow().values().any(|sibling| sibling.sidecar_sources.contains(&source));
+        while !(is_this_machine || source.is_loopback() || self.0.sources.contains(source) || is_at_sibling()) {
+            sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// The paths to the gateways of `cluster` that are up, or else to all, beginning with the one whose turn it is.
+    fn paths_to(&self, cluster: &ClusterName) -> Vec<(NodeId, Path)> {
+        let (report, peers) = (self.0.paths.report(), self.0.peers.borrow().clone());
+        let gateways = report.peers.iter().filter(|(_, peer)| peer.contact.cluster == *cluster);
+        let paths = gateways.flat_map(|(id, peer)| peer.paths.preferred.iter().map(|path| (*id, path.clone())));
+        // The way out must not lead sidecars past a firewall if they are set to dial by themselves.
+        let is_offered = |path: &Path| self.0.sidecars != SidecarPath::Direct || path.address().is_none();
+        let mut paths: Vec<_> = paths.filter(|(_, path)| is_offered(path)).collect();
+        let is_down = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Down);
+        if paths.iter().any(|(id, _)| !is_down(id)) {
+            paths.retain(|(id, _)| !is_down(id));
+        }
+        let turn = self.0.sessions.fetch_add(1, Ordering::Relaxed) % paths.len().max(1);
+        paths.rotate_left(turn);
+        paths
+    }
+
+    async fn open(&self, cluster: &ClusterName) -> Option<TcpStream> {
+        for (id, path) in self.paths_to(cluster).into_iter().take(ATTEMPTS_MAX) {
+            let opened: io::Result<TcpStream> = match &path {
+                // A data plane can ask for small segments only on its own leg.
+                Path::Dial(hop) | Path::Relay(_, hop) => self.0.connector.open(hop, Segments::Small).await,
+                Path::DialBack => self.0.relay.open(id).await,
+            };
+            match opened {
+                Ok(stream) => return Some(stream),
+                Err(error) => tracing::debug!(%cluster, ?path, %error, "a path to another cluster has failed"),
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+impl Outbound {
+    /// A way out that leads nowhere.
+    pub(crate) fn without_paths(metrics: &Metrics) -> Self {
+        let config = "federation: acme.mesh\ncluster: us-east\nlocality: r1\ndata_dir: data\nmanifests: manifests\n";
+        let config = isthmus_config::GatewayConfig::parse(config, std::path::Path::new("")).expect("valid");
+        let peers = watch::Sender::default().subscribe();
+        Self(Arc::new(OutboundState {
+            sidecars: SidecarPath::Auto,
+            sources: SidecarSources::default(),
+            relay: Relay::new(true, watch::Sender::default().subscribe(), peers.clone(), metrics),
+            peers,
+            paths: PathState::default(),
+            connector: Connector::new(&config),
+            metrics: metrics.clone(),
+            sessions: AtomicUsize::new(0),
+        }))
+    }
+}

@@ -1,0 +1,69 @@
+//! Keeps the addresses of the names that other gateways advertise up to date.
+
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use isthmus_model::name::host::HostPort;
+use tokio::sync::Notify;
+
+use super::task::{Outlet, Task};
+use crate::east_west::resolve;
+
+/// The addresses of a name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resolved {
+    /// The last ones that were found. They stay while DNS fails.
+    pub(super) addresses: Vec<SocketAddr>,
+    /// The error of the last lookup.
+    pub(super) error: Option<String>,
+    /// Whether the name leads only to addresses that no gateway may have.
+    pub(super) is_refused: bool,
+}
+
+/// The names that are in use. Gateways behind one load balancer share one.
+pub(super) struct Resolver {
+    /// With each, whether it was asked for since the last sweep, and whether urgently.
+    names: HashMap<HostPort, (Task<Resolved>, Option<bool>)>,
+    allows_loopback: bool,
+    news: Arc<Notify>,
+}
+
+impl Resolver {
+    pub(super) fn new(allows_loopback: bool, news: Arc<Notify>) -> Self {
+        Self { names: HashMap::new(), allows_loopback, news }
+    }
+
+    /// Returns the latest addresses of `host`, which are none before the first lookup has ended.
+    pub(super) fn addresses(&mut self, host: &HostPort, is_urgent: bool) -> Resolved {
+        if let HostPort::Address(address) = host {
+            return Resolved { addresses: vec![*address], ..Resolved::default() };
+        }
+        let look_up = |outlet| look_up(host.clone(), self.allows_loopback, outlet);
+        let start = || (Task::start(Resolved::default(), &self.news, look_up), None);
+        let (task, asked) = self.names.entry(host.clone()).or_insert_with(start);
+        *asked = (*asked).max(Some(is_urgent));
+        task.latest()
+    }
+
+    /// Forgets the names that were not asked for since the last call.
+    pub(super) fn sweep(&mut self) {
+        self.names.retain(|_, (task, asked)| asked.take().inspect(|is_urgent| task.set_urgent(*is_urgent)).is_some());
+    }
+}
+
+async fn look_up(host: HostPort, allows_loopback: bool, outlet: Outlet<Resolved>) {
+    let mut last = Resolved::default();
+    loop {
+        last = match resolve(&host, allows_loopback).await {
+            Ok(addresses) => Resolved { addresses, ..Resolved::default() },
+            Err(error) => {
+                let is_refused = error.kind() == ErrorKind::PermissionDenied;
+                Resolved { error: Some(error.to_string()), is_refused, ..last }
+            }
+        };
+        outlet.report(last.clone());
+        outlet.pause().await;
+    }
+}

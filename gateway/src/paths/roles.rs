@@ -1,0 +1,43 @@
+//! Gives a cluster its default role once the registry's leader has dialed it. One that cannot be dialed stays a guest: it is
+//! often a shop or a laptop, and its vote would depend on its relays.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_federation::Handle;
+use isthmus_federation::status::Role;
+use isthmus_model::decision::paths::Path;
+use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::NodeId;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{PathState, PeerPaths};
+
+/// The interval at which leadership and paths are read, and the pause after a refusal.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs for ever.
+pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>, state: PathState) {
+    loop {
+        // In this order, a gateway that is up through a relay is never seen with the path that it had before.
+        let (health, report) = (peers.borrow_and_update().clone(), state.report());
+        let (registry, leads) = (handle.registry().borrow().clone(), handle.status().borrow().role == Role::Leader);
+        let is_due = |(id, peer): &(&NodeId, &PeerPaths)| {
+            registry.promised_role(&peer.contact.cluster).is_some()
+                && matches!(peer.current, Path::Dial(_))
+                && health.get(*id).is_some_and(|health| health.reach == Reach::Up)
+        };
+        match report.peers.iter().filter(|_| leads).find(is_due) {
+            Some((_, peer)) => {
+                let cluster = peer.contact.cluster.clone();
+                if let Err(error) = handle.propose(Command::ConfirmRole { cluster }).await {
+                    tracing::warn!(cluster = %peer.contact.cluster, %error, "a cluster does not have its role yet");
+                    sleep(LOOK_INTERVAL).await;
+                }
+            }
+            None => drop(timeout(LOOK_INTERVAL, peers.changed()).await),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The addresses from which sidecars are attached. Only those may leave the cluster through a control port.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use isthmus_wire::links::SIDECAR_SOURCES_MAX;
+
+/// How long an address counts after its sidecar has detached, which may be on its way to another gateway.
+const LINGER: Duration = Duration::from_secs(60);
+
+/// The addresses. Clones share them.
+#[derive(Clone, Default)]
+pub struct SidecarSources(Arc<Mutex<Sources>>);
+
+#[derive(Default)]
+struct Sources {
+    sidecars: HashMap<IpAddr, usize>,
+    /// The keys of `sidecars`, if they were asked for since they changed.
+    all: Option<Arc<BTreeSet<IpAddr>>>,
+    /// This machine's address on the route to the first sidecar of another machine.
+    facing: Option<IpAddr>,
+}
+
+/// Counts one sidecar until some time after it is dropped.
+pub(crate) struct Source(SidecarSources, IpAddr);
+
+impl SidecarSources {
+    fn lock(&self) -> MutexGuard<'_, Sources> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a sidecar that has authenticated from `address`.
+    pub(crate) fn register(&self, address: IpAddr) -> Source {
+        let (mut sources, address) = (self.lock(), address.to_canonical());
+        if !sources.sidecars.contains_key(&address) {
+            sources.all = None;
+            sources.facing = sources.facing.or_else(|| facing(address));
+        }
+        *sources.sidecars.entry(address).or_default() += 1;
+        Source(self.clone(), address)
+    }
+
+    /// The address at which sidecars reach a port that listens on every address.
+    pub(crate) fn own_address(&self) -> IpAddr {
+        self.lock().facing.unwrap_or(Ipv4Addr::LOCALHOST.into())
+    }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.lock().sidecars.contains_key(&address)
+    }
+
+    /// All addresses. The allocation stays the same while they do.
+    pub(crate) fn all(&self) -> Arc<BTreeSet<IpAddr>> {
+        let Sources { sidecars, all, .. } = &mut *self.lock();
+        all.get_or_insert_with(|| Arc::new(sidecars.keys().copied().take(SIDECAR_SOURCES_MAX).collect())).clone()
+    }
+}
+
+/// This machine's address on the route to `other`, if that is another machine. No packet is sent.
+fn facing(other: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((other, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|own| !own.is_loopback() && *own != other)
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        let (sources, address) = (self.0.clone(), self.1);
+        let release = async move {
+            tokio::time::sleep(LINGER).await;
+            let mut sources = sources.lock();
+            if sources.sidecars.entry(address).and_modify(|count| *count -= 1).or_default() == &0 {
+                sources.sidecars.remove(&address);
+                sources.all = None;
+            }
+        };
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(release);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_counts_until_a_while_after_its_last_sidecar() {
+        let (sources, address) = (SidecarSources::default(), IpAddr::from([127, 0, 0, 5]));
+        let (first, second) = (sources.register(address), sources.register("::ffff:127.0.0.5".parse().expect("valid")));
+        let listed = sources.all();
+        drop(first);
+        tokio::time::sleep(2 * LINGER).await;
+        drop(second);
+        tokio::time::sleep(LINGER / 2).await;
+        assert!(sources.contains(address) && Arc::ptr_eq(&listed, &sources.all()) && listed.len() == 1);
+        tokio::time::sleep(LINGER).await;
+        assert!(!sources.contains(address) && sources.all().is_empty());
+    }
+}

@@ -1,0 +1,63 @@
+//! The instances of headless services whose names do not lead to them from this cluster.
+
+use std::collections::BTreeSet;
+
+use isthmus_api as api;
+use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::view::Service;
+
+use super::GatewaySnapshot;
+
+/// An instance of another cluster, with the reason why its name does not lead to it, and the remedy.
+pub(crate) struct Unreachable<'a> {
+    pub(crate) cluster: &'a ClusterName,
+    pub(crate) hostname: &'a Label,
+    pub(crate) reason: &'static str,
+    pub(crate) remedy: &'static str,
+}
+
+impl GatewaySnapshot {
+    /// Returns the instances of `service` that calls by DNS do not reach.
+    pub(crate) fn unreachable_instances<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = Unreachable<'a>> {
+        let is_on_kubernetes = self.source.catalog.imports.is_some();
+        let waiting = service.aliased.iter().filter(|one| one.vip.is_none()).map(move |one| Unreachable {
+            cluster: &one.cluster,
+            hostname: &one.hostname,
+            reason: "has no address in this cluster",
+            remedy: match is_on_kubernetes {
+                _ if one.ports.is_empty() => "list its TCP ports in the Service",
+                true => "if that lasts, see the gateways' log, and the limits in docs/databases.md",
+                false => "if that lasts, check that the registry has a quorum, and that `vip_range` has room",
+            },
+        });
+        let remedy = if self.snapshot.has_flat_network {
+            "set `flat_network: false` to give it an address in this cluster, or `flat_network: true` if pods reach each other"
+        } else {
+            "its export does not name it (docs/databases.md): list its network in `pod_networks`, or set `flat_network: true`"
+        };
+        // A cluster without virtual addresses calls by name only, through its forward proxies.
+        let is_doubtful =
+            self.config.flat_network != Some(true) && (is_on_kubernetes || self.config.vip_range.is_some());
+        let real =
+            service.instances().filter(move |(of, one)| is_doubtful && !one.addressable && **of != self.config.cluster);
+        let reason = "resolves to its real address, which no gateway serves";
+        waiting.chain(real.map(move |(cluster, one)| Unreachable { cluster, hostname: &one.hostname, reason, remedy }))
+    }
+
+    /// Returns one problem for each service with such instances.
+    pub(super) fn instance_problems(&self) -> impl Iterator<Item = api::Problem> {
+        let view = &self.snapshot;
+        let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());
+        let names: BTreeSet<&ServiceName> = elsewhere.chain(view.aliasing.keys()).collect();
+        names.into_iter().filter_map(|name| {
+            let mut all = self.unreachable_instances(view.services.get(name)?);
+            let Unreachable { cluster, hostname, reason, remedy } = all.next()?;
+            let others = match all.count() {
+                0 => String::new(),
+                count => format!(", like {count} more"),
+            };
+            let reason = format!("the instance {hostname} of {cluster} {reason}{others}: {remedy}");
+            Some(api::Problem::about(format!("service {name}"), "warning", &reason))
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! The paths to other gateways, and the reasons that there are none, in the operator's words.
+
+use std::collections::BTreeSet;
+
+use isthmus_api::Problem;
+use isthmus_model::health::Reach;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::node::NodeId;
+
+use super::GatewaySnapshot;
+
+/// The most addresses or relays that one problem lists.
+const LISTED_MAX: usize = 8;
+
+fn listed(all: impl Iterator<Item = String>) -> String {
+    all.collect::<BTreeSet<_>>().into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", ")
+}
+
+impl GatewaySnapshot {
+    /// The path to a gateway that is up, such as "direct" or "through us-east".
+    pub(super) fn path_to(&self, id: NodeId) -> Option<String> {
+        let peer = self.paths.peers.get(&id).filter(|_| self.reach_of(id) == Reach::Up)?;
+        Some(self.paths.describe(&peer.current))
+    }
+
+    /// The paths that requests take to a cluster.
+    pub(crate) fn paths_to(&self, cluster: &str) -> Option<String> {
+        let gateways = self.paths.peers.iter().filter(|(_, peer)| peer.contact.cluster.as_str() == cluster);
+        let up = gateways.filter(|(id, _)| self.reach_of(**id) == Reach::Up);
+        let paths = listed(up.flat_map(|(_, peer)| &peer.paths.preferred).map(|path| self.paths.describe(path)));
+        (!paths.is_empty()).then_some(paths)
+    }
+
+    /// Whether this gateway dials none of the gateways of another cluster.
+    pub(super) fn is_undialed(&self, cluster: &ClusterName) -> bool {
+        let mut gateways = self.paths.peers.values().filter(|peer| peer.contact.cluster == *cluster).peekable();
+        gateways.peek().is_some() && gateways.all(|peer| !peer.is_dialed)
+    }
+
+    fn cluster_of(&self, id: NodeId) -> Option<&ClusterName> {
+        Some(&self.paths.peers.get(&id)?.contact.cluster)
+    }
+
+    /// The addresses of these gateways that fail, with their errors, and whether another gateway hears one. Empty or
+    /// whole sentences, each after a space.
+    pub(super) fn attempts_at(&self, gateways: &[NodeId]) -> String {
+        let peers = || gateways.iter().filter_map(|id| self.paths.peers.get(id));
+        let tried = listed(peers().flat_map(|peer| peer.failures.iter().cloned()));
+        let mut text = if tried.is_empty() { tried } else { format!(" Tried: {tried}.") };
+        if let Some(other) = peers().find_map(|peer| self.cluster_of(peer.heard_by?)) {
+            text += &format!(
+                " {other} hears it, but no relay leads there: that takes `east_west.relayed: true` there, and \
+                 `east_west.relay: true` in a cluster that both can dial."
+            );
+        }
+        text
+    }
+
+    /// The problems of this gateway not being reached: by the registry's leader after its join, or by whole clusters.
+    pub(super) fn unreached(&self) -> Vec<Problem> {
+        if !self.paths.is_stranded && self.unreaching.is_empty() {
+            return Vec::new();
+        }
+        let hosts = match self.registry.nodes().get(&self.status.node) {
+            Some(own) => own.contact().hosts,
+            None => self.config.advertised(self.config.listen.east_west),
+        };
+        let own =
+            if hosts.is_empty() { "any address".to_owned() } else { listed(hosts.iter().map(ToString::to_string)) };
+        let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.attachments());
+        let why = format!("its gateways answer this one, and cannot connect to it at {own}: {remedy}");
+        let unreaching = self.unreaching.iter().map(|name| Problem::about(format!("cluster {name}"), "error", &why));
+        let stranded = self.paths.is_stranded.then(|| {
+            let tried = self.attempts_at(&Vec::from_iter(self.paths.peers.keys().copied()));
+            let why = format!("this gateway has joined, but the leader has not reached it at {own}: {remedy}{tried}");
+            Problem::about("registry".to_owned(), "error", &why)
+        });
+        stranded.into_iter().chain(unreaching).collect()
+    }
+
+    /// Says why relays do not help.
+    fn attachments(&self) -> String {
+        if !self.paths.is_relayed {
+            return "Behind NAT, set `east_west.relayed: true`.".to_owned();
+        }
+        let relays = self.paths.attachments.iter().filter_map(|(id, failure)| {
+            Some(format!("{} ({})", self.cluster_of(*id)?, failure.as_deref().unwrap_or("attached")))
+        });
+        match listed(relays).as_str() {
+            "" => "It can dial no gateway that relays.".to_owned(),
+            relays => format!(
+                "Its relays are {relays}. They need `east_west.relay: true`, and callers need a path to one and version 0.3.0."
+            ),
+        }
+    }
+}

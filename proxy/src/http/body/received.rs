@@ -1,0 +1,196 @@
+//! The body of a client's request.
+
+use std::mem::take;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use http::HeaderMap;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::time::timeout;
+
+use super::{BodyError, Incoming, Made};
+use crate::http::idle::{IdleTimer, Side};
+use crate::http::interim::Interims;
+use crate::http::replay::REPLAYED_WITHIN;
+use crate::observe::flow::Length;
+
+/// A request's body.
+pub struct Received {
+    /// The part that [`peek`](Self::peek) has read ahead.
+    peeked: Option<Box<Peeked>>,
+    /// `None` once it has ended.
+    incoming: Option<Incoming>,
+    side: Option<Box<Side>>,
+    /// Dropped when the body has ended.
+    held: Option<Box<dyn Send + Sync>>,
+    /// The number of bytes received, if they are counted.
+    counted: Option<Arc<AtomicU64>>,
+    /// The queue for interim responses to the request.
+    interims: Option<Interims>,
+    /// Whether the client waits for `100 Continue`.
+    awaits_invitation: bool,
+}
+
+#[derive(Default)]
+struct Peeked {
+    data: BytesMut,
+    trailers: Option<HeaderMap>,
+}
+
+impl Received {
+    /// An empty body that has ended.
+    pub(crate) fn ended() -> Self {
+        let (peeked, incoming, side, held, counted, interims) = Default::default();
+        Self { peeked, incoming, side, held, counted, interims, awaits_invitation: false }
+    }
+
+    /// A body that is read as it arrives.
+    pub(in crate::http) fn new(incoming: Incoming) -> Self {
+        Self { incoming: Some(incoming), ..Self::ended() }
+    }
+
+    /// A body that this proxy derives from a client's.
+    pub(crate) fn made(made: Made, interims: Option<Interims>) -> Self {
+        Self { interims, ..Self::new(Incoming::Made(made)) }
+    }
+
+    /// A derived body that is complete already.
+    pub(crate) fn whole(data: &[u8], trailers: Option<HeaderMap>, interims: Option<Interims>) -> Self {
+        Self { peeked: Some(Box::new(Peeked { data: data.into(), trailers })), interims, ..Self::ended() }
+    }
+
+    /// Attaches the queue for interim responses. `awaits_invitation`: the client sends the body only after `100
+    /// Continue`.
+    pub(in crate::http) fn reporting(self, interims: Interims, awaits_invitation: bool) -> Self {
+        Self { interims: Some(interims), awaits_invitation, ..self }
+    }
+
+    pub(crate) fn interims(&self) -> Option<Interims> {
+        self.interims.clone()
+    }
+
+    /// Sends `100 Continue`, if the client waits for it.
+    pub(crate) fn invite(&mut self) {
+        if take(&mut self.awaits_invitation) {
+            self.interims.iter().for_each(Interims::invite);
+        }
+    }
+
+    /// Buffers small frames that arrive while the body is not being read.
+    pub(in crate::http) fn gather(&mut self, cx: &mut Context<'_>) {
+        if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.awaits_invitation) {
+            incoming.gather(cx);
+        }
+    }
+
+    /// Whether the client waits for `100 Continue`. Reading the body sends it.
+    pub(crate) fn expects_continue(&self) -> bool {
+        self.awaits_invitation
+    }
+
+    /// Resets `timer` with each frame, and fails when it expires.
+    pub(crate) fn watch(&mut self, timer: &IdleTimer) {
+        timer.received(self.is_end_stream());
+        self.side = Some(Side::of(timer));
+    }
+
+    /// The body's length: as announced, or counted as it arrives.
+    pub(crate) fn length(&mut self) -> Length {
+        let known = self.size_hint().exact().map(Length::Known);
+        known.unwrap_or_else(|| Length::Counted(self.counted.get_or_insert_default().clone()))
+    }
+
+    /// Keeps `held` until the body has ended.
+    pub(crate) fn hold(&mut self, held: impl Send + Sync + 'static) {
+        self.held = Some(Box::new(held));
+    }
+
+    /// The first `len` bytes, or all if there are fewer, and whether these are all. They stay part of the body. Unless a part is
+    /// enough, one more byte is read, to know whether there is one.
+    ///
+    /// # Errors
+    /// When the client breaks off, or takes longer than [`REPLAYED_WITHIN`].
+    pub(crate) async fn peek(&mut self, len: usize, part_is_enough: bool) -> Result<(Bytes, bool), BodyError> {
+        let mut peeked = self.peeked.take().unwrap_or_default();
+        let wanted = len + usize::from(!part_is_enough);
+        let reading = async {
+            while peeked.data.len() < wanted {
+                match self.frame().await.transpose()?.map(Frame::into_data) {
+                    Some(Ok(data)) => peeked.data.extend_from_slice(&data),
+                    Some(Err(last)) => peeked.trailers = last.into_trailers().ok(),
+                    None => break,
+                }
+            }
+            Ok::<_, BodyError>(())
+        };
+        timeout(REPLAYED_WITHIN, reading).await.unwrap_or(Err(BodyError::Idle))?;
+        let is_whole = self.is_end_stream() && peeked.data.len() <= len;
+        let first = Bytes::copy_from_slice(&peeked.data[..peeked.data.len().min(len)]);
+        self.peeked = Some(peeked);
+        Ok((first, is_whole))
+    }
+}
+
+impl Peeked {
+    fn next(&mut self) -> Option<Frame<Bytes>> {
+        if self.data.is_empty() {
+            self.trailers.take().map(Frame::trailers)
+        } else {
+            Some(Frame::data(self.data.split().freeze()))
+        }
+    }
+}
+
+impl HttpBody for Received {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let Self { peeked, incoming, side, held, counted, interims, awaits_invitation } = self.get_mut();
+        if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next()) {
+            return Poll::Ready(Some(Ok(frame)));
+        }
+        let Some(arriving) = incoming else { return Poll::Ready(None) };
+        if take(awaits_invitation) {
+            interims.iter().for_each(Interims::invite);
+        }
+        let mut frame = arriving.poll_frame(cx);
+        // A chunked body shows its end only by `None`.
+        let whole = arriving.is_end_stream() || matches!(frame, Poll::Ready(None));
+        if let Some(side) = side {
+            frame = side.looked(cx, frame);
+            if whole {
+                side.timer().received(true);
+            }
+        }
+        let frame = ready!(frame);
+        if let (Some(counted), Some(Ok(frame))) = (counted, &frame) {
+            let length = frame.data_ref().map_or(0, Bytes::len);
+            counted.fetch_add(length as u64, Ordering::Relaxed);
+        }
+        // After an idle timeout, the rest may still arrive: it is discarded on drop.
+        if !matches!(frame, Some(Ok(_) | Err(BodyError::Idle))) {
+            (*incoming, *held) = (None, None);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let is_read = |peeked: &Peeked| peeked.data.is_empty() && peeked.trailers.is_none();
+        self.peeked.as_deref().is_none_or(is_read) && self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let rest = self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint);
+        match (&self.peeked, rest.exact()) {
+            // With a length, HTTP/1 has no trailers.
+            (Some(peeked), _) if peeked.trailers.is_some() => SizeHint::default(),
+            (Some(peeked), Some(rest)) => SizeHint::with_exact(rest + peeked.data.len() as u64),
+            _ => rest,
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Removes the scheme from an `:authority` such as `http://db:2379`, which old gRPC clients send: etcdctl 3.4 is one. Their
+//! servers ignore the field, but `h2` refuses the request.
+//!
+//! The shorter value takes less room in HPACK's table, so the table keeps every entry that the client may refer to.
+
+use bytes::Bytes;
+use httlib_huffman::{DecoderSpeed, decode};
+
+use super::frames::{Filter, Filtered, Frame, PREFACE_LEN};
+use crate::http::server::FRAME_MAX;
+use crate::net::socket::Stream;
+
+/// The type of a HEADERS frame (RFC 9113 §6.2).
+const HEADERS: u8 = 1;
+/// Its flags for padding and a priority, which those clients do not set.
+const PADDED_OR_PRIORITY: u8 = 0x28;
+/// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
+const AUTHORITY: u8 = 1;
+/// The pseudo-header fields, which come first, and two changes of the table's size.
+const FIELDS_MAX: usize = 7;
+/// The longest string whose length takes one byte (RFC 7541 §5.2).
+const SHORT_MAX: u8 = 126;
+
+/// Wraps a client's connection.
+pub(super) fn repaired(client: Stream) -> Stream {
+    Box::new(Filtered::new(client, PREFACE_LEN, Repair { is_needed: None }))
+}
+
+struct Repair {
+    /// Known after the first request. Other clients' further frames are not looked at.
+    is_needed: Option<bool>,
+}
+
+impl Filter for Repair {
+    fn wants(&self, kind: u8, len: usize) -> bool {
+        kind == HEADERS && len <= FRAME_MAX as usize && self.is_needed != Some(false)
+    }
+
+    fn replace(&mut self, frame: Frame) -> Frame {
+        let repaired = without_scheme(&frame.payload).filter(|_| frame.flags & PADDED_OR_PRIORITY == 0);
+        self.is_needed.get_or_insert(repaired.is_some());
+        Frame { payload: repaired.unwrap_or(frame.payload), ..frame }
+    }
+}
+
+/// Returns the header block with its authority repaired, if that needs it.
+fn without_scheme(block: &[u8]) -> Option<Bytes> {
+    let mut rest = block;
+    for _ in 0..FIELDS_MAX {
+        // RFC 7541 §6: the leading bits say how many are left for the index, and whether a value follows.
+        let first = *rest.first()?;
+        let (mask, has_value) = match first {
+            0x80.. => (0x7f, false),
+            0x40.. => (0x3f, true),
+            0x20.. => (0x1f, false),
+            _ => (0x0f, true),
+        };
+        let further = if first & mask == mask { rest[1..].iter().position(|byte| byte & 0x80 == 0)? + 1 } else { 0 };
+        rest = &rest[1 + further..];
+        if !has_value {
+            continue;
+        }
+        let (start, length) = (block.len() - rest.len(), *rest.first()?);
+        if first & mask == 0 || length & 0x7f > SHORT_MAX {
+            return None;
+        }
+        let (value, after) = rest[1..].split_at_checked(usize::from(length & 0x7f))?;
+        if first & mask == AUTHORITY {
+            let host = host_of(value, length & 0x80 != 0)?;
+            let length = u8::try_from(host.len()).ok().filter(|length| *length <= SHORT_MAX)?;
+            return Some([&block[..start], &[length], host.as_bytes(), after].concat().into());
+        }
+        rest = after;
+    }
+    None
+}
+
+/// Returns the host and port of a URL. `None` if `value` is none.
+fn host_of(value: &[u8], is_huffman: bool) -> Option<String> {
+    let mut text = if is_huffman { Vec::new() } else { value.to_vec() };
+    if is_huffman {
+        decode(value, &mut text, DecoderSpeed::FourBits).ok()?;
+    }
+    let (_, rest) = std::str::from_utf8(&text).ok()?.split_once("://")?;
+    rest.split('/').find(|part| !part.is_empty()).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// `:method: POST`, `:scheme: http`, a path, the authority, and one more field.
+    fn block(authority: &str, is_huffman: bool) -> Vec<u8> {
+        let mut value = if is_huffman { Vec::new() } else { authority.as_bytes().to_vec() };
+        if is_huffman {
+            httlib_huffman::encode(authority.as_bytes(), &mut value).expect("encoded");
+        }
+        let length = u8::try_from(value.len()).expect("short") | if is_huffman { 0x80 } else { 0 };
+        [b"\x3f\xe1\x1f\x83\x86\x45\x02/a\x41".as_slice(), &[length], &value, b"\xbe"].concat()
+    }
+
+    #[test]
+    fn only_an_authority_with_a_scheme_changes() {
+        for is_huffman in [false, true] {
+            for url in ["http://db:2379", "https://db:2379/", "dns:///db:2379"] {
+                assert_eq!(without_scheme(&block(url, is_huffman)), Some(block("db:2379", false).into()), "{url}");
+            }
+            for other in ["db:2379", "db/a", "http://", ""] {
+                assert_eq!(without_scheme(&block(other, is_huffman)), None, "{other}");
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_answered(bytes in prop::collection::vec(prop_oneof![Just(0xff), any::<u8>()], 0..100)) {
+            without_scheme(&bytes);
+            host_of(&bytes, true);
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Replaces and inserts single frames in the byte stream below `h2`, which has no hooks for that. All others pass uncopied.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::io::poll_read_buf;
+
+use crate::net::socket::{ByteStream, Stream};
+
+/// The bytes of a frame's header (RFC 9113 §4.1).
+const HEADER_LEN: usize = 9;
+/// The bytes of a client's preface (RFC 9113 §3.4).
+pub(super) const PREFACE_LEN: usize = 24;
+/// The bytes that are read at once while a frame is gathered.
+const PIECE: usize = 1024;
+
+/// A whole frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Frame {
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: [u8; 4],
+    pub(super) payload: Bytes,
+}
+
+impl Frame {
+    pub(super) fn encode(&self) -> Bytes {
+        let len = (self.payload.len() as u64).to_be_bytes();
+        [&len[5..], &[self.kind, self.flags], &self.stream, &self.payload].concat().into()
+    }
+}
+
+/// The changes to a connection's frames.
+pub(super) trait Filter: Send + Unpin {
+    /// Whether a frame of this type and payload length is gathered for [`replace`](Self::replace).
+    fn wants(&self, kind: u8, len: usize) -> bool;
+
+    /// Returns the frame that `h2` reads instead.
+    fn replace(&mut self, frame: Frame) -> Frame;
+
+    /// Returns a frame to send, or has the task woken when there is one.
+    fn next_to_send(&mut self, _: &mut Context<'_>) -> Option<Frame> {
+        None
+    }
+}
+
+/// A connection's stream with a [`Filter`].
+pub(super) struct Filtered<F> {
+    stream: Stream,
+    filter: F,
+    /// The incoming bytes that pass before the next frame's header.
+    passing: usize,
+    /// Incoming bytes that `h2` has not read yet.
+    held: BytesMut,
+    /// The unwritten rest of an inserted frame.
+    inserted: Bytes,
+}
+
+impl<F: Filter> Filtered<F> {
+    /// `preface` is the number of incoming bytes before the first frame.
+    pub(super) fn new(stream: Stream, preface: usize, filter: F) -> Self {
+        Self { stream, filter, passing: preface, held: BytesMut::new(), inserted: Bytes::new() }
+    }
+
+    /// Returns the length of the frame at the start of `bytes`, and whether the filter wants it.
+    fn look_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+        let [a, b, c, kind, ..] = *bytes.first_chunk::<HEADER_LEN>()?;
+        let len = u32::from_be_bytes([0, a, b, c]) as usize;
+        Some((HEADER_LEN + len, self.filter.wants(kind, len)))
+    }
+
+    /// Returns how many of the bytes that were just `read` pass as they are.
+    fn scan(&mut self, read: &[u8]) -> usize {
+        while self.passing < read.len()
+            && let Some((len, false)) = self.look_at(&read[self.passing..])
+        {
+            self.passing += len;
+        }
+        let passed = self.passing.min(read.len());
+        self.passing -= passed;
+        passed
+    }
+
+    /// Reads until the first of the held bytes may pass. Returns whether the stream goes on.
+    fn poll_gather(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        while self.passing == 0 {
+            match self.look_at(&self.held) {
+                Some((len, false)) => self.passing = len,
+                Some((len, true)) if len <= self.held.len() => {
+                    let mut whole = self.held.split_to(len).freeze();
+                    whole.advance(3);
+                    let (kind, flags, stream) = (whole.get_u8(), whole.get_u8(), whole.get_u32().to_be_bytes());
+                    let replaced = self.filter.replace(Frame { kind, flags, stream, payload: whole }).encode();
+                    self.passing = replaced.len();
+                    self.held = BytesMut::from(&[&replaced, &self.held[..]].concat()[..]);
+                }
+                _ => {
+                    self.held.reserve(PIECE);
+                    if ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.held))? == 0 {
+                        return Poll::Ready(Ok(false));
+                    }
+                }
+            }
+        }
+        Poll::Ready(Ok(true))
+    }
+
+    fn poll_inserted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.inserted.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.inserted))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.inserted.advance(count),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<F: Filter> ByteStream for Filtered<F> {}
+
+impl<F: Filter> AsyncRead for Filtered<F> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (this, before) = (self.get_mut(), buf.filled().len());
+        if this.held.is_empty() {
+            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+            let passed = before + this.scan(&buf.filled()[before..]);
+            this.held.extend_from_slice(&buf.filled()[passed..]);
+            buf.set_filled(passed);
+            if passed > before || this.held.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        if ready!(this.poll_gather(cx))? {
+            let count = this.passing.min(this.held.len()).min(buf.remaining());
+            buf.put_slice(&this.held[..count]);
+            this.held.advance(count);
+            this.passing -= count;
+            if this.held.is_empty() {
+                this.held = BytesMut::new();
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<F: Filter> AsyncWrite for Filtered<F> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_inserted(cx))?;
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_inserted(cx))?;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    /// `h2` flushes whenever its task runs, and only after whole frames and header blocks (`FramedWrite::flush`).
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_inserted(cx))?;
+        while let Some(frame) = self.filter.next_to_send(cx) {
+            self.inserted = frame.encode();
+            ready!(self.poll_inserted(cx))?;
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use proptest::prelude::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    /// Doubles the payload of frames of type 1.
+    struct Doubling;
+
+    impl Filter for Doubling {
+        fn wants(&self, kind: u8, _: usize) -> bool {
+            kind == 1
+        }
+
+        fn replace(&mut self, frame: Frame) -> Frame {
+            Frame { payload: frame.payload.repeat(2).into(), ..frame }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn only_wanted_frames_change_however_the_bytes_are_divided(
+            frames in prop::collection::vec((0..3_u8, prop::collection::vec(any::<u8>(), 0..40)), 0..12),
+            (written, read) in (1..200_usize, 1..200_usize),
+        ) {
+            let frame = |(kind, payload): (u8, Vec<u8>)| Frame { kind, flags: 4, stream: [0, 0, 0, 1], payload: payload.into() };
+            let frames: Vec<Frame> = frames.into_iter().map(frame).collect();
+            let changed = frames.iter().cloned().map(|frame| if frame.kind == 1 { Doubling.replace(frame) } else { frame });
+            let bytes = |frames: Vec<Frame>| [1; PREFACE_LEN].into_iter().chain(frames.iter().flat_map(Frame::encode)).collect();
+            let (expected, sent): (Vec<u8>, Vec<u8>) = (bytes(changed.collect()), bytes(frames));
+            let ((near, mut far), mut heard, mut piece) = (duplex(1 << 16), Vec::new(), vec![0; read]);
+            let mut filtered = Filtered::new(Box::new(near), PREFACE_LEN, Doubling);
+            for chunk in sent.chunks(written) {
+                far.write_all(chunk).now_or_never().expect("room").expect("written");
+                while let Some(count) = filtered.read(&mut piece).now_or_never() {
+                    heard.extend_from_slice(&piece[..count.expect("read")]);
+                }
+            }
+            prop_assert_eq!(heard, expected);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The messages with which a session between clusters moves to another connection, when a gateway on its way stops.
+//!
+//! 1. The called sidecar sends an [`Offer`], because its gateway has told it, or the caller [asks](Signal::Ask).
+//! 2. The caller opens a connection to the same sidecar through another gateway, with mutual TLS and [`MOVE_ALPN`]. It sends the
+//!    offer's secret, and the sidecar answers with one byte.
+//! 3. Both drop that TLS, and the session's own goes on over the new connection ([`crate::net::movable`]).
+//!
+//! Signals are frames of an unknown type, which earlier versions ignore (RFC 9113 §5.5). Requests would not do: a session
+//! takes none after a GOAWAY, and its streams may last for days beyond that.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use isthmus_model::service::selection::SidecarId;
+use tokio::sync::mpsc;
+
+use super::frames::{Filter, Filtered, Frame, PREFACE_LEN};
+use crate::net::socket::Stream;
+
+/// The protocol of a connection that continues a session.
+pub(crate) const MOVE_ALPN: &[u8] = b"isthmus-move";
+/// How long an offer is valid, and how long each step of a move may take.
+pub(crate) const OFFER_LASTS: Duration = Duration::from_secs(10);
+/// The type of the frames.
+const KIND: u8 = 0xf1;
+/// The largest payload that is read.
+const PAYLOAD_MAX: usize = 64;
+
+/// The secret that says which session a connection continues.
+pub(crate) type Secret = [u8; 32];
+
+/// The permission to move a session once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Offer {
+    pub(crate) secret: Secret,
+    /// The sidecar, as its gateways know it. The caller may have left the choice to them.
+    pub(crate) sidecar: SidecarId,
+}
+
+/// A message about a move.
+pub(crate) enum Signal {
+    /// The caller asks for an offer.
+    Ask,
+    Offer(Offer),
+}
+
+/// One end's signals. Each direction holds one; a further one is lost, and its sender repeats it.
+pub(crate) struct Signals {
+    outgoing: mpsc::Sender<Bytes>,
+    incoming: mpsc::Receiver<Bytes>,
+}
+
+/// The connection's end of the channels of [`Signals`].
+struct SignalFrames(Signals);
+
+impl Signals {
+    /// Wraps the stream of a session, on the called side if `is_server`.
+    pub(crate) fn on(stream: Stream, is_server: bool) -> (Stream, Self) {
+        let ((outgoing, to_send), (received, incoming)) = (mpsc::channel(1), mpsc::channel(1));
+        let frames = SignalFrames(Self { outgoing: received, incoming: to_send });
+        (Box::new(Filtered::new(stream, if is_server { PREFACE_LEN } else { 0 }, frames)), Self { outgoing, incoming })
+    }
+
+    pub(crate) fn send(&self, signal: &Signal) {
+        let _ = self.outgoing.try_send(match signal {
+            Signal::Ask => Bytes::new(),
+            Signal::Offer(Offer { secret, sidecar }) => [&secret[..], &sidecar.0.to_be_bytes()].concat().into(),
+        });
+    }
+
+    /// Returns the peer's next signal. Never returns once the connection has ended.
+    pub(crate) async fn next(&mut self) -> Signal {
+        while let Some(payload) = self.incoming.recv().await {
+            match payload.split_first_chunk().and_then(|(secret, id)| Some((*secret, *id.first_chunk()?))) {
+                Some((secret, id)) => {
+                    return Signal::Offer(Offer { secret, sidecar: SidecarId(u64::from_be_bytes(id)) });
+                }
+                None if payload.is_empty() => return Signal::Ask,
+                None => {}
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Forgets a signal that has arrived.
+    pub(crate) fn clear(&mut self) {
+        let _ = self.incoming.try_recv();
+    }
+}
+
+impl Filter for SignalFrames {
+    fn wants(&self, kind: u8, len: usize) -> bool {
+        kind == KIND && len <= PAYLOAD_MAX
+    }
+
+    fn replace(&mut self, frame: Frame) -> Frame {
+        let _ = self.0.outgoing.try_send(frame.payload.clone());
+        frame
+    }
+
+    fn next_to_send(&mut self, cx: &mut Context<'_>) -> Option<Frame> {
+        let Poll::Ready(payload) = self.0.incoming.poll_recv(cx) else { return None };
+        Some(Frame { kind: KIND, flags: 0, stream: [0; 4], payload: payload? })
+    }
+}

@@ -1,0 +1,158 @@
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, Join, ReadBuf, duplex, join, sink};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+
+const LAST_WORD: &[u8] = b"the last word";
+const RESET: io::ErrorKind = io::ErrorKind::ConnectionReset;
+
+impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> ByteStream for Join<R, W> {}
+
+fn start(
+    mut client: impl ByteStream + 'static,
+    mut server: impl ByteStream + 'static,
+    idle: Option<Duration>,
+) -> JoinHandle<io::Result<()>> {
+    tokio::spawn(async move { copy(&mut client, &mut server, Until { idle, cut: None }, None).await })
+}
+
+async fn error_of(copying: JoinHandle<io::Result<()>>) -> io::ErrorKind {
+    copying.await.expect("joined").expect_err("it is told").kind()
+}
+
+async fn pair() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let dialed = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
+    (dialed, listener.accept().await.expect("accepted").0)
+}
+
+/// A source that yields its bytes and then fails with the given error, without blocking.
+struct Failing(&'static [u8], io::ErrorKind);
+
+impl AsyncRead for Failing {
+    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let words = std::mem::take(&mut self.0);
+        buf.put_slice(words);
+        Poll::Ready(if words.is_empty() { Err(self.1.into()) } else { Ok(()) })
+    }
+}
+
+/// Refuses writes but has a response, as a server that responds before it has read everything.
+fn decided(answer: DuplexStream) -> impl ByteStream {
+    join(answer, duplex(1).0)
+}
+
+#[tokio::test]
+async fn everything_arrives_in_order_and_the_end_of_one_direction_leaves_the_other_open() {
+    let ((mut client, left), (right, mut server)) = (duplex(1 << 20), duplex(1 << 16));
+    let copying = start(left, right, None);
+    let sent: Vec<u8> = (0..3_000_000_u32).map(|number| number.to_le_bytes()[(number % 4) as usize]).collect();
+    let sending = async {
+        let (bulk, drops) = sent.split_at(sent.len() - 1_000);
+        client.write_all(bulk).await?;
+        for byte in drops {
+            client.write_u8(*byte).await?;
+        }
+        client.shutdown().await
+    };
+    let (mut heard, mut answer) = (Vec::new(), String::new());
+    tokio::try_join!(sending, server.read_to_end(&mut heard)).expect("copied");
+    assert!(heard == sent, "{} of {} bytes", heard.len(), sent.len());
+    server.write_all(b"answer").await.expect("still open");
+    drop(server);
+    client.read_to_string(&mut answer).await.expect("read to the end");
+    assert_eq!(answer, "answer");
+    copying.await.expect("joined").expect("copied");
+}
+
+#[tokio::test]
+async fn a_reset_follows_all_data_however_late_it_is_read() {
+    const LONG: usize = 8 << 20;
+    let ((mut client, left), mut heard) = (pair().await, Vec::new());
+    let answer = tokio::io::repeat(1).take(LONG as u64).chain(Failing(b"", RESET));
+    let copying = start(left, join(answer, sink()), None);
+    sleep(Duration::from_millis(50)).await;
+    let ended = client.read_to_end(&mut heard).await.expect_err("reset");
+    assert_eq!((ended.kind(), heard.len(), error_of(copying).await), (RESET, LONG, RESET));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_arrives_although_the_question_is_not_taken() {
+    let ((mut client, left), (mut server, right)) = (duplex(64), duplex(64));
+    client.write_all(b"question").await.expect("written");
+    let copying = start(left, decided(right), None);
+    tokio::task::yield_now().await;
+    server.write_all(b"answer").await.expect("written");
+    drop(server);
+    let mut answer = String::new();
+    client.read_to_string(&mut answer).await.expect("read to the end");
+    assert_eq!((answer.as_str(), error_of(copying).await), ("answer", io::ErrorKind::BrokenPipe));
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_one_side_is_gone_and_the_other_stuck_it_ends_soon() {
+    let ((mut client, left), (mut server, right)) = (duplex(1 << 10), duplex(8));
+    client.write_all(&[0; 512]).await.expect("written");
+    // The client reads no more of the response, and the server reads nothing before it has sent it.
+    server.write_all(b"answer").await.expect("written");
+    let (begun, (unread, _server)) = (Instant::now(), duplex(4));
+    let copies = [start(decided(left), right, None), start(join(Failing(LAST_WORD, RESET), sink()), unread, None)];
+    for (copying, expected) in copies.into_iter().zip([io::ErrorKind::BrokenPipe, RESET]) {
+        assert_eq!(error_of(copying).await, expected);
+    }
+    assert!(begun.elapsed() <= 2 * BROKEN_IDLE_MAX, "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_abort_and_an_endless_sender_without_a_reader_end_at_once() {
+    let (begun, (left, _client), denied) = (Instant::now(), duplex(64), io::ErrorKind::PermissionDenied);
+    assert_eq!(error_of(start(left, join(Failing(LAST_WORD, denied), sink()), None)).await, denied);
+    let (endless, gone) = (join(tokio::io::repeat(0), sink()), duplex(1).0);
+    assert_eq!(error_of(start(endless, decided(gone), None)).await, io::ErrorKind::BrokenPipe);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test]
+async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
+    let ((client, left), (right, mut server)) = (pair().await, pair().await);
+    let copying = start(left, right, None);
+    let flooding = tokio::spawn(async move {
+        let mut sent = 0_usize;
+        while let Ok(count) = server.write(&[0; 64 * 1024]).await {
+            sent += count;
+        }
+        sent
+    });
+    client.readable().await.expect("it comes");
+    // Closed with unread data, which causes a reset.
+    drop(client);
+    timeout(BROKEN_IDLE_MAX / 2, error_of(copying)).await.expect("nothing goes on for nobody");
+    let sent = flooding.await.expect("joined");
+    assert!(sent < 4 * DISCARDED_MAX, "{sent} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_limit_ends_a_silent_connection_and_never_a_trickling_one() {
+    let ((mut client, left), (right, mut server)) = (duplex(64), duplex(64));
+    let copying = start(left, right, Some(Duration::from_secs(16)));
+    for _ in 0..5 {
+        sleep(Duration::from_secs(15)).await;
+        client.write_all(b"x").await.expect("alive");
+        server.read_u8().await.expect("alive");
+    }
+    let last = Instant::now();
+    assert_eq!(error_of(copying).await, io::ErrorKind::TimedOut);
+    assert!((16..=18).contains(&last.elapsed().as_secs()), "{:?}", last.elapsed());
+
+    let ((mut client, left), (right, _server)) = (duplex(64), duplex(64));
+    let copying = start(left, right, None);
+    sleep(100 * IDLE_MAX).await;
+    client.shutdown().await.expect("half closed");
+    sleep(100 * IDLE_MAX).await;
+    assert!(!copying.is_finished());
+    drop(client);
+    let ended = timeout(2 * PROBE_AFTER, error_of(copying)).await;
+    assert_eq!(ended, Ok(io::ErrorKind::BrokenPipe), "a side that is gone is noticed without a read");
+}

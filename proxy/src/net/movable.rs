@@ -1,0 +1,306 @@
+//! A byte stream that moves to another connection, without a lost byte and without keeping any for a repetition.
+//!
+//! Each end begins the new connection with the number of bytes that it has written to the old one, and writes only to the new
+//! one from then on. It reads the old one until it has as many as its peer names. Ending the old one in one direction would say
+//! the same, but many HTTP proxies and load balancers then close the other direction too.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+use tokio_util::io::poll_read_buf;
+
+use super::flow_control::growth::WINDOW_MAX;
+
+/// The most bytes of the old connection that are read into memory while writes are blocked. Two ends that write before they
+/// read would otherwise wait for each other. Only bytes that were in flight can come.
+const READ_AHEAD_MAX: usize = WINDOW_MAX as usize;
+/// The room for each such read.
+const READ_AHEAD_PIECE: usize = 16 * 1024;
+
+/// Hands a [`Movable`] its next connection. The peer's has to get the other end of it.
+pub(crate) struct Switch<S>(mpsc::Sender<Box<S>>);
+
+impl<S> Switch<S> {
+    /// Returns whether the stream still exists.
+    pub(crate) async fn to(&self, next: S) -> bool {
+        self.0.send(Box::new(next)).await.is_ok()
+    }
+}
+
+/// The stream.
+pub(crate) struct Movable<S> {
+    current: S,
+    /// The bytes of the stream that were read from and written to the current connection.
+    read: u64,
+    written: u64,
+    is_shut: bool,
+    next: Option<mpsc::Receiver<Box<S>>>,
+    leaving: Option<Box<Leaving<S>>>,
+}
+
+/// The state of a move.
+struct Leaving<S> {
+    old: S,
+    /// The bytes that were read from `old`, including those `ahead`.
+    read: u64,
+    ahead: BytesMut,
+    /// The part of the own count that is not written yet.
+    own_count: BytesMut,
+    /// The part of the peer's count that was read.
+    peer_count: Vec<u8>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
+    pub(crate) fn new(current: S) -> Self {
+        Self { current, read: 0, written: 0, is_shut: false, next: None, leaving: None }
+    }
+
+    pub(crate) fn get_ref(&self) -> &S {
+        &self.current
+    }
+
+    pub(crate) fn get_mut(&mut self) -> &mut S {
+        &mut self.current
+    }
+
+    /// Returns the current connection. The stream must not have moved.
+    pub(crate) fn into_inner(self) -> S {
+        self.current
+    }
+
+    /// Lets the stream move.
+    pub(crate) fn switch(&mut self) -> Switch<S> {
+        let (switch, next) = mpsc::channel(1);
+        self.next = Some(next);
+        Switch(switch)
+    }
+
+    /// Takes the next connection if there is one. Ready when the current one takes the stream's bytes.
+    fn poll_switch(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.leaving.is_none()
+            && let Some(Poll::Ready(Some(next))) = self.next.as_mut().map(|next| next.poll_recv(cx))
+        {
+            let (old, read) = (std::mem::replace(&mut self.current, *next), std::mem::take(&mut self.read));
+            let own_count = BytesMut::from(&std::mem::take(&mut self.written).to_be_bytes()[..]);
+            self.leaving =
+                Some(Box::new(Leaving { old, read, ahead: BytesMut::new(), own_count, peer_count: Vec::new() }));
+        }
+        let Some(Leaving { own_count, .. }) = self.leaving.as_deref_mut() else { return Poll::Ready(Ok(())) };
+        while !own_count.is_empty() {
+            match ready!(Pin::new(&mut self.current).poll_write(cx, own_count))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => own_count.advance(count),
+            }
+        }
+        if self.is_shut { Pin::new(&mut self.current).poll_shutdown(cx) } else { Poll::Ready(Ok(())) }
+    }
+
+    fn poll_write_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let written = match self.poll_switch(cx)? {
+            Poll::Ready(()) => write(Pin::new(&mut self.current), cx)?,
+            Poll::Pending => Poll::Pending,
+        };
+        match (written, &mut self.leaving) {
+            (Poll::Ready(count), _) => self.written += count as u64,
+            (Poll::Pending, Some(leaving)) => leaving.read_ahead(cx),
+            (Poll::Pending, None) => {}
+        }
+        written.map(Ok)
+    }
+}
+
+impl<S: AsyncRead + Unpin> Leaving<S> {
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        while self.ahead.len() < READ_AHEAD_MAX {
+            self.ahead.reserve(READ_AHEAD_PIECE);
+            // The next read sees an end or an error again.
+            let Poll::Ready(Ok(count @ 1..)) = poll_read_buf(Pin::new(&mut self.old), cx, &mut self.ahead) else {
+                return;
+            };
+            self.read += count as u64;
+            // The socket will not report these bytes again.
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    fn poll_peer_count(&mut self, cx: &mut Context<'_>, new: &mut S) -> Poll<io::Result<u64>> {
+        loop {
+            if let Some(count) = self.peer_count.first_chunk() {
+                return Poll::Ready(Ok(u64::from_be_bytes(*count)));
+            }
+            let mut space = [0; size_of::<u64>()];
+            let mut part = ReadBuf::new(&mut space[self.peer_count.len()..]);
+            ready!(Pin::new(&mut *new).poll_read(cx, &mut part))?;
+            if part.filled().is_empty() {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+            self.peer_count.extend_from_slice(part.filled());
+        }
+    }
+
+    /// Reads the rest of the old connection. Returns whether there was any.
+    fn poll_rest(&mut self, cx: &mut Context<'_>, new: &mut S, buf: &mut ReadBuf<'_>) -> Poll<io::Result<bool>> {
+        if !self.ahead.is_empty() {
+            buf.put_slice(&self.ahead.split_to(self.ahead.len().min(buf.remaining())));
+            return Poll::Ready(Ok(true));
+        }
+        let before = buf.filled().len();
+        let old = Pin::new(&mut self.old).poll_read(cx, buf);
+        if let count @ 1.. = buf.filled().len() - before {
+            self.read += count as u64;
+            return Poll::Ready(Ok(true));
+        }
+        // A peer that has all of the old connection closes it, so its end may come before the count.
+        match ready!(self.poll_peer_count(cx, new)) {
+            Ok(count) if count == self.read => Poll::Ready(Ok(false)),
+            _ if old.is_pending() => Poll::Pending,
+            _ => Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "a connection broke while its session moved",
+            ))),
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Movable<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        loop {
+            let switched = this.poll_switch(cx);
+            let Some(leaving) = &mut this.leaving else { break };
+            if buf.remaining() == 0 || ready!(leaving.poll_rest(cx, &mut this.current, buf))? {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(switched)?;
+            this.leaving = None;
+        }
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut this.current).poll_read(cx, buf))?;
+        this.read += (buf.filled().len() - before) as u64;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Movable<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |current, cx| current.poll_write(cx, buf))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |current, cx| current.poll_write_vectored(cx, bufs))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.current.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.current).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_switch(cx))?;
+        self.is_shut = true;
+        Pin::new(&mut self.current).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    /// One end's traffic: the size of each write with the milliseconds before it, and the size of its reads.
+    type Traffic = (Vec<(usize, u64)>, usize);
+
+    fn traffic() -> impl Strategy<Value = Traffic> {
+        (prop::collection::vec((1..3_000_usize, 0..20_u64), 0..30), 1..2_000_usize)
+    }
+
+    fn bytes_of((writes, _): &Traffic) -> Vec<u8> {
+        (0..writes.iter().map(|(size, _)| size).sum()).map(|index: usize| (index % 251) as u8).collect()
+    }
+
+    /// Sends the traffic, and returns all that the peer sends.
+    async fn converse(stream: &mut Movable<DuplexStream>, traffic: &Traffic) -> io::Result<Vec<u8>> {
+        let (mut reader, mut writer) = split(stream);
+        let sending = async {
+            let mut rest = &bytes_of(traffic)[..];
+            for (size, pause) in &traffic.0 {
+                sleep(Duration::from_millis(*pause)).await;
+                writer.write_all(rest.split_off(..*size).expect("summed")).await?;
+            }
+            // Long enough for all moves.
+            sleep(Duration::from_secs(10)).await;
+            writer.shutdown().await
+        };
+        let receiving = async {
+            let (mut heard, mut piece) = (Vec::new(), vec![0; traffic.1]);
+            while let count @ 1.. = reader.read(&mut piece).await? {
+                heard.extend_from_slice(&piece[..count]);
+            }
+            Ok(heard)
+        };
+        Ok(tokio::try_join!(sending, receiving)?.1)
+    }
+
+    proptest! {
+        #[test]
+        fn a_stream_moves_at_any_point_while_both_ends_send(
+            (there, back) in (traffic(), traffic()),
+            moves in prop::collection::vec((0..100_u64, 0..30_u64, 1..5_000_usize), 1..6),
+        ) {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+            let heard = runtime.expect("a runtime").block_on(async {
+                let [mut near, mut far] = <[_; 2]>::from(duplex(700)).map(Movable::new);
+                let (near_switch, far_switch) = (near.switch(), far.switch());
+                let moving = async {
+                    for (pause, lag, room) in moves {
+                        let (near, far) = duplex(room);
+                        sleep(Duration::from_millis(pause)).await;
+                        assert!(near_switch.to(near).await);
+                        sleep(Duration::from_millis(lag)).await;
+                        assert!(far_switch.to(far).await);
+                    }
+                    Ok(())
+                };
+                let all = async { tokio::try_join!(converse(&mut near, &there), converse(&mut far, &back), moving) };
+                timeout(Duration::from_secs(60), all).await.expect("no end waits for the other").expect("unbroken")
+            });
+            prop_assert!(heard.0 == bytes_of(&back) && heard.1 == bytes_of(&there));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ends_that_write_before_they_read_free_the_old_connection_and_a_loss_on_it_is_an_error() {
+        let ((old, mut old_peer), (new, mut new_peer)) = (duplex(64), duplex(64));
+        let mut stream = Movable::new(old);
+        assert!(stream.switch().to(new).await);
+        tokio::select! {
+            _ = stream.write_all(&[0; 1_000]) => panic!("nothing reads the new connection"),
+            written = old_peer.write_all(&[1; 1_000]) => written.expect("taken"),
+        }
+        new_peer.write_u64(1_001).await.expect("written");
+        drop(old_peer);
+        let mut heard = Vec::new();
+        let error = stream.read_to_end(&mut heard).await.expect_err("a byte is missing");
+        assert_eq!((heard.len(), error.kind()), (1_000, io::ErrorKind::UnexpectedEof));
+    }
+}

@@ -1,0 +1,151 @@
+//! Connects to the application from its caller's address, without privileges.
+//!
+//! For the caller `a.b.c.d`, the sidecar binds to `127.b.c.d` and sets the time to live to `a`. A rule of `isthmus-proxy redirect`
+//! puts the first byte back. Without that rule the application would take the caller for localhost, so a datagram tests it
+//! before each connection, and again before the caller's first byte passes.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use isthmus_model::rules::traffic::Keepalive;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::IpBindAddressNoPort;
+use socket2::SockRef;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout};
+
+use super::socket::{connect_probed, new_socket, reset_on_close};
+
+/// The first bytes of the private ranges (RFC 1918) and of the shared one (RFC 6598).
+pub(crate) const FIRST_BYTES: [u8; 4] = [10, 100, 172, 192];
+/// The loopback addresses that stand for callers. The others mean localhost, the network, or a broadcast.
+pub(crate) const STAND_INS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 255, 255, 254)];
+/// How long a test that has failed is not repeated.
+const FAILED_FOR: Duration = Duration::from_secs(1);
+/// The time for a test's datagrams, which a filter may drop, is counted in turns: a pause of the process then costs only one.
+const TEST_TURN: Duration = Duration::from_millis(20);
+const TEST_TURNS: usize = 10;
+
+/// The loopback address and the time to live that stand for a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct StandIn {
+    caller: IpAddr,
+    address: Ipv4Addr,
+    ttl: u8,
+}
+
+impl StandIn {
+    fn new(caller: IpAddr, application: IpAddr) -> Option<Self> {
+        let (IpAddr::V4(four), IpAddr::V4(to)) = (caller, application) else { return None };
+        let [ttl, b, c, d] = four.octets();
+        let address = Ipv4Addr::new(127, b, c, d);
+        let is_mapped = FIRST_BYTES.contains(&ttl) && (STAND_INS[0]..=STAND_INS[1]).contains(&address);
+        (is_mapped && !to.is_loopback() && to != four).then_some(Self { caller, address, ttl })
+    }
+
+    /// Whether a datagram reaches `application` as the caller's, and the answer comes back.
+    async fn works(self, application: IpAddr) -> io::Result<bool> {
+        let (own, other) = (UdpSocket::bind((self.address, 0)).await?, UdpSocket::bind((application, 0)).await?);
+        own.set_ttl(self.ttl.into())?;
+        own.connect(other.local_addr()?).await?;
+        own.send(&[0]).await?;
+        let (_, seen) = other.recv_from(&mut [0]).await?;
+        if seen.ip() != self.caller {
+            return Ok(false);
+        }
+        other.send_to(&[0], seen).await?;
+        own.recv(&mut [0]).await.map(|_| true)
+    }
+}
+
+/// The connections to one sidecar's application. Holds the last test's time and result.
+#[derive(Debug, Default)]
+pub(crate) struct CallerAddresses(Mutex<Option<(Instant, bool)>>);
+
+impl CallerAddresses {
+    /// Connects to `application`: from the address of `caller` if that is possible, and otherwise from the own one.
+    pub(crate) async fn connect(
+        &self,
+        caller: Option<IpAddr>,
+        application: SocketAddr,
+        keepalive: Keepalive,
+        within: Duration,
+    ) -> io::Result<TcpStream> {
+        if let Some(stand_in) = caller.and_then(|caller| StandIn::new(caller, application.ip()))
+            && let Some(stream) = Box::pin(self.connect_as(stand_in, application, within)).await?
+        {
+            return Ok(stream);
+        }
+        connect_probed(application, keepalive, within).await
+    }
+
+    /// `None` if the rule is not in force.
+    async fn connect_as(
+        &self,
+        stand_in: StandIn,
+        application: SocketAddr,
+        within: Duration,
+    ) -> io::Result<Option<TcpStream>> {
+        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_just_failed = last.is_some_and(|(at, was_in_force)| !was_in_force && at.elapsed() < FAILED_FOR);
+        if has_just_failed || !self.test(stand_in, application.ip()).await {
+            return Ok(None);
+        }
+        let socket = new_socket(application, Keepalive::DEFAULT)?;
+        SockRef::from(&socket).set_ttl_v4(stand_in.ttl.into())?;
+        // Otherwise each connection would take a port from the whole pod, until a minute after its end.
+        setsockopt(&socket, IpBindAddressNoPort, &true)?;
+        socket.bind((stand_in.address, 0).into())?;
+        let stream = timeout(within, socket.connect(application)).await??;
+        if self.test(stand_in, application.ip()).await {
+            return Ok(Some(stream));
+        }
+        reset_on_close(Some(&stream));
+        Ok(None)
+    }
+
+    async fn test(&self, stand_in: StandIn, application: IpAddr) -> bool {
+        let (mut works, mut is_in_force) = (pin!(stand_in.works(application)), false);
+        for _ in 0..TEST_TURNS {
+            if let Ok(works) = timeout(TEST_TURN, &mut works).await {
+                is_in_force = works.unwrap_or(false);
+                break;
+            }
+        }
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace((Instant::now(), is_in_force));
+        if !is_in_force && last.is_some_and(|(_, was_in_force)| was_in_force) {
+            tracing::warn!("the application sees its own address as its callers': the rules of `redirect` are gone");
+        }
+        is_in_force
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_callers_have_a_stand_in_that_is_never_localhost() {
+        let of = |caller: &str, application: &str| {
+            let found = StandIn::new(caller.parse().expect("valid"), application.parse().expect("valid"));
+            found.map(|found| format!("{} {}", found.address, found.ttl)).unwrap_or_default()
+        };
+        for (caller, expected) in [
+            ("10.1.2.3", "127.1.2.3 10"),
+            ("100.64.0.1", "127.64.0.1 100"),
+            ("172.31.255.255", "127.31.255.255 172"),
+            ("192.168.0.1", "127.168.0.1 192"),
+            ("10.0.0.1", ""),
+            ("10.255.255.255", ""),
+            ("10.9.9.9", ""),
+            ("203.0.113.1", ""),
+            ("fd00::1", ""),
+        ] {
+            assert_eq!(of(caller, "10.9.9.9"), expected, "{caller}");
+        }
+        assert_eq!(of("10.1.2.3", "127.0.0.1"), "", "an application on loopback sees its callers there");
+    }
+}

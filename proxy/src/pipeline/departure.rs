@@ -1,0 +1,40 @@
+//! Tells when an instance has left a service that closes its connections then, as HAProxy's `shutdown-sessions` does.
+
+use std::future::pending;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use isthmus_model::name::ServiceName;
+use isthmus_model::view::View;
+
+use crate::data_plane::DataPlane;
+
+impl DataPlane {
+    /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in `service`.
+    /// `None` if the service keeps its connections.
+    #[must_use]
+    pub fn departure(&self, service: &ServiceName, address: IpAddr) -> Option<BoxFuture<'static, ()>> {
+        let view = self.view();
+        view.services.get(service).filter(|service| service.closes_connections())?;
+        // An instance gets connections while it is unhealthy, too, if all are.
+        let mut has_served = serves(&view, service, address) == Some(true);
+        let (mut views, service) = (self.watch_view(), service.clone());
+        Some(Box::pin(async move {
+            let has_left = |view: &Arc<View>| {
+                let serves = serves(view, &service, address);
+                has_served |= serves == Some(true);
+                has_served && serves == Some(false)
+            };
+            if views.wait_for(has_left).await.is_err() {
+                pending().await
+            }
+        }))
+    }
+}
+
+/// Whether the instance serves. `None` while a sidecar's view lacks the service, or that has dropped the option.
+fn serves(view: &View, service: &ServiceName, address: IpAddr) -> Option<bool> {
+    let service = view.services.get(service).filter(|service| service.closes_connections())?;
+    Some(service.endpoints_at(address).iter().any(|endpoint| endpoint.answers_any(&service.ports)))
+}

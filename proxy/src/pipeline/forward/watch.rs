@@ -1,0 +1,103 @@
+//! Tells the balancer about the ends of a request that no attempt returns: the client leaves, or the response fails
+//! after its head.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use http::Response;
+use http_body::Body as _;
+
+use super::Outgoing;
+use crate::http::Body;
+use crate::http::body::BodyError;
+use crate::http::held::{BodyEnd, Held};
+use crate::http::replay::Broke;
+use crate::observe::flow::grpc_status;
+use crate::pipeline::dry_run::is_dry_run;
+use crate::upstream::balance::Pick;
+use crate::upstream::balance::attempts::Attempts;
+use crate::upstream::balance::ending::{Ending, Verdict};
+use crate::upstream::balance::silence::CallKind;
+
+/// An attempt that waits for its response. Dropping it before its [`end`](Self::end) means that the client has left.
+pub(super) struct Waiting<'a> {
+    pick: &'a mut Pick,
+    outgoing: Option<&'a Outgoing<'a>>,
+    port: u16,
+}
+
+impl<'a> Waiting<'a> {
+    pub(super) fn new(pick: &'a mut Pick, outgoing: &'a Outgoing<'a>, port: u16) -> Self {
+        Self { pick, outgoing: Some(outgoing), port }
+    }
+
+    pub(super) fn pick(&mut self) -> &mut Pick {
+        self.pick
+    }
+
+    pub(super) fn end(&mut self) {
+        self.outgoing = None;
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let Some(outgoing) = self.outgoing else { return };
+        if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
+            let kind = CallKind::of(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
+            self.pick.record_ending(Ending::Abandoned(kind), Instant::now());
+        }
+    }
+}
+
+/// An attempt whose response has begun. The response's body holds it.
+pub(super) struct Responding {
+    pub(super) pick: Pick,
+    /// The ending by the head, while the body may still change it.
+    pending: Option<Ending>,
+    request_broke: Option<Broke>,
+}
+
+impl Responding {
+    /// Records the head of `response`.
+    pub(super) fn new(
+        mut pick: Pick,
+        response: &Response<Body>,
+        outgoing: &Outgoing<'_>,
+        attempts: &Attempts<'_>,
+    ) -> Self {
+        let ending = Ending::of_head(response);
+        if response.status().is_client_error() || matches!(ending, Ending::Grpc(1..)) {
+            pick.forget_suspect();
+        }
+        let is_final = ending.verdict() != Verdict::Healthy || response.body().is_end_stream();
+        if is_final {
+            attempts.record_ending(&pick, ending);
+        } else {
+            pick.record_answer(Instant::now());
+        }
+        Self { pick, pending: (!is_final).then_some(ending), request_broke: outgoing.body.watch_broke() }
+    }
+}
+
+impl Held for Responding {
+    fn on_end(&mut self, end: BodyEnd<'_>) {
+        let Some(by_head) = self.pending.take() else { return };
+        let ending = match end {
+            BodyEnd::Trailers(trailers) => grpc_status(trailers).map_or(by_head, Ending::Grpc),
+            BodyEnd::Failed(_) if self.request_broke.as_ref().is_some_and(Broke::is_set) => Ending::ClientFailed,
+            BodyEnd::Failed(BodyError::Broken(_)) => Ending::BrokeOff,
+            // A stream may pause for as long as it likes.
+            BodyEnd::Failed(BodyError::Idle) => by_head,
+        };
+        self.pick.record_ending(ending, Instant::now());
+    }
+}
+
+impl Drop for Responding {
+    fn drop(&mut self) {
+        if let Some(by_head) = self.pending {
+            self.pick.record_ending(by_head, Instant::now());
+        }
+    }
+}

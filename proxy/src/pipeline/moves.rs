@@ -1,0 +1,140 @@
+//! The called sidecar's part in moving a session to another gateway ([`signals`](crate::http::h2::signals)).
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use isthmus_identity::{random_digest, sha256};
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::selection::SidecarId;
+use isthmus_model::value::digest::Digest;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_rustls::server::TlsStream;
+
+use super::identify::PeerSession;
+use super::listener::Listener;
+use crate::data_plane::DataPlane;
+use crate::http::h2::signals::{OFFER_LASTS, Offer, Secret, Signal, Signals};
+use crate::metrics::Reason;
+use crate::net::movable::{Movable, Switch};
+
+/// The time from a gateway's notice to the offer. Most sessions have only short requests, and end before.
+const ENDS_WITHIN: Duration = Duration::from_millis(250);
+
+/// A connection that continues a session, with the address that it comes from.
+type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
+
+/// The open offers, at most one for each session, by the hash of their secret. Each has the caller that may use it.
+#[derive(Default)]
+pub(crate) struct Offers(Mutex<HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>>);
+
+/// Withdraws an offer when it is dropped.
+struct Open<'a>(&'a Offers, Digest);
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1);
+    }
+}
+
+impl Offers {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Hands a connection from `source` to the session that it continues, or closes it.
+    pub(crate) async fn redeem(&self, plane: &DataPlane, mut tls: TlsStream<Movable<TcpStream>>, source: IpAddr) {
+        let mut secret = Secret::default();
+        let read = timeout(OFFER_LASTS, tls.read_exact(&mut secret)).await;
+        // A caller that tries several ways closes all but one without a word.
+        let Ok(Ok(_)) = read else { return };
+        // This checks the certificate against the present denylist.
+        let session = plane.identity().peer(tls.get_ref().1).and_then(|peer| {
+            let (mut offers, key) = (self.lock(), sha256(&secret));
+            offers.get(&key).filter(|(caller, _)| caller == peer.id())?;
+            offers.remove(&key)
+        });
+        match session {
+            Some((_, session)) => drop(session.send((Box::new(tls), source))),
+            None => plane.metrics().handshake_failed(Reason::Identity),
+        }
+    }
+
+    /// Offers a move, and returns the connection with which the caller takes it in time.
+    async fn make(&self, caller: &SpiffeId, sidecar: SidecarId, signals: &mut Signals) -> Option<Continuation> {
+        let (secret, (redeem, mut redeemed)) = (random_digest().ok()?.0, oneshot::channel());
+        let open = Open(self, sha256(&secret));
+        self.lock().insert(open.1, (caller.clone(), redeem));
+        let ends = Instant::now() + OFFER_LASTS;
+        loop {
+            signals.send(&Signal::Offer(Offer { secret, sidecar }));
+            tokio::select! {
+                continuation = &mut redeemed => return continuation.ok(),
+                // The caller's question may have crossed the offer, so the secret stays.
+                _ = signals.next() => {}
+                () = sleep_until(ends) => return None,
+            }
+        }
+    }
+}
+
+/// A session from another cluster that can move.
+pub(crate) struct Moves<'a> {
+    pub(crate) listener: &'a Listener,
+    pub(crate) plane: &'a DataPlane,
+    pub(crate) session: &'a PeerSession,
+    /// The workload's address.
+    pub(crate) own: IpAddr,
+    pub(crate) signals: Signals,
+    pub(crate) switch: Switch<TcpStream>,
+}
+
+impl Moves<'_> {
+    /// Moves the session whenever its gateway stops or its caller asks. It first passes the gateway at `source`.
+    pub(crate) async fn run(mut self, mut source: IpAddr) -> Infallible {
+        loop {
+            tokio::select! {
+                () = self.listener.drain.wait_for_notice(source) => sleep(ENDS_WITHIN).await,
+                _ = self.signals.next() => {}
+            }
+            let Some(sidecar) = self.own_id() else { continue };
+            let offered = self.listener.offers.make(self.session.peer.id(), sidecar, &mut self.signals);
+            let Some((tls, from)) = Box::pin(offered).await else { continue };
+            match timeout(OFFER_LASTS, accept(tls)).await.unwrap_or_else(|late| Err(late.into())) {
+                Ok(stream) => {
+                    self.signals.clear();
+                    if self.switch.to(stream).await {
+                        source = from;
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(%error, service = %self.session.service, "a session stays on its connection")
+                }
+            }
+        }
+    }
+
+    /// The ID by which gateways find this sidecar. `None` if its workload has left the service.
+    fn own_id(&self) -> Option<SidecarId> {
+        let view = self.plane.view();
+        let ports =
+            view.services.get(&self.session.service)?.endpoints_at(self.own).iter().filter_map(|own| own.sidecar_port);
+        // Several workloads may share the address, and a container's port may be published under another number.
+        let port = ports.min_by_key(|port| *port != self.listener.port())?;
+        Some(SidecarId::of(SocketAddr::new(self.own, port)))
+    }
+}
+
+/// Confirms a move, and returns the connection once the caller has switched to it. Until then, the old one is untouched.
+async fn accept(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpStream> {
+    tls.write_u8(1).await?;
+    tls.flush().await?;
+    let stream = tls.into_inner().0.into_inner();
+    if stream.peek(&mut [0]).await? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(stream) }
+}

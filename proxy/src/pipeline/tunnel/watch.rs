@@ -1,0 +1,99 @@
+//! Tells the balancer whether a server answers on a TCP connection, or the client gives up first.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+use crate::net::socket::ByteStream;
+use crate::upstream::balance::Pick;
+use crate::upstream::balance::ending::Ending;
+use crate::upstream::balance::silence::CallKind;
+
+/// A client that closes sooner has not waited for an answer: it checks the port, or only sends.
+const WAITED_MIN: Duration = Duration::from_millis(100);
+
+/// The stream to a client.
+pub(super) struct WatchedClient<'a, S> {
+    client: S,
+    /// The destination, until its first bytes.
+    unanswered: Option<&'a Pick>,
+    kind: CallKind,
+    has_sent: bool,
+    /// The time from which the client waits for an answer. `None` for an unused connection of a pool.
+    waits_since: Option<Instant>,
+}
+
+impl<'a, S> WatchedClient<'a, S> {
+    pub(super) fn new(client: S, pick: &'a Pick, port: u16) -> Self {
+        let kind = CallKind::of(port, None);
+        let waits_since = pick.expects_greeting(kind).then(Instant::now);
+        Self { client, unanswered: Some(pick), kind, has_sent: false, waits_since }
+    }
+
+    fn record_answer(&mut self) {
+        let Some(pick) = self.unanswered.take() else { return };
+        if !self.has_sent {
+            pick.record_greeting(self.kind);
+        }
+        pick.record_success(Instant::now());
+    }
+}
+
+impl<S: ByteStream> ByteStream for WatchedClient<'_, S> {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.client.socket()
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.client.poll_reset(cx)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
+        let Some(pick) = self.unanswered else { return Poll::Ready(read) };
+        let now = Instant::now();
+        if buf.filled().len() > before {
+            (self.has_sent, self.waits_since) = (true, Some(now));
+        } else if self.waits_since.take().is_some_and(|since| now - since >= WAITED_MIN) {
+            pick.record_ending(Ending::Abandoned(self.kind), now);
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if !buf.is_empty() {
+            self.record_answer();
+        }
+        Pin::new(&mut self.client).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.record_answer();
+        Pin::new(&mut self.client).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.client.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.client).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.client).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,109 @@
+//! The ways in which a call can end, and the meaning of each for the health of its destination.
+
+use http::{Response, StatusCode};
+
+use super::outliers::Failure;
+use super::silence::CallKind;
+use crate::observe::flow::grpc_status;
+
+/// The end of one attempt, in any protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// An HTTP response, which is complete or which the client has left.
+    Status(StatusCode),
+    /// A gRPC status, in headers or trailers.
+    Grpc(u8),
+    /// The destination's data plane refuses the call, as any other would.
+    Refused,
+    /// The address does not accept a connection.
+    AddressSilent,
+    /// No session opens, or the application does not accept a connection.
+    Unreachable,
+    /// The connection broke before or during the response.
+    BrokeOff,
+    /// No response began within the route's timeout.
+    TimedOut,
+    /// The client gave up before any response.
+    Abandoned(CallKind),
+    /// The client's own request broke off, or was still being sent at the timeout.
+    ClientFailed,
+    /// A limit of a data plane was reached.
+    NoCapacity,
+}
+
+/// The meaning of an [`Ending`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Healthy,
+    Failed(Failure),
+    /// The destination hangs, or the call is one that waits ([`silence`](super::silence)).
+    Unanswered(CallKind),
+    Unknown,
+}
+
+impl Ending {
+    /// The ending that the head of a response shows.
+    pub(crate) fn of_head<B>(response: &Response<B>) -> Self {
+        let grpc = (response.status() == StatusCode::OK).then(|| grpc_status(response.headers())).flatten();
+        grpc.map_or(Self::Status(response.status()), Self::Grpc)
+    }
+
+    /// Returns the meaning for the destination's health.
+    pub(crate) fn verdict(self) -> Verdict {
+        match self {
+            Self::Status(status) => match status.as_u16() {
+                502..=504 => Verdict::Failed(Failure::GatewayError),
+                500 | 505..=599 => Verdict::Failed(Failure::ServerError),
+                _ => Verdict::Healthy,
+            },
+            // By their HTTP counterparts in `google/rpc/code.proto`: DEADLINE_EXCEEDED and UNAVAILABLE are 504 and 503.
+            Self::Grpc(4 | 14) => Verdict::Failed(Failure::GatewayError),
+            // UNKNOWN, INTERNAL and DATA_LOSS are 500.
+            Self::Grpc(2 | 13 | 15) => Verdict::Failed(Failure::ServerError),
+            Self::Grpc(_) | Self::Refused => Verdict::Healthy,
+            Self::AddressSilent => Verdict::Failed(Failure::Address),
+            Self::Unreachable => Verdict::Failed(Failure::Connect),
+            Self::BrokeOff | Self::TimedOut => Verdict::Failed(Failure::Reset),
+            Self::Abandoned(kind) => Verdict::Unanswered(kind),
+            Self::ClientFailed | Self::NoCapacity => Verdict::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Failure::{Address, Connect, GatewayError, Reset, ServerError};
+    use Verdict::{Failed, Healthy, Unanswered, Unknown};
+
+    use super::*;
+
+    fn status(code: u16) -> Ending {
+        Ending::Status(StatusCode::from_u16(code).expect("a status"))
+    }
+
+    #[test]
+    fn every_ending_has_its_verdict() {
+        let kind = CallKind::of(80, None);
+        for (endings, verdict) in [
+            (&[101, 200, 304, 404, 429, 501].map(status)[..], Healthy),
+            (&[Ending::Refused], Healthy),
+            (&[500, 507].map(status), Failed(ServerError)),
+            (&[502, 503, 504].map(status), Failed(GatewayError)),
+            (&[Ending::AddressSilent], Failed(Address)),
+            (&[Ending::Unreachable], Failed(Connect)),
+            (&[Ending::BrokeOff, Ending::TimedOut], Failed(Reset)),
+            (&[Ending::Abandoned(kind)], Unanswered(kind)),
+            (&[Ending::ClientFailed, Ending::NoCapacity], Unknown),
+        ] {
+            endings.iter().for_each(|ending| assert_eq!(ending.verdict(), verdict, "{ending:?}"));
+        }
+    }
+
+    #[test]
+    fn grpc_statuses_count_as_their_http_counterparts() {
+        let counterparts = [200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
+        for (grpc, http) in (0..).zip(counterparts) {
+            assert_eq!(Ending::Grpc(grpc).verdict(), status(http).verdict(), "{grpc}");
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! A destination that was chosen for one attempt, and the record of how that attempt goes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use isthmus_model::decision::plan::{Upstream, UpstreamKey};
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::rules::traffic::TrafficPolicy;
+
+use super::PortBalancer;
+use crate::metrics::ServiceLabels;
+use crate::upstream::balance::candidates::Candidate;
+use crate::upstream::balance::circuit_breaker::{Kind, Overflow, Permit};
+use crate::upstream::balance::ending::{Ending, Verdict};
+use crate::upstream::balance::load::{Load, Target};
+use crate::upstream::balance::outliers::{Failure, Record};
+use crate::upstream::balance::silence::CallKind;
+
+/// A destination chosen for one attempt. It counts as load there until it is dropped.
+#[derive(Debug)]
+pub struct Pick {
+    /// The chosen upstream.
+    pub destination: Arc<Upstream>,
+    pub(in crate::upstream::balance) proximity: Proximity,
+    traffic: Arc<PortBalancer>,
+    policy: Arc<TrafficPolicy>,
+    load: Load,
+    /// The state of the destination's gateway, if that serves other destinations too.
+    gateway: Option<Arc<Target>>,
+    /// The beginning of the wait for an answer.
+    asked_at: Instant,
+    /// Whether that wait goes into the latency average.
+    is_timed: bool,
+    /// The destination that may hang, if this attempt is its probe.
+    pub(super) suspect: Option<Arc<Target>>,
+}
+
+impl Pick {
+    pub(super) fn new(
+        traffic: &Arc<PortBalancer>,
+        policy: &Arc<TrafficPolicy>,
+        proximity: Proximity,
+        candidate: &Candidate,
+        now: Instant,
+    ) -> Self {
+        Self {
+            destination: candidate.upstream.clone(),
+            proximity,
+            traffic: traffic.clone(),
+            policy: policy.clone(),
+            load: Load::for_target(&candidate.target),
+            gateway: candidate.gateway.clone(),
+            asked_at: now,
+            is_timed: true,
+            suspect: None,
+        }
+    }
+
+    pub(super) fn target(&self) -> &Arc<Target> {
+        &self.load.0
+    }
+
+    /// The destination's key.
+    #[must_use]
+    pub fn key(&self) -> &UpstreamKey {
+        &self.target().key
+    }
+
+    /// Takes one of the service's circuit breaker permits.
+    ///
+    /// # Errors
+    /// [`Overflow`], if the limit for `kind` is reached.
+    pub fn try_acquire(&self, kind: Kind) -> Result<Permit, Overflow> {
+        self.traffic.permits.try_acquire(kind, &self.policy.limits)
+    }
+
+    /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
+    /// open.
+    pub fn restart_timer(&mut self, now: Instant) {
+        self.asked_at = now;
+    }
+
+    /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
+    /// would keep requests away for seconds.
+    pub fn ignore_latency(&mut self) {
+        self.is_timed = false;
+    }
+
+    /// Records the beginning of a response that has not failed so far. Its [ending](Self::record_ending) follows.
+    pub(crate) fn record_answer(&mut self, now: Instant) {
+        self.record_good(Record::record_answer, now);
+        self.judge_suspect(now);
+        (self.is_timed, self.suspect) = (false, None);
+    }
+
+    /// Keeps this attempt from proving that another destination hangs. A refusal is quick for calls that would wait too.
+    pub(crate) fn forget_suspect(&mut self) {
+        self.suspect = None;
+    }
+
+    /// Records that the server has spoken first on a connection of this kind.
+    pub(crate) fn record_greeting(&self, kind: CallKind) {
+        self.traffic.greeted.fetch_or(kind.bit(), Ordering::Relaxed);
+    }
+
+    /// Whether servers are known to speak first on connections of this kind.
+    pub(crate) fn expects_greeting(&self, kind: CallKind) -> bool {
+        self.traffic.greeted.load(Ordering::Relaxed) & kind.bit() != 0
+    }
+
+    /// Records that a TCP connection is open. The server's first bytes are a success.
+    pub(crate) fn record_opened(&mut self, now: Instant) {
+        self.record_good(Record::record_opened, now);
+        (self.is_timed, self.asked_at) = (false, now);
+    }
+
+    /// Records a good response: updates the latency, and readmits a destination that is on trial.
+    pub fn record_success(&self, now: Instant) {
+        self.record_good(Record::record_success, now);
+        self.judge_suspect(now);
+    }
+
+    fn record_good(&self, change: fn(&mut Record) -> bool, now: Instant) {
+        if self.is_timed {
+            self.target().record_latency(self.waited(now), now);
+        }
+        let gateway = self.gateway.iter().map(|gateway| (gateway, Record::record_success as fn(&mut Record) -> bool));
+        for (target, change) in gateway.chain([(self.target(), change)]) {
+            if target.is_marked() && target.update_record(change) {
+                target.begin_slow_start(now);
+                self.traffic.turn.fetch_add(1, Ordering::AcqRel);
+                tracing::info!(service = %self.traffic.service, destination = ?target.key, "answers again");
+            }
+        }
+    }
+
+    fn waited(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.asked_at)
+    }
+
+    fn judge_suspect(&self, now: Instant) {
+        if let Some(suspect) = &self.suspect {
+            self.may_eject(suspect, &"it hangs", |record| {
+                record.record_probe(self.waited(now), &self.policy.outliers, now)
+            });
+        }
+    }
+
+    /// Records that the destination's session has opened, while the request went to another destination.
+    pub(in crate::upstream::balance) fn record_session_opened(&self, now: Instant) {
+        for target in self.gateway.iter().chain([self.target()]) {
+            target.update_record(|record| record.pass_trial_on(now));
+        }
+    }
+
+    /// Records the end of the attempt.
+    pub(crate) fn record_ending(&self, ending: Ending, now: Instant) {
+        match ending.verdict() {
+            Verdict::Healthy => self.record_success(now),
+            Verdict::Failed(failure) => self.record_failure(failure, now),
+            Verdict::Unanswered(kind) => {
+                let (target, waited) = (self.target(), self.waited(now));
+                let since = now.checked_sub(waited.min(target.silent_for(now))).unwrap_or(now);
+                let policy = &self.policy.outliers;
+                self.may_eject(target, &"it hangs", |record| {
+                    record.record_abandoned((kind, waited), since, policy, now)
+                });
+            }
+            Verdict::Unknown => {}
+        }
+    }
+
+    /// Returns the target that a failure counts against: the gateway, if its address failed.
+    fn blamed_target(&self, failure: Failure) -> &Arc<Target> {
+        self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(self.target())
+    }
+
+    /// Whether a failure would end a trial.
+    pub(in crate::upstream::balance) fn is_on_trial(&self, failure: Failure) -> bool {
+        self.blamed_target(failure).is_on_trial()
+    }
+
+    /// Records a failure, which may eject the destination or its gateway.
+    pub fn record_failure(&self, failure: Failure, now: Instant) {
+        let policy = &self.policy.outliers;
+        let spare = !failure.is_certain() && self.traffic.is_ejected_enough(policy, now);
+        self.may_eject(self.blamed_target(failure), &failure, |record| {
+            record.record_failure(failure, policy, spare, now)
+        });
+    }
+
+    /// Applies a change that returns the duration of an ejection, if it causes one.
+    fn may_eject(
+        &self,
+        target: &Target,
+        failure: &dyn std::fmt::Debug,
+        change: impl FnOnce(&mut Record) -> Option<Duration>,
+    ) {
+        let Some(ejected_for) = target.update_record(change) else { return };
+        self.traffic.turn.fetch_add(1, Ordering::AcqRel);
+        let labels = ServiceLabels { service: self.traffic.service.to_string() };
+        self.traffic.metrics.ejections.get_or_create(&labels).inc();
+        tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");
+    }
+}

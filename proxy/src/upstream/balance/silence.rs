@@ -1,0 +1,131 @@
+//! Tells a destination that hangs from one whose calls wait by design, such as long polls.
+//!
+//! Clients give up on both. So abandoned calls only raise a suspicion, and one call of the same kind then goes to another
+//! destination as a probe. If that answers sooner than the clients gave up, the suspect is ejected.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::{Duration, Instant};
+
+use http::{Method, Uri};
+
+/// A destination is suspected after so many abandoned calls, if it has answered nothing for [`SUSPECTED_AFTER`].
+const ABANDONED_MIN: u32 = 3;
+const SUSPECTED_AFTER: Duration = Duration::from_secs(3);
+/// With abandoned calls of so many kinds, any call may be the probe: paths that contain names never repeat.
+const KINDS_MAX: u32 = 4;
+/// The pause after the first probe. It doubles, so that few long polls leave their cluster.
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The time after its last abandoned call for which a destination gets no probes, because it would answer no sooner.
+const UNFIT_FOR: Duration = Duration::from_secs(30);
+
+/// One of 64 classes of calls. A quick call must not be compared with long polls beside it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CallKind(u8);
+
+impl CallKind {
+    /// The kind of a `request`, or of a TCP connection. Values of the query do not count, nor do segments of the path that
+    /// look like ids.
+    pub(crate) fn of(port: u16, request: Option<(&Method, &Uri)>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        port.hash(&mut hasher);
+        if let Some((method, uri)) = request {
+            let is_id = |segment: &&str| segment.contains(|c: char| c.is_ascii_digit());
+            let words = uri.path().split('/').filter(|segment| !is_id(segment));
+            let keys =
+                uri.query().into_iter().flat_map(|query| query.split('&')).filter_map(|pair| pair.split('=').next());
+            words.chain(keys).chain([method.as_str()]).for_each(|part| part.hash(&mut hasher));
+        }
+        Self(hasher.finish().to_le_bytes()[0] % 64)
+    }
+
+    pub(super) fn bit(self) -> u64 {
+        1 << self.0
+    }
+}
+
+/// The calls that clients have abandoned since a destination last answered.
+#[derive(Debug)]
+pub(super) struct Silence {
+    last: Instant,
+    abandoned: u32,
+    /// A bit for each [`CallKind`].
+    kinds: u64,
+    longest_wait: Duration,
+    next_probe: Instant,
+    pause: Duration,
+    /// Whether the answer to the present probe is a proof. The first of another kind than the abandoned calls is none.
+    is_decisive: bool,
+}
+
+impl Silence {
+    /// A silence that began at `since`.
+    pub(super) fn new(since: Instant) -> Self {
+        let (last, next_probe, pause) = (since, since + SUSPECTED_AFTER, PROBE_PAUSE);
+        Self { last, abandoned: 0, kinds: 0, longest_wait: Duration::ZERO, next_probe, pause, is_decisive: false }
+    }
+
+    pub(super) fn record_abandoned(&mut self, kind: CallKind, waited: Duration, now: Instant) {
+        (self.last, self.abandoned) = (now, self.abandoned.saturating_add(1));
+        (self.kinds, self.longest_wait) = (self.kinds | kind.bit(), self.longest_wait.max(waited));
+    }
+
+    /// Whether the destination has lately left a call unanswered.
+    pub(super) fn is_recent(&self, now: Instant) -> bool {
+        now < self.last + UNFIT_FOR
+    }
+
+    /// Whether a call of this kind should go elsewhere as a probe.
+    pub(super) fn wants_probe(&self, kind: CallKind, now: Instant) -> bool {
+        let is_comparable = self.kinds & kind.bit() != 0 || self.kinds.count_ones() >= KINDS_MAX;
+        self.abandoned >= ABANDONED_MIN && now >= self.next_probe && is_comparable
+    }
+
+    pub(super) fn begin_probe(&mut self, kind: CallKind, now: Instant) {
+        self.is_decisive = self.kinds & kind.bit() != 0 || self.pause > PROBE_PAUSE;
+        (self.next_probe, self.pause) = (now + self.pause, (2 * self.pause).min(PROBE_PAUSE_MAX));
+    }
+
+    /// Whether a probe that was answered after `took` proves that the destination hangs.
+    pub(super) fn is_proven_by(&self, took: Duration) -> bool {
+        self.is_decisive && took < self.longest_wait
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(method: &str, target: &str) -> CallKind {
+        CallKind::of(80, Some((&method.parse().expect("valid"), &target.parse().expect("valid"))))
+    }
+
+    #[test]
+    fn ids_and_values_make_no_other_kind() {
+        assert_eq!(kind("GET", "/poll/17?after=3"), kind("GET", "/poll/9f2c?after=x"));
+        for other in [kind("POST", "/messages?wait=30"), kind("GET", "/messages"), kind("GET", "/health?wait=30")] {
+            assert_ne!(kind("GET", "/messages?wait=30"), other);
+        }
+    }
+
+    #[test]
+    fn a_probe_of_another_kind_has_to_be_repeated() {
+        let (start, waited, quickly) = (Instant::now(), Duration::from_secs(1), Duration::from_millis(5));
+        for (probe, proofs) in [(CallKind(0), [true, true]), (CallKind(9), [false, true])] {
+            let mut silence = Silence::new(start);
+            (0..3).for_each(|kind| silence.record_abandoned(CallKind(kind), waited, start));
+            assert!(
+                !silence.wants_probe(CallKind(0), start) && !silence.wants_probe(CallKind(9), start + SUSPECTED_AFTER)
+            );
+            silence.record_abandoned(CallKind(3), waited, start);
+            for (now, is_proof) in
+                [SUSPECTED_AFTER, SUSPECTED_AFTER + PROBE_PAUSE].map(|after| start + after).into_iter().zip(proofs)
+            {
+                assert!(silence.wants_probe(probe, now));
+                silence.begin_probe(probe, now);
+                assert!(!silence.wants_probe(probe, now) && !silence.is_proven_by(waited));
+                assert_eq!(silence.is_proven_by(quickly), is_proof);
+            }
+        }
+    }
+}

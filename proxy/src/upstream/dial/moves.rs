@@ -1,0 +1,130 @@
+//! The caller's part in moving a session to another gateway ([`signals`](crate::http::h2::signals)).
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_identity::tls::LiveIdentity;
+use isthmus_identity::tls::race::{Progress, RELAYED_PATIENCE_MIN, race};
+use isthmus_model::health::Reach;
+use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::service::selection::Selection;
+use isthmus_model::view::View;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::fallback::first_success;
+use super::handshake;
+use crate::http::h2::signals::{MOVE_ALPN, OFFER_LASTS, Offer, Signal, Signals};
+use crate::net::movable::Switch;
+use crate::net::send_queue::Refilled;
+use crate::net::socket::connect_balanced;
+
+/// How often a session looks whether its way is still in the view. Only the view tells of a gateway of the own cluster that stops.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The pause after a failed attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The attempts that follow a failed one: for as long as a gateway drains by default.
+const RETRIES_MAX: u32 = 40;
+/// The time after these in which the session asks for no offer.
+const QUIET_FOR: Duration = Duration::from_secs(300);
+
+/// A session to a sidecar of another cluster.
+pub(in crate::upstream) struct Moves {
+    pub(super) identity: LiveIdentity,
+    pub(super) view: watch::Receiver<Arc<View>>,
+    pub(super) peer: SpiffeId,
+    pub(super) service: ServiceName,
+    /// The address of its present connection.
+    pub(super) way: SocketAddr,
+    pub(super) signals: Signals,
+    pub(super) switch: Switch<Refilled>,
+}
+
+impl Moves {
+    /// Takes each offer of the peer, and asks for one when the session's way is gone. Calls `on_move` after each move.
+    pub(in crate::upstream) async fn run(mut self: Box<Self>, on_move: impl Fn()) -> Infallible {
+        let (mut used, mut failures, mut quiet_until) = (None, 0, Instant::now());
+        loop {
+            let offer = match timeout(LOOK_EVERY, self.signals.next()).await {
+                Ok(Signal::Offer(offer)) if used != Some(offer) => offer,
+                Ok(_) => continue,
+                Err(_) => {
+                    let ways = self.ways(0);
+                    if !ways.is_empty() && !ways.contains(&self.way) && quiet_until <= Instant::now() {
+                        self.signals.send(&Signal::Ask);
+                    }
+                    continue;
+                }
+            };
+            match timeout(OFFER_LASTS, Box::pin(self.open(offer))).await.unwrap_or_else(|late| Err(late.into())) {
+                Ok((stream, way)) => {
+                    tracing::debug!(service = %self.service, from = %self.way, to = %way, "a session moves");
+                    (used, failures, self.way) = (Some(offer), 0, way);
+                    if self.switch.to(stream).await {
+                        on_move();
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(service = %self.service, %error, "a session stays on its connection");
+                    failures = (failures + 1) % RETRIES_MAX;
+                    sleep(RETRY_PAUSE).await;
+                    if failures > 0 {
+                        self.signals.send(&Signal::Ask);
+                    } else {
+                        quiet_until = Instant::now() + QUIET_FOR;
+                    }
+                }
+            }
+        }
+    }
+
+    /// The addresses that lead to the peer's cluster, best first; `turn` spreads sessions over equal ones. The present one is
+    /// among them, because it may be a load balancer's. A gateway that stops has closed its port.
+    fn ways(&self, turn: usize) -> Vec<SocketAddr> {
+        let view = self.view.borrow().clone();
+        let gateways = view
+            .clusters
+            .get(&self.peer.trust_domain.cluster)
+            .into_iter()
+            .flat_map(|cluster| cluster.gateways.values());
+        let mut up: Vec<_> = gateways.filter(|gateway| gateway.reach != Reach::Down).collect();
+        let first = turn % up.len().max(1);
+        up.rotate_left(first);
+        up.sort_by_key(|gateway| gateway.east_west == self.way);
+        let mut ways = Vec::new();
+        for way in up.iter().map(|gateway| &gateway.east_west).chain(up.iter().flat_map(|gateway| &gateway.fallbacks)) {
+            if !ways.contains(way) {
+                ways.push(*way);
+            }
+        }
+        ways
+    }
+
+    /// Returns a connection on which the peer has confirmed the move, and its address.
+    async fn open(&self, Offer { secret, sidecar }: Offer) -> io::Result<(Refilled, SocketAddr)> {
+        let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
+        let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());
+        let config = self.identity.client_config(Arc::new(move |id: &SpiffeId| *id == peer), &[MOVE_ALPN]);
+        let open_at = async |way: Option<SocketAddr>| {
+            let way = way.ok_or(io::ErrorKind::AddrNotAvailable)?;
+            let (connect, handshake) =
+                (|segments| connect_balanced(way, segments), |tcp| handshake(config.clone(), &sni, tcp));
+            race(&way, connect, handshake, RELAYED_PATIENCE_MIN, &Progress::default()).await
+        };
+        let opened = first_success(Duration::ZERO, &self.ways(secret[0].into()), &open_at).await;
+        let Some((mut tls, Some(way))) = opened else {
+            return Err(io::Error::other("no other gateway leads to the sidecar"));
+        };
+        tls.write_all(&secret).await?;
+        tls.flush().await?;
+        tls.read_u8().await?;
+        let mut stream = tls.into_inner().0.into_inner();
+        stream.tune();
+        Ok((stream, way))
+    }
+}

@@ -1,0 +1,256 @@
+//! Failures that neither refuse a connection nor answer with 5xx: instances that hang, and the ways in which gRPC ends.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use h2::client::SendRequest;
+use h2::server::SendResponse;
+use http::{HeaderMap, Request, Response};
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_proxy::metrics::ServiceLabels;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::federation::{
+    ANY_PORT, Federation, HOST, HTTP, Outbound, SERVICE, TCP, Workload, app, echo, endpoint, frozen, get,
+    mortal_gateway, read_head, remote, reviews, splicing_gateway,
+};
+
+/// The time after which the callers give up.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// An empty gRPC message.
+const MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
+
+/// A caller with one instance in its own cluster and one in another.
+struct Sites {
+    caller: Outbound,
+    _instances: [Workload; 2],
+    _federation: Federation,
+}
+
+impl Sites {
+    async fn new(near: SocketAddr, far: SocketAddr) -> Self {
+        let federation = Federation::found(&["us-east", "us-west"]);
+        let near = federation.workload("us-east", near, near).await;
+        let far = federation.workload("us-west", far, far).await;
+        let offer = remote("us-west", OtherRegion, splicing_gateway(far.address).await);
+        let caller = federation.outbound("us-east", reviews(vec![near.endpoint.clone()], vec![offer])).await;
+        Self { caller, _instances: [near, far], _federation: federation }
+    }
+
+    async fn connect(&self) -> TcpStream {
+        let mut stream = TcpStream::connect(self.caller.address).await.expect("connected");
+        let connect = format!("CONNECT {HOST}:{TCP} HTTP/1.1\r\nhost: {HOST}:{TCP}\r\n\r\n");
+        stream.write_all(connect.as_bytes()).await.expect("sent");
+        read_head(&mut stream).await;
+        stream
+    }
+
+    async fn converse(&self) {
+        let mut stream = self.connect().await;
+        stream.write_u8(7).await.expect("sent");
+        assert_eq!(stream.read_u8().await.expect("an echo"), 7);
+    }
+
+    fn ejections(&self) -> u64 {
+        self.caller.plane.metrics().ejections.get_or_create(&ServiceLabels { service: SERVICE.to_owned() }).get()
+    }
+}
+
+/// Asserts that at most five calls in a row are given up, and at most two of the next twenty.
+async fn assert_moves(call: impl AsyncFn()) {
+    let mut answered = Vec::new();
+    while answered.len() < 25 {
+        answered.push(timeout(PATIENCE, call()).await.is_ok());
+    }
+    assert!(!answered[0] && answered[5..].iter().filter(|is| **is).count() >= 18, "{answered:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_leave_an_instance_that_hangs() {
+    let (hanging, _held) = frozen().await;
+    let sites = Sites::new(hanging, app("west").await).await;
+    assert_moves(async || assert!(get(sites.caller.address, "/").await.contains("west|"))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_leave_an_instance_that_hangs() {
+    let (hanging, _held) = frozen().await;
+    let sites = Sites::new(hanging, echo().await).await;
+    assert_moves(async || sites.converse().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_connections_move_nothing() {
+    let sites = Sites::new(echo().await, echo().await).await;
+    for _ in 0..8 {
+        let _unused = sites.connect().await;
+        sleep(PATIENCE / 2).await;
+    }
+    sites.converse().await;
+    assert_eq!(sites.ejections(), 0);
+}
+
+/// An application that never answers `/poll`, and all other requests with its name.
+async fn polled(name: &'static str) -> SocketAddr {
+    let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+    let address = listener.local_addr().expect("bound");
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                if !read_head(&mut stream).await.contains("/poll") {
+                    let answer = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 4\r\n\r\n{name}");
+                    stream.write_all(answer.as_bytes()).await?;
+                }
+                stream.read_u8().await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_polls_move_nothing() {
+    let sites = Sites::new(polled("east").await, polled("west").await).await;
+    let began = Instant::now();
+    while began.elapsed() < 5 * PATIENCE {
+        let polls = join_all((0..3).map(|_| timeout(PATIENCE, get(sites.caller.address, "/poll")))).await;
+        assert!(polls.iter().all(Result::is_err));
+    }
+    assert!(get(sites.caller.address, "/").await.ends_with("east"));
+    assert_eq!(sites.ejections(), 0);
+}
+
+/// The way in which a gRPC server answers every call.
+#[derive(Clone, Copy, Debug)]
+enum Answer {
+    /// Only headers, with this status.
+    Headers(&'static str),
+    /// A message, and trailers with this status.
+    Trailers(&'static str),
+    /// A message, an empty DATA frame, and trailers.
+    Flushed,
+    /// A message, and no end.
+    Stream,
+}
+
+impl Answer {
+    async fn send(self, mut respond: SendResponse<Bytes>) -> Result<(), h2::Error> {
+        let head = Response::builder().header("content-type", "application/grpc");
+        let status = match self {
+            Self::Headers(status) => {
+                return respond
+                    .send_response(head.header("grpc-status", status).body(()).expect("valid"), true)
+                    .map(drop);
+            }
+            Self::Trailers(status) => status,
+            Self::Flushed | Self::Stream => "0",
+        };
+        let mut body = respond.send_response(head.body(()).expect("valid"), false)?;
+        body.send_data(MESSAGE, false)?;
+        match self {
+            Self::Flushed => body.send_data(Bytes::new(), false)?,
+            Self::Stream => std::future::pending().await,
+            Self::Headers(_) | Self::Trailers(_) => {}
+        }
+        body.send_trailers(HeaderMap::from_iter([(
+            "grpc-status".parse().expect("valid"),
+            status.parse().expect("valid"),
+        )]))
+    }
+
+    /// Starts the server. Its sockets close at once when the token is cancelled.
+    async fn serve(self) -> (SocketAddr, CancellationToken) {
+        let (listener, killed) = (TcpListener::bind(ANY_PORT).await.expect("bound"), CancellationToken::new());
+        let address = listener.local_addr().expect("bound");
+        tokio::spawn(killed.clone().run_until_cancelled_owned(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((stream, _)) = listener.accept().await {
+                connections.spawn(async move {
+                    let mut connection = h2::server::handshake(stream).await?;
+                    while let Some((request, respond)) = connection.accept().await.transpose()? {
+                        tokio::spawn(async move {
+                            let mut body = request.into_body();
+                            while body.data().await.transpose()?.is_some() {}
+                            self.send(respond).await
+                        });
+                    }
+                    Ok::<_, h2::Error>(())
+                });
+            }
+        }));
+        (address, killed)
+    }
+}
+
+async fn channel(proxy: SocketAddr) -> SendRequest<Bytes> {
+    let stream = TcpStream::connect(proxy).await.expect("connected");
+    stream.set_nodelay(true).expect("set");
+    let (send, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    send
+}
+
+/// Returns the status of a call. `on_message` runs for each message of the response.
+async fn call(channel: &SendRequest<Bytes>, on_message: impl Fn()) -> String {
+    let request = Request::post(format!("http://{HOST}:{HTTP}/shop.Reviews/Get")).header("te", "trailers");
+    let request = request.header("content-type", "application/grpc").body(()).expect("valid");
+    let (response, mut body) = channel.clone().ready().await.expect("open").send_request(request, false).expect("sent");
+    body.send_data(MESSAGE, true).expect("sent");
+    let (head, mut body) = response.await.expect("a response").into_parts();
+    while body.data().await.transpose().expect("no reset").is_some() {
+        on_message();
+    }
+    let last = body.trailers().await.expect("no reset").unwrap_or(head.headers);
+    last["grpc-status"].to_str().expect("text").to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_calls_leave_a_server_that_fails_and_stay_with_one_that_refuses() {
+    let (sound, _running) = Answer::Trailers("0").serve().await;
+    for (answer, moves) in [
+        (Answer::Headers("14"), true),
+        (Answer::Trailers("14"), true),
+        (Answer::Trailers("13"), true),
+        (Answer::Headers("5"), false),
+    ] {
+        let sites = Sites::new(answer.serve().await.0, sound).await;
+        let (channel, mut succeeded) = (channel(sites.caller.address).await, 0);
+        for _ in 0..100 {
+            succeeded += u32::from(call(&channel, || ()).await == "0");
+        }
+        assert!(if moves { succeeded >= 90 } else { succeeded == 0 }, "{answer:?}: {succeeded}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_whose_server_or_gateway_dies_is_unavailable() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    for (has_sidecar, gateway_dies) in [(false, false), (true, false), (true, true)] {
+        let (server, kill_server) = Answer::Stream.serve().await;
+        let far = federation.workload("us-west", server, server).await;
+        let (gateway, kill_gateway) = mortal_gateway(far.address).await;
+        let service = match has_sidecar {
+            true => reviews(vec![], vec![remote("us-west", OtherRegion, gateway)]),
+            false => reviews(vec![endpoint("shop/legacy", server, server, None)], vec![]),
+        };
+        let channel = channel(federation.outbound("us-east", service).await.address).await;
+        let kill = if gateway_dies { kill_gateway } else { kill_server };
+        assert_eq!(call(&channel, || kill.cancel()).await, "14", "{has_sidecar}, {gateway_dies}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_frame_before_the_trailers_fails_no_call() {
+    let (flushing, _running) = Answer::Flushed.serve().await;
+    let sites = Sites::new(flushing, Answer::Headers("5").serve().await.0).await;
+    let channel = channel(sites.caller.address).await;
+    for _ in 0..50 {
+        assert_eq!(join_all((0..20).map(|_| call(&channel, || ()))).await, ["0"; 20]);
+    }
+}

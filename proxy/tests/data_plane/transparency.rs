@@ -1,0 +1,290 @@
+//! Whatever one end does to a TCP connection, the other end sees as it would without the mesh.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::rules::traffic::{Keepalive, TcpSettings, TrafficPolicy};
+use isthmus_model::service::{Endpoint, TunnelRules};
+use isthmus_model::view::{Extent, Service, View};
+use isthmus_proxy::listeners::Role;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::federation::{
+    ANY_PORT, Federation, Outbound, SERVICE, TCP, Workload, endpoint, remote, reviews, service, splicing_gateway,
+    unsaid,
+};
+
+/// The time within which an end sees what the other has done.
+const SOON: Duration = Duration::from_secs(8);
+/// More bytes than all buffers on the way hold.
+const LONG: usize = 48 << 20;
+
+/// The ways from a client to a server.
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    WithoutMesh,
+    ToPlainInstance,
+    ToSidecar,
+    /// To a sidecar of another cluster, on a port that declares no protocol.
+    Undeclared,
+    ToOtherCluster,
+    ToOtherGateway,
+}
+
+const MESH: [Way; 5] =
+    [Way::ToPlainInstance, Way::ToSidecar, Way::Undeclared, Way::ToOtherCluster, Way::ToOtherGateway];
+
+/// A server, and the address at which a client reaches it.
+struct Line {
+    entry: SocketAddr,
+    server: Option<TcpListener>,
+    /// The data plane that knows the server as an instance of its own cluster, and watches it.
+    watcher: Option<Outbound>,
+    _running: (Workload, Option<Outbound>, Federation),
+}
+
+impl Line {
+    async fn new(way: Way, change: impl Fn(Service) -> Service) -> Self {
+        let (federation, server) =
+            (Federation::found(&["us-east", "us-west"]), TcpListener::bind(ANY_PORT).await.expect("bound"));
+        let app = server.local_addr().expect("bound");
+        let workload =
+            federation.workload(if matches!(way, Way::ToSidecar) { "us-east" } else { "us-west" }, app, app).await;
+        let (plain, mut gateway) = (reviews(vec![endpoint(SERVICE, app, app, None)], vec![]), None);
+        let behind = |gateway| reviews(vec![], vec![remote("us-west", OtherRegion, gateway)]);
+        let called = match way {
+            Way::WithoutMesh | Way::ToPlainInstance => plain,
+            Way::ToSidecar => reviews(vec![workload.endpoint.clone()], vec![]),
+            Way::Undeclared => {
+                workload.unsay();
+                unsaid(behind(splicing_gateway(workload.address).await))
+            }
+            Way::ToOtherCluster => behind(splicing_gateway(workload.address).await),
+            Way::ToOtherGateway => {
+                behind(gateway.insert(federation.terminating("us-west", change(plain)).await).address)
+            }
+        };
+        let caller = federation.outbound("us-east", change(called)).await;
+        let through =
+            federation.listen_as(&caller, Role::Service { name: service(), port: TCP, extent: Extent::Clusterset });
+        let entry = if matches!(way, Way::WithoutMesh) { app } else { through };
+        let (watcher, other) = if gateway.is_some() { (gateway, Some(caller)) } else { (Some(caller), None) };
+        Self { entry, server: Some(server), watcher, _running: (workload, other, federation) }
+    }
+
+    /// Returns the client's and the server's end, after a byte each way.
+    async fn open(&self) -> (TcpStream, TcpStream) {
+        let mut client = TcpStream::connect(self.entry).await.expect("connected");
+        let (mut server, _) = self.server.as_ref().expect("it listens").accept().await.expect("accepted");
+        server.write_u8(1).await.expect("written");
+        client.read_u8().await.expect("a greeting");
+        client.write_u8(1).await.expect("written");
+        server.read_u8().await.expect("an answer");
+        (client, server)
+    }
+}
+
+/// The number of bytes that `end` reads, and what follows them.
+async fn reads(end: &mut TcpStream) -> String {
+    let (mut count, mut space) = (0, vec![0; 1 << 16]);
+    loop {
+        match timeout(SOON, end.read(&mut space)).await {
+            Ok(Ok(0)) => return format!("{count}, end"),
+            Ok(Ok(more)) => count += more,
+            Ok(Err(error)) => return format!("{count}, {:?}", error.kind()),
+            Err(_) => return format!("{count}, silence"),
+        }
+    }
+}
+
+/// Whether the small writes of `end` begin to fail.
+async fn writes(end: &mut TcpStream) -> &'static str {
+    let writing = async {
+        while end.write_u8(0).await.is_ok() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    if timeout(SOON, writing).await.is_ok() { "writes fail" } else { "writes go on" }
+}
+
+/// The things that one end does.
+#[derive(Clone, Copy, Debug)]
+enum Act {
+    Close,
+    HalfClose,
+    Reset,
+    ResetAfterData,
+    ResetAfterHalfClose,
+    CloseWithUnreadData,
+    Idle,
+    Stall,
+}
+
+/// Has `actor` act, and returns what `other` sees.
+async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Result<String> {
+    let reset = |end: TcpStream| socket2::SockRef::from(&end).set_linger(Some(Duration::ZERO));
+    Ok(match act {
+        Act::Close => {
+            actor.write_all(&[0; 9]).await?;
+            drop(actor);
+            format!("{}; {}", reads(&mut other).await, writes(&mut other).await)
+        }
+        Act::HalfClose => {
+            actor.shutdown().await?;
+            let seen = reads(&mut other).await;
+            other.write_all(&[0; 9]).await?;
+            drop(other);
+            format!("{seen}; {}", reads(&mut actor).await)
+        }
+        Act::Reset | Act::ResetAfterData => {
+            actor.write_all(&[0; 9_000][..if matches!(act, Act::Reset) { 0 } else { 9_000 }]).await?;
+            reset(actor)?;
+            reads(&mut other).await
+        }
+        Act::ResetAfterHalfClose => {
+            actor.shutdown().await?;
+            let seen = reads(&mut other).await;
+            reset(actor)?;
+            format!("{seen}; {}", writes(&mut other).await)
+        }
+        Act::CloseWithUnreadData => {
+            other.write_all(&[0; 9]).await?;
+            actor.peek(&mut [0]).await?;
+            actor.write_all(&[0; 9]).await?;
+            drop(actor);
+            reads(&mut other).await
+        }
+        Act::Idle => {
+            sleep(Duration::from_secs(1)).await;
+            actor.write_all(&[0; 9]).await?;
+            drop(actor);
+            reads(&mut other).await
+        }
+        Act::Stall => {
+            let long = vec![0; LONG];
+            let sending = async { other.write_all(&long).await.and(other.shutdown().await).map(|()| Instant::now()) };
+            let (sent, (resumed, seen)) = tokio::join!(sending, async {
+                sleep(Duration::from_secs(1)).await;
+                (Instant::now(), reads(&mut actor).await)
+            });
+            format!("{}; {seen}", if sent? > resumed { "writes wait" } else { "writes end" })
+        }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_end_sees_what_it_would_see_without_the_mesh() {
+    let stalled = format!("writes wait; {LONG}, end");
+    let table = [
+        (Act::Close, "9, end; writes fail"),
+        (Act::HalfClose, "0, end; 9, end"),
+        (Act::Reset, "0, ConnectionReset"),
+        (Act::ResetAfterData, "9000, ConnectionReset"),
+        (Act::ResetAfterHalfClose, "0, end; writes fail"),
+        (Act::CloseWithUnreadData, "9, ConnectionReset"),
+        (Act::Idle, "9, end"),
+        (Act::Stall, &stalled),
+    ];
+    let tried = [Way::WithoutMesh].into_iter().chain(MESH).map(async |way| {
+        let (line, mut rows) = (Line::new(way, |service| service).await, Vec::new());
+        for ((act, expected), is_client) in table.into_iter().flat_map(|row| [(row, true), (row, false)]) {
+            let (client, server) = line.open().await;
+            let (actor, other) = if is_client { (client, server) } else { (server, client) };
+            rows.push(async move {
+                let seen = observe(act, actor, other).await.unwrap_or_else(|error| error.to_string());
+                (seen != expected).then(|| format!("{way:?}, {act:?} by the client: {is_client}: {seen}"))
+            });
+        }
+        join_all(rows).await
+    });
+    let wrong: Vec<String> = join_all(tried).await.into_iter().flatten().flatten().collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_without_a_word_arrives_and_a_refused_one_is_reset() {
+    for way in MESH {
+        let mut line = Line::new(way, |service| service).await;
+        drop(TcpStream::connect(line.entry).await.expect("connected"));
+        let accepted = timeout(SOON, line.server.take().expect("it listens").accept()).await;
+        assert_eq!(reads(&mut accepted.expect("in time").expect("accepted").0).await, "0, end", "{way:?}");
+        let refused = match TcpStream::connect(line.entry).await {
+            Ok(mut client) => reads(&mut client).await,
+            Err(error) => format!("0, {:?}", error.kind()),
+        };
+        assert_eq!(refused, "0, ConnectionReset", "{way:?}");
+    }
+}
+
+/// The seconds until the keepalive probe of the socket from `local` to `peer`, if it has that timer (proc_net(5)).
+async fn next_probe(local: SocketAddr, peer: SocketAddr) -> Option<u64> {
+    // The timer for retransmissions hides it until all data is acknowledged.
+    sleep(Duration::from_millis(500)).await;
+    let (ends, table) =
+        (format!(":{:04X} 0100007F:{:04X} ", local.port(), peer.port()), std::fs::read_to_string("/proc/net/tcp"));
+    let timer = table.ok()?.lines().find(|line| line.contains(&ends))?.split_whitespace().nth(5)?.to_owned();
+    Some(u64::from_str_radix(timer.strip_prefix("02:")?, 16).ok()? / 100)
+}
+
+fn with_tcp(tcp: TcpSettings) -> impl Fn(Service) -> Service {
+    move |service| Service { traffic: Arc::new(TrafficPolicy { tcp, ..TrafficPolicy::default() }), ..service }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_connections_have_keepalive_and_a_rule_changes_that_to_the_instance() {
+    let rule = TcpSettings { keepalive: Keepalive::new(200, 0, 0), idle_timeout: None };
+    for (way, tcp, expected) in [
+        (Way::ToPlainInstance, TcpSettings::default(), 1..=20),
+        (Way::ToPlainInstance, rule, 180..=200),
+        (Way::ToOtherGateway, rule, 180..=200),
+    ] {
+        let line = Line::new(way, with_tcp(tcp)).await;
+        let (client, server) = line.open().await;
+        let [to_client, to_server] =
+            [&client, &server].map(|end| next_probe(end.peer_addr().expect("open"), end.local_addr().expect("open")));
+        let probes = tokio::join!(to_client, to_server);
+        assert!(matches!(probes, (Some(1..=20), Some(seconds)) if expected.contains(&seconds)), "{way:?}: {probes:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_ends_idle_connections() {
+    let rule = TcpSettings { idle_timeout: Some(Duration::from_secs(2)), ..TcpSettings::default() };
+    let tried = MESH.map(async |way| {
+        let line = Line::new(way, with_tcp(rule)).await;
+        let (mut client, mut server) = line.open().await;
+        assert_eq!(reads(&mut client).await, "0, end", "{way:?}");
+        assert_ne!(reads(&mut server).await, "0, silence", "{way:?}");
+    });
+    join_all(tried).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_to_an_instance_that_has_left_end_only_if_the_service_says_so() {
+    let ways = [Way::ToPlainInstance, Way::ToSidecar, Way::ToOtherGateway];
+    let tried = ways.into_iter().flat_map(|way| [(way, true), (way, false)]).map(async |(way, closes_connections)| {
+        let tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
+        let line = Line::new(way, |service| Service { tunnels: tunnels.clone(), ..service }).await;
+        let (mut client, mut server) = line.open().await;
+        line.watcher.as_ref().expect("there is one").view.send_modify(|view| {
+            let known = Service::clone(&view.services[&service()]);
+            let endpoints =
+                known.endpoints.iter().map(|endpoint| Endpoint { ready: false, ..endpoint.clone() }).collect();
+            *view = Arc::new(View::clone(view).with_services([Service { endpoints, ..known }]));
+        });
+        if closes_connections {
+            assert_eq!([reads(&mut client).await, reads(&mut server).await], ["0, ConnectionReset"; 2], "{way:?}");
+        } else {
+            sleep(Duration::from_millis(500)).await;
+            server.shutdown().await.expect("open");
+            assert_eq!(reads(&mut client).await, "0, end", "{way:?}");
+        }
+    });
+    join_all(tried).await;
+}

@@ -1,0 +1,179 @@
+//! The needs of stretched databases: every instance by its name, and connections that outlive a gateway and end with their instance.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use isthmus_tests::harness::dns::{Data, RecordType};
+use isthmus_tests::harness::{Process, Spawn, http, wait_for, wait_until};
+use isthmus_tests::skip;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::federation::{Cluster, SOON, host, metric, port, start};
+use crate::interop::FROM_PYPI;
+use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, manifests, sidecar};
+
+/// One long connection to the port of a workload that echoes lines.
+pub(crate) struct Conversation(Lines<BufReader<TcpStream>>);
+
+impl Conversation {
+    pub(crate) async fn begin(proxy: SocketAddr, service: &str) -> Self {
+        let authority = format!("{}:{TCP}", host(service));
+        let stream = wait_for(SOON, &authority, async || http::connect_via_proxy(proxy, &authority).await.ok()).await;
+        let mut lines = BufReader::new(stream).lines();
+        lines.next_line().await.expect("a greeting");
+        Self(lines)
+    }
+
+    /// Whether a line comes back.
+    pub(crate) async fn goes_on(&mut self) -> bool {
+        let sent = self.0.get_mut().write_all(b"again\n").await;
+        sent.is_ok() && matches!(timeout(SOON, self.0.next_line()).await, Ok(Ok(Some(line))) if line == "again")
+    }
+}
+
+/// The manifests of the headless service `db`, whose instances are `db-0` and so on.
+fn headless(addresses: &[Ipv4Addr]) -> String {
+    let mut text = manifests("db", addresses, Mesh::None, Offer::Exported).replace("spec:", "spec:\n  clusterIP: None");
+    for (number, address) in addresses.iter().enumerate() {
+        let endpoint = format!("[\"{address}\"]\n");
+        text = text.replace(&endpoint, &format!("{endpoint}    hostname: db-{number}\n"));
+    }
+    text
+}
+
+fn instance(number: usize) -> String {
+    format!("db-{number}.us-west.{}", host("db"))
+}
+
+/// Waits until the name of an instance leads to `application`, by DNS and through the forward proxy. Returns its address.
+async fn leads_to(cluster: &Cluster, number: usize, application: &str) -> IpAddr {
+    let name = instance(number);
+    wait_for(SOON, &format!("{name} to be {application}"), async || {
+        let address = *cluster.dig(&name, RecordType::A).await.addresses().first()?;
+        let proxied = http::get_via_proxy(cluster.at(port::EGRESS), &format!("http://{name}:{HTTP}/")).await.ok()?;
+        let direct = http::get_as((address, HTTP).into(), &name, "/").await.ok()?;
+        [proxied, direct].iter().all(|answer| answer.body.contains(application)).then_some(address)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() {
+    let [mut east, west] = start(["us-east", "us-west"]).await;
+    let plain = |name, number| Workload::run(&west, name, number, Mesh::None, Offer::Private);
+    let _running =
+        tokio::join!(plain("first", 20), plain("second", 21), plain("third", 22), Client::run(&east, "api", 30));
+    west.write("db.yaml", &headless(&[west.host(20), west.host(21)]));
+    // An unrelated service of the calling cluster has the same addresses.
+    east.write("other.yaml", &manifests("other", &[west.host(20)], Mesh::None, Offer::Private));
+    let addresses = [leads_to(&east, 0, "first").await, leads_to(&east, 1, "second").await];
+    let range: ipnet::IpNet = east.vip_range().parse().expect("a network");
+    assert!(addresses.iter().all(|address| range.contains(address)), "{addresses:?}");
+    assert!(!addresses.contains(&east.vip("db").await), "the service has an address besides");
+    let records = east.dig(&format!("_tcp._tcp.{}", host("db")), RecordType::Srv).await.records;
+    let targets = records.iter().filter_map(|record| match &record.data {
+        Data::Service { target, .. } => Some(target.trim_end_matches('.')),
+        _ => None,
+    });
+    let mut targets: Vec<&str> = targets.collect();
+    targets.sort_unstable();
+    assert_eq!(targets, [instance(0), instance(1)]);
+
+    west.write("db.yaml", &headless(&[west.host(20), west.host(22)]));
+    assert_eq!(leads_to(&east, 1, "third").await, addresses[1]);
+    let explain = async |east: &Cluster, number| {
+        let output = east.cli(["explain", "shop/api", &format!("{}:{TCP}", instance(number))]).await;
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    let (works, text) = explain(&east, 1).await;
+    assert!(works && text.contains(&format!("db-1 of us-west; DNS answers {}", addresses[1])), "{text}");
+    let (works, text) = explain(&east, 7).await;
+    assert!(!works && text.contains("us-west has no ready instance db-7"), "{text}");
+
+    // A cluster that has joined with an earlier version keeps the real addresses, and is told.
+    east.crash().await;
+    let file = fs::read_to_string(east.path("data/node.json")).expect("readable");
+    fs::write(east.path("data/node.json"), file.replace("\"indirect_paths\"", "\"unknown\"")).expect("written");
+    east.start(None);
+    let is_told =
+        async || east.admin("/v1/problems").await.is_some_and(|all| all.to_string().contains("flat_network: false"));
+    wait_until(SOON, "a problem that names the setting", is_told).await;
+    assert_eq!(leads_to(&east, 1, "third").await, west.host(22));
+    let (works, text) = explain(&east, 1).await;
+    assert!(!works && text.contains("resolves to its real address"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_connections_follow_the_primary() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let (db, near, far) = tokio::join!(
+        Workload::run(&west, "app", 20, Mesh::None, Offer::Private),
+        Client::run(&west, "near", 30),
+        Client::run(&east, "far", 30)
+    );
+    // As with Patroni, the check asks another port whether the instance is the primary.
+    let patroni = west.spawn(
+        "patroni",
+        ["sample-app", "--service", "db", "--cluster", "us-west", "--listen", &db.at(8008).to_string()],
+    );
+    let address = west.host(20);
+    let service = format!(
+        "service: shop/db\nports: {{tcp: {TCP}, http: 8008}}\ninstances: [{address}]\nsidecar: true\n\
+         health: {{path: /, every: 1s}}\nclose_connections: true\n"
+    );
+    west.write("db.yaml", &service);
+    let _sidecar = sidecar(&west, "db", address, "").await;
+    west.sees("db", "us-west", 1).await;
+    let mut pooled = Vec::new();
+    for proxy in [near.outbound(), far.outbound(), west.at(port::EGRESS), east.at(port::EGRESS)] {
+        let mut conversation = Conversation::begin(proxy, "db").await;
+        assert!(conversation.goes_on().await);
+        pooled.push((proxy, conversation));
+    }
+    drop(patroni);
+    for (proxy, conversation) in &mut pooled {
+        wait_until(SOON, &format!("the connection through {proxy} to end"), async || !conversation.goes_on().await)
+            .await;
+    }
+}
+
+/// Runs `streams.py`, with these arguments.
+fn streams(directory: &Path, args: &[&str]) -> Process {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/e2e/databases/streams.py");
+    Spawn::new(args[0], &FROM_PYPI.join("python")).args([script]).args(args).start(directory).expect("Python runs")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_streams_go_on_while_all_gateways_restart() {
+    if !FROM_PYPI.join("python").is_file() {
+        return skip("Python's websockets and grpcio are not in target/interop");
+    }
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let (east_2, west_2) = tokio::join!(east.add_gateway("gw-2"), west.add_gateway("gw-2"));
+    let ports = [("tcp", 7000), ("http-ws", 7001), ("grpc", 7002), ("http", 7003)]
+        .map(|(name, port)| format!("{name}: {port}"));
+    let address = west.host(20);
+    west.write(
+        "db.yaml",
+        &format!("service: shop/db\nports: {{{}}}\ninstances: [{address}]\nsidecar: true\n", ports.join(", ")),
+    );
+    let _server = streams(west.directory(), &["serve", &address.to_string()]);
+    let (_sidecar, client) = tokio::join!(sidecar(&west, "db", address, ""), Client::run(&east, "api", 30));
+    for gateway in [&east, &west, &west_2] {
+        gateway.sees("db", "us-west", 1).await;
+    }
+    wait_until(SOON, "the last server", async || TcpStream::connect((address, 7001)).await.is_ok()).await;
+    let mut caller = streams(east.directory(), &["call", &host("db"), &client.outbound().to_string()]);
+    caller.wait_for_output(SOON, "all are open").await;
+    let mut gateways = [west, west_2, east, east_2];
+    for turn in [0, 1, 0, 2, 3] {
+        gateways[turn].restart().await;
+    }
+    caller.terminate().expect("it ran");
+    assert!(caller.wait(SOON).await.success(), "{}{}", caller.stdout(), caller.stderr());
+    println!("{}", caller.stdout());
+    assert!(metric(client.status(), "isthmus_sessions_moved_total", "").await >= Some(2.0));
+}

@@ -1,0 +1,185 @@
+//! Shares, evacuations and plain names that fail over, under load; exports by label, and the status of exports.
+
+use isthmus_tests::harness::{wait_for, wait_until};
+
+use super::{Clusters, Kubernetes, REVIEWS, SOON};
+use crate::federation::BINARY;
+use crate::workload::service_export;
+
+/// The statuses with which the instances of us-east and of us-west answer.
+const EAST: &str = "200";
+const WEST: &str = "202";
+const GLOBAL: &str = "http://site.books.svc.clusterset.local:9080/";
+const PLAIN: &str = "http://site.books:9080/";
+/// The calls over which a share is measured, and the deviation that chance does not reach: four sigma.
+const CALLS: usize = 150;
+const NOISE_PERCENT: usize = 15;
+
+const SLICE: &str = "
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata:
+  name: diverting
+  namespace: books
+  labels: {endpointslice.kubernetes.io/managed-by: isthmus.dev, kubernetes.io/service-name: site}
+addressType: IPv4
+endpoints: []
+";
+
+/// The Service `books/site`, its pod, and its export.
+fn site(status: &str) -> String {
+    let (service, _client) = REVIEWS.rsplit_once("---").expect("the client comes last");
+    let objects = format!("{service}---\n{}", service_export("reviews"));
+    objects.replace("reviews", "site").replace("shop", "books").replace("response(200)", &format!("response({status})"))
+}
+
+impl Kubernetes {
+    async fn annotate(&self, object: &str, annotations: &[&str]) {
+        let command = ["-n", "books", "annotate", "--overwrite", object];
+        self.kubectl(command.into_iter().chain(annotations.iter().copied()), "").await;
+    }
+
+    /// Whether the gateways' account may add endpoints to a Service of `books`.
+    async fn may_divert(&self) -> bool {
+        let slice = tempfile::NamedTempFile::new().expect("created");
+        std::fs::write(&slice, SLICE).expect("written");
+        let account = "system:serviceaccount:isthmus-system:isthmus";
+        let create = ["create", "--dry-run=server", "--as", account, "-f", slice.path().to_str().expect("text")];
+        self.command("kubectl", create).output().await.expect("it ran").status.success()
+    }
+
+    /// Waits until us-west answers this percentage of a client's connections.
+    async fn has_share(&self, namespace: &str, url: &str, percent: usize) {
+        let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
+        let curl = format!("curl -s -m 10 -H 'Connection: close' -w '\\n%{{http_code}}\\n' '{url}[1-{CALLS}]' || true");
+        wait_until(SOON, &format!("{percent} % of {url} from {namespace} in {}", self.context), async || {
+            let statuses = self.exec(namespace, "client", &curl).await;
+            let [east, west] = [EAST, WEST].map(|status| statuses.lines().filter(|line| *line == status).count());
+            println!("{namespace} in {}: {east} and {west} of {url}", self.context);
+            east + west == CALLS && (100 * west / CALLS).abs_diff(percent) <= noise
+        })
+        .await;
+    }
+
+    /// Waits until a command prints these words, whether or not it succeeds.
+    async fn says(&self, command: &[&str], words: &str) {
+        wait_until(SOON, words, async || {
+            let output = self.command(BINARY, command.iter().copied()).output().await.expect("it ran");
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(words)
+        })
+        .await;
+    }
+
+    async fn is_unready_because(&self, export: &str, reason: &str) {
+        let path = ".status.conditions[?(@.type==\"Ready\")].reason";
+        wait_until(SOON, reason, async || self.get("books", &format!("serviceexport/{export}"), path).await == reason)
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shares_evacuations_and_plain_names_fail_no_call() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    clusters.with_reviews().await;
+    let Clusters { east, west, .. } = clusters;
+    assert!(!east.may_divert().await, "the operator has not allowed it");
+    for (cluster, status) in [(east, EAST), (west, WEST)] {
+        cluster.apply(&site(status)).await;
+        cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert=enabled"], "").await;
+        cluster.annotate("service/site", &["isthmus.dev/failover=clusterset"]).await;
+    }
+    wait_until(SOON, "the label to allow it", async || east.may_divert().await).await;
+    let callers = [(east, "mesh", GLOBAL), (east, "books", PLAIN), (west, "books", GLOBAL)];
+    for (cluster, namespace, url) in callers {
+        cluster.kubectl(["-n", "books", "rollout", "status", "deployment/site"], "").await;
+        cluster.has_share(namespace, url, if cluster.context == west.context { 100 } else { 0 }).await;
+        cluster.start_calls(namespace, url).await;
+    }
+
+    east.annotate("serviceexport/site", &["isthmus.dev/share=60"]).await;
+    west.annotate("serviceexport/site", &["isthmus.dev/share=40"]).await;
+    for (cluster, namespace, url) in callers {
+        cluster.has_share(namespace, url, 40).await;
+    }
+    east.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=1"]).await;
+    west.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=2"]).await;
+    tokio::join!(west.has_share("books", GLOBAL, 0), east.has_share("books", PLAIN, 0));
+
+    east.isthmus(["cluster", "evacuate", "us-east", "--step", "50", "--interval", "1s"]).await;
+    tokio::join!(east.has_share("mesh", PLAIN, 100), west.has_share("books", GLOBAL, 100));
+    east.isthmus(["cluster", "evacuate", "us-east", "--undo"]).await;
+
+    east.kubectl(["-n", "books", "scale", "deployment/site", "--replicas=0"], "").await;
+    east.kubectl(["-n", "books", "wait", "--for=delete", "pod", "-l", "app=site", "--timeout=60s"], "").await;
+    east.has_share("books", PLAIN, 100).await;
+    for (cluster, namespace, _) in callers {
+        let calls = cluster.end_calls(namespace).await;
+        let failed: Vec<&String> = calls.iter().filter(|call| ![EAST, WEST].contains(&call.as_str())).collect();
+        assert!(
+            failed.is_empty(),
+            "{namespace} in {}: {} of {}: {failed:?}",
+            cluster.context,
+            failed.len(),
+            calls.len()
+        );
+    }
+
+    // Without any instance, the gateways do not pass a call back and forth.
+    west.kubectl(["-n", "books", "delete", "deployment/site", "--cascade=foreground"], "").await;
+    let is_refused =
+        async || east.exec("books", "client", &format!("curl -s -m 5 {PLAIN} || true")).await.contains("no instance");
+    wait_until(SOON, "a refusal", is_refused).await;
+    for cluster in [east, west] {
+        cluster.kubectl(["delete", "--ignore-not-found", "-f", "-"], &site(EAST)).await;
+        cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert-"], "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exports_are_made_by_label_and_explained() {
+    let Some(clusters) = Clusters::joined().await else { return };
+    clusters.with_reviews().await;
+    let Clusters { east, west, .. } = clusters;
+    let service = |namespace: &str, name: &str, port: &str| {
+        format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{ports: [{{{port}}}]}}"
+        )
+    };
+    let export = |name| service_export(name).replace("shop", "books");
+
+    east.kubectl(["create", "namespace", "labeled"], "").await;
+    east.apply(&service("labeled", "db", "port: 80")).await;
+    east.kubectl(["label", "namespace", "labeled", "isthmus.dev/export=all"], "").await;
+    west.says(&["service", "show", "labeled/db"], "kubectl create namespace labeled").await;
+    west.says(&["explain", "books/default", "labeled/db:80"], "kubectl create namespace labeled").await;
+    let proxied = "curl -s -x isthmus-egress.isthmus-system:15001 http://db.labeled.svc.clusterset.local/";
+    assert!(west.exec("books", "client", proxied).await.contains("lacks its namespace"));
+    east.kubectl(["delete", "namespace", "labeled", "--wait=false"], "").await;
+
+    let udp = format!("{}\n---\n{}", service("books", "udp", "port: 53, protocol: UDP"), export("udp"));
+    let web =
+        |name| format!("{}\n---\n{}", service("books", "web", &format!("name: {name}, port: 8080")), export("web"));
+    tokio::join!(async { east.apply(&format!("{udp}---\n{}", web("tcp"))).await }, async {
+        west.apply(&web("http")).await
+    });
+    east.is_unready_because("udp", "NoTcpPorts").await;
+    east.says(&["problem", "list"], "port 8080 is TCP in us-east and HTTP in us-west").await;
+    east.delete(&format!("{udp}---\n{}", web("tcp"))).await;
+    west.delete(&web("http")).await;
+
+    west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name=true"]).await;
+    let named = "curl -s http://reviews.books.us-west.cluster.clusterset.local:9080/ || true";
+    for namespace in ["books", "mesh"] {
+        let caller = wait_for(SOON, named, async || {
+            Some(east.exec(namespace, "client", named).await).filter(|said| !said.is_empty())
+        });
+        assert!(caller.await.contains("spiffe://us-east"), "only another cluster hears who called");
+    }
+    west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name-"]).await;
+
+    west.isthmus(["cluster", "drain", "us-west"]).await;
+    west.is_unready_because("reviews", "Drained").await;
+    west.call("books", "http://reviews.books.svc.clusterset.local:9080/").await;
+    west.isthmus(["cluster", "drain", "us-west", "--undo"]).await;
+    west.wait_for_condition("Ready").await;
+}

@@ -1,0 +1,129 @@
+//! Gateways with several addresses, with names, and with addresses that change.
+
+use std::collections::BTreeSet;
+
+use isthmus_tests::harness::wait_until;
+use isthmus_tests::wan::RoutedWan;
+
+use super::{FROM_ROUTER, found, has_path, has_problem, join, listed, network, reconfigure};
+use crate::federation::{Cluster, SOON, text};
+use crate::load::Load;
+use crate::registry::mint;
+use crate::workload::{Client, Workload, answers_from};
+
+/// Nothing here may work only because a relay steps in.
+const NO_RELAYS: &str = "east_west: {relayed: false, sidecars: direct}\n";
+
+/// Lets the address `public` of the router lead to the gateway at `site`.
+fn forward(wan: &RoutedWan, public: &str, site: u8) {
+    wan.firewall(&format!("-t nat -A PREROUTING -d {public} -j DNAT --to-destination 10.78.{site}.1"));
+}
+
+/// Waits until the data planes of `cluster` reach the service `press` at exactly these hosts.
+async fn dials(cluster: &Cluster, hosts: &[&str]) {
+    let wanted: BTreeSet<String> = hosts.iter().map(|host| format!("{host}:15443")).collect();
+    wait_until(SOON, &format!("{} to dial {hosts:?}", cluster.name), async || {
+        let endpoints = cluster.admin("/v1/endpoints/shop/press?port=9080").await.unwrap_or_default();
+        let levels = endpoints["levels"].as_array().into_iter().flatten();
+        let all =
+            levels.flat_map(|level| level["destinations"].as_array()).flatten().filter(|one| one["reach"] == "up");
+        all.map(|one| text(&one["address"])).collect::<BTreeSet<_>>() == wanted
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn all_addresses_of_a_name_are_used_and_the_loss_of_a_zone_fails_no_request() {
+    let Some(wan) = network(2) else { return };
+    let zones = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
+    zones.iter().for_each(|zone| forward(&wan, zone, 1));
+    // No gateway may have the last two addresses.
+    wan.set_hosts(0, "192.0.2.1 lb.test\n192.0.2.2 lb.test\n127.0.0.1 lb.test\n169.254.1.1 lb.test\n");
+    let east = found(&wan, NO_RELAYS).await;
+    let plant = join(Cluster::at_site("plant", &wan, 1, &format!("{NO_RELAYS}advertise: lb.test")), &east).await;
+    let (_press, client) =
+        tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&east, "client", 30, FROM_ROUTER));
+    dials(&east, &zones[..2]).await;
+    answers_from(client.outbound(), "press", "plant").await;
+
+    let load = Load::start(client.outbound(), "press", 100);
+    let lose = |zone| wan.firewall(&format!("-A FORWARD -m conntrack --ctorigdst {zone} -j DROP"));
+    lose(zones[0]);
+    dials(&east, &zones[1..2]).await;
+    wan.set_hosts(0, "192.0.2.2 lb.test\n192.0.2.3 lb.test\n");
+    dials(&east, &zones[1..]).await;
+    lose(zones[1]);
+    dials(&east, &zones[2..]).await;
+    load.goes_on(100).await;
+    assert_eq!(load.stop().await.failed, Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn each_caller_uses_the_first_advertised_address_that_works() {
+    let Some(wan) = network(3) else { return };
+    let [_, six] = [0, 1].map(|site| wan.add_ipv6(site));
+    forward(&wan, "192.0.2.1", 1);
+    let private = "-A FORWARD -m conntrack --ctorigdst 10.78.1.1 -j DROP -i";
+    wan.firewall(&format!("{private} site2"));
+    let east = found(&wan, NO_RELAYS).await;
+    let plant = Cluster::at_site("plant", &wan, 1, &format!("{NO_RELAYS}advertise: [10.78.1.1, \"{six}\", 192.0.2.1]"));
+    reconfigure(&plant, "listen: {", "listen: {east_west: \"[::]:15443\", ");
+    let (plant, far) = tokio::join!(join(plant, &east), join(Cluster::at_site("far", &wan, 2, NO_RELAYS), &east));
+    let (_press, client) =
+        tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&east, "client", 30, FROM_ROUTER));
+    tokio::join!(dials(&east, &["10.78.1.1"]), dials(&far, &["192.0.2.1"]));
+
+    wan.firewall(&format!("{private} site0"));
+    dials(&east, &[&format!("[{six}]")]).await;
+    answers_from(client.outbound(), "press", "plant").await;
+    wan.heal();
+    tokio::join!(dials(&east, &["10.78.1.1"]), dials(&far, &["10.78.1.1"]));
+}
+
+/// Two clusters that advertise these settings, are stopped, and start again at host 2 of their sites.
+async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
+    let name = |host| {
+        (0..2).for_each(|site| wan.set_hosts(site, &format!("10.78.0.{host} east.test\n10.78.1.{host} west.test\n")))
+    };
+    name(1);
+    let east = found(wan, &format!("{NO_RELAYS}{}", advertise[0])).await;
+    let west = join(Cluster::at_site("us-west", wan, 1, &format!("{NO_RELAYS}{}", advertise[1])), &east).await;
+    let mut clusters = [east, west];
+    for (site, cluster) in clusters.iter_mut().enumerate().rev() {
+        cluster.process().terminate().expect("it ran");
+        cluster.process().wait(SOON).await;
+        reconfigure(cluster, &format!("address: 10.78.{site}.1"), &format!("address: 10.78.{site}.2"));
+    }
+    name(2);
+    clusters.iter_mut().for_each(|cluster| cluster.start(None));
+    clusters
+}
+
+async fn find_each_other([east, west]: &[Cluster; 2]) {
+    tokio::join!(has_path(east, "us-west", "direct"), has_path(west, "us-east", "direct"));
+    wait_until(SOON, "the new addresses to be recorded", async || {
+        listed(east, "us-west").await["gateways"][0]["east_west"] == "10.78.1.2:15443"
+            && listed(west, "us-east").await["gateways"][0]["east_west"] == "10.78.0.2:15443"
+    })
+    .await;
+    assert!(mint(west).await.is_some());
+}
+
+#[tokio::test]
+async fn clusters_with_names_find_each_other_after_both_have_moved() {
+    let Some(wan) = network(2) else { return };
+    find_each_other(&moved(&wan, ["advertise: east.test", "advertise: west.test"]).await).await;
+}
+
+#[tokio::test]
+async fn clusters_with_addresses_find_each_other_by_the_command_that_their_problem_names() {
+    let Some(wan) = network(2) else { return };
+    let clusters = moved(&wan, ["", ""]).await;
+    let west = &clusters[1];
+    has_problem(west, &["Tried: 10.78.0.1:15443 (Connection refused", "isthmus cluster set-address us-east ADDRESS"])
+        .await;
+    west.refuses(["cluster", "set-address", "us-east", "127.0.0.1"], "is no address at which").await;
+    west.refuses(["cluster", "set-address", "nowhere", "10.78.0.2"], "shows the members").await;
+    assert_eq!(west.ask(["cluster", "set-address", "us-east", "10.78.0.2"]).await["gateway"], "gw-1");
+    find_each_other(&clusters).await;
+}

@@ -1,0 +1,115 @@
+//! Long connections while relays and the caller's own gateways restart, and the address from which a server sees them come.
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+
+use isthmus_tests::harness::{Spawn, http, wait_for};
+use tokio::io::AsyncReadExt;
+
+use super::{FROM_ROUTER, found, has_path, join, network};
+use crate::databases::Conversation;
+use crate::federation::{BINARY, Cluster, SOON, host};
+use crate::workload::{Client, Mesh, Offer, TCP, Workload, manifests};
+
+#[tokio::test]
+async fn a_connection_outlives_its_relays() {
+    let Some(wan) = network(4) else { return };
+    let east = found(&wan, "").await;
+    let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
+    [1, 2].into_iter().for_each(|site| wan.hide(site));
+    let hidden = |name, site| join(Cluster::at_site(name, &wan, site, ""), &east);
+    let (shop, plant) = tokio::join!(hidden("shop", 1), hidden("plant", 2));
+    let (_press, client) =
+        tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&shop, "client", 30, FROM_ROUTER));
+    let mut conversation = Conversation::begin(client.outbound(), "press").await;
+    let mut relays = [east, west];
+    for relay in &mut relays {
+        relay.restart().await;
+        assert!(conversation.goes_on().await, "after the restart of {}", relay.name);
+    }
+}
+
+#[tokio::test]
+async fn a_connection_outlives_the_gateways_of_its_own_cluster() {
+    let Some(wan) = network(4) else { return };
+    let settings = "east_west: {sidecars: gateway}";
+    let first = found(&wan, settings).await;
+    let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
+    let (second, plant) = tokio::join!(join(second, &first), join(Cluster::at_site("plant", &wan, 1, ""), &first));
+    let (pods, gateways) = (Cluster::at_site("us-east", &wan, 2, ""), [&first, &second]);
+    let (_press, client) =
+        tokio::join!(Workload::exported(&plant, "press", 20), Client::apart(&pods, &gateways, "client", FROM_ROUTER));
+    has_path(&second, "plant", "direct").await;
+    let mut conversation = Conversation::begin(client.outbound(), "press").await;
+    let mut gateways = [first, second];
+    for gateway in &mut gateways {
+        gateway.restart().await;
+        assert!(conversation.goes_on().await);
+    }
+}
+
+/// A server that tells each client its address, and does not survive a client from localhost.
+const TELLS_ADDRESS: &str = "
+import socket, sys
+server = socket.create_server((sys.argv[1], int(sys.argv[2])))
+while True:
+    client, (address, _) = server.accept()
+    assert not address.startswith('127.'), address
+    client.sendall(address.encode())
+    client.close()";
+
+/// Prints the sources that datagrams from a stand-in for each private range arrive with.
+const TRIES_RANGES: &str = "
+import socket, sys
+for first in 10, 100, 172, 192:
+    own, other = (socket.socket(type=socket.SOCK_DGRAM) for _ in 'ab')
+    own.bind(('127.168.2.3', 0)), other.bind((sys.argv[1], 0))
+    own.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, first)
+    own.sendto(b'', other.getsockname())
+    print(other.recvfrom(1)[1][0])";
+
+#[tokio::test]
+async fn a_server_sees_its_caller_or_the_gateway_and_never_localhost() {
+    let Some(wan) = network(4) else { return };
+    let east = found(&wan, "").await;
+    let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
+    let [servers, clients] = [1, 2].map(|site| Cluster::at_site("us-east", &wan, site, ""));
+    let (address, gateways, inside) = (servers.host(30), [&east], ["netns", "exec", wan.namespace(1)]);
+    east.write("db.yaml", &manifests("db", &[address], Mesh::Sidecar, Offer::Exported));
+    let server = ["python3", "-c", TELLS_ADDRESS, &address.to_string(), &TCP.to_string()];
+    let _server =
+        Spawn::new("db", "ip".as_ref()).args(inside).args(server).start(servers.directory()).expect("it runs");
+    let (_sidecar, near, far) = tokio::join!(
+        Client::apart(&servers, &gateways, "db", ""),
+        Client::apart(&clients, &gateways, "near", FROM_ROUTER),
+        Client::run_with(&west, "far", 30, FROM_ROUTER),
+    );
+    let run = |command: &[&str]| {
+        let output = Command::new("ip").args(inside).args(command).output().expect("it ran");
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let is_seen_at = async |client: &Client, site: u8| {
+        wait_for(SOON, &format!("a caller from site {site}"), async || {
+            let (mut stream, mut seen) = (
+                http::connect_via_proxy(client.outbound(), &format!("{}:{TCP}", host("db"))).await.ok()?,
+                String::new(),
+            );
+            stream.read_to_string(&mut seen).await.ok()?;
+            let seen: Ipv4Addr = seen.parse().ok()?;
+            assert!(!seen.is_loopback(), "{seen}");
+            // A site dials from its address on the link to the router.
+            (seen.octets()[2] == site).then_some(())
+        })
+        .await;
+    };
+    is_seen_at(&near, 1).await;
+    run(&[BINARY, "proxy", "redirect", "--to", &east.vip_range(), "--uid", "0"]);
+    is_seen_at(&near, 2).await;
+    is_seen_at(&far, 0).await;
+    let sources = run(&["python3", "-c", TRIES_RANGES, &address.to_string()]);
+    assert_eq!(sources, "10.168.2.3\n100.168.2.3\n172.168.2.3\n192.168.2.3\n");
+    is_seen_at(&near, 2).await;
+    run(&[BINARY, "proxy", "redirect", "--undo"]);
+    is_seen_at(&near, 1).await;
+}

@@ -1,0 +1,195 @@
+//! Clusters that cannot be dialed: dial-back, and relays.
+
+use std::fs;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::wan::RoutedWan;
+use serde_json::Value;
+use tokio::io::AsyncReadExt;
+use tokio::time::{sleep, timeout};
+
+use super::{FROM_ROUTER, Site, found, has_path, has_problem, join, listed, network, reconfigure};
+use crate::federation::{Cluster, SOON, host, metric, port};
+use crate::load::Load;
+use crate::workload::{Client, TCP, Workload, answers_from};
+
+const DIAL_BACK: &str = "direct (dial-back)";
+
+async fn relayed_connections(relay: &Cluster) -> Option<f64> {
+    metric(relay.at(port::METRICS), "isthmus_connections", "direction=\"relay\"").await
+}
+
+async fn join_hidden(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> Cluster {
+    wan.hide(site);
+    join(Cluster::at_site(name, wan, site, ""), via).await
+}
+
+#[tokio::test]
+async fn a_cluster_behind_nat_joins_as_a_guest_and_calls_work_both_ways() {
+    let Some(wan) = network(2) else { return };
+    let east = found(&wan, "").await;
+    let shop = join_hidden("shop", &wan, 1, &east).await;
+    let (east, mut shop) = tokio::join!(Site::run(east, ["reviews", "ratings"]), Site::run(shop, ["till", "stock"]));
+    tokio::join!(east.calls(&shop), shop.calls(&east));
+    has_path(&east.cluster, "shop", DIAL_BACK).await;
+    has_path(&shop.cluster, "us-east", "direct").await;
+    assert_eq!(listed(&east.cluster, "shop").await["role"], "guest");
+    for site in [&east, &shop] {
+        assert_eq!(site.cluster.status().await["problems"], 0, "{:?}", site.cluster.admin("/v1/problems").await);
+    }
+
+    // It attaches again after a restart.
+    shop.cluster.crash().await;
+    shop.cluster.start(None);
+    has_path(&shop.cluster, "us-east", "direct").await;
+    east.calls(&shop).await;
+
+    // Once it can be dialed, it is, and gets the role that its token promised.
+    wan.heal();
+    has_path(&east.cluster, "shop", "direct").await;
+    wait_until(SOON, "a second keeper", async || listed(&east.cluster, "shop").await["role"] == "keeper").await;
+    east.calls(&shop).await;
+}
+
+#[tokio::test]
+async fn two_clusters_call_each_other_through_a_third_until_one_is_fenced() {
+    let Some(wan) = network(3) else { return };
+    let east = found(&wan, "").await;
+    let (shop, plant) = tokio::join!(join_hidden("shop", &wan, 1, &east), join_hidden("plant", &wan, 2, &east));
+    let (shop, plant) = tokio::join!(Site::run(shop, ["till", "stock"]), Site::run(plant, ["press", "oven"]));
+    tokio::join!(shop.calls(&plant), plant.calls(&shop));
+    has_path(&shop.cluster, "plant", "through us-east").await;
+    assert_eq!(
+        metric(east.at(port::METRICS), "isthmus_requests_total", "").await,
+        Some(0.0),
+        "the relay saw no request"
+    );
+    let explained = shop.cluster.ask(["explain", "shop/client", "shop/press"]).await.to_string();
+    assert!(explained.contains("path: through us-east"), "{explained}");
+    let overview = shop.cluster.admin("/v1/overview").await.expect("a page").to_string();
+    assert!(overview.contains("\"path\":\"through us-east\""), "{overview}");
+
+    // The frozen gateway does not end its connections itself.
+    let tunnel = http::connect_via_proxy(shop.client.outbound(), &format!("{}:{TCP}", host("press"))).await;
+    plant.cluster.gateway.as_ref().expect("it runs").pause().expect("paused");
+    east.ask(["cluster", "fence", "plant", "--reason", "stolen"]).await;
+    let ended = timeout(SOON, tunnel.expect("open").read_to_end(&mut Vec::new())).await;
+    assert!(ended.is_ok(), "the tunnel is cut");
+    plant.cluster.gateway.as_ref().expect("it runs").resume().expect("resumed");
+    drop(plant.client);
+    wait_until(SOON, "the relaying to end", async || relayed_connections(&east).await.is_some_and(|open| open <= 1.0))
+        .await;
+}
+
+#[tokio::test]
+async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agree() {
+    let Some(wan) = network(3) else { return };
+    wan.part(&[1], &[2]);
+    let mut east = found(&wan, "east_west: {relay: false}").await;
+    let at_site = |name, site| Cluster::at_site(name, &wan, site, "");
+    let (west, mut eu) = tokio::join!(join(at_site("us-west", 1), &east), join(at_site("eu", 2), &east));
+    has_problem(&west, &[&format!("Tried: {} (", eu.at(port::EAST_WEST)), "us-east hears it", "east_west.relay"]).await;
+
+    // `eu` is a member from before there were relays.
+    eu.crash().await;
+    let file = fs::read_to_string(eu.path("data/node.json")).expect("readable");
+    assert!(file.contains("\"indirect_paths\""), "{file}");
+    fs::write(eu.path("data/node.json"), file.replace("\"indirect_paths\"", "\"unknown\"")).expect("written");
+    east.crash().await;
+    reconfigure(&east, "relay: false", "relay: true");
+    east.start(None);
+    eu.start(None);
+    has_path(&eu, "us-west", "through us-east").await;
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(listed(&west, "eu").await["reach"], "down", "an upgrade opens no way past the firewall");
+
+    eu.crash().await;
+    reconfigure(&eu, "listen:", "east_west: {relayed: true}\nlisten:");
+    eu.start(None);
+    has_path(&west, "eu", "through us-east").await;
+    wan.heal();
+    tokio::join!(has_path(&west, "eu", "direct"), has_path(&eu, "us-west", "direct"));
+}
+
+#[tokio::test]
+async fn a_gateway_that_nobody_reaches_says_why() {
+    let Some(wan) = network(2) else { return };
+    wan.hide(1);
+    let east = found(&wan, "").await;
+    let mut shop = Cluster::at_site("shop", &wan, 1, "east_west: {relayed: false}");
+    shop.start(Some(&east.join_token("shop").await));
+    let address = shop.at(port::EAST_WEST);
+    has_problem(&shop, &[&format!("has not reached it at {address}"), "set `east_west.relayed: true`"]).await;
+    has_problem(&east, &[&format!("Tried: {address} (")]).await;
+
+    // The token is not needed again.
+    shop.crash().await;
+    reconfigure(&shop, "relayed: false", "relayed: true");
+    shop.start(None);
+    has_path(&east, "shop", DIAL_BACK).await;
+}
+
+#[tokio::test]
+async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
+    let Some(wan) = network(4) else { return };
+    let mut east = found(&wan, "").await;
+    let mut west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
+    let (shop, plant) = tokio::join!(join_hidden("shop", &wan, 1, &east), join_hidden("plant", &wan, 2, &east));
+    let _press = Workload::exported(&plant, "press", 20).await;
+    let (client, at_relay) = tokio::join!(
+        Client::run_with(&shop, "client", 30, FROM_ROUTER),
+        Client::run_with(&west, "client", 30, FROM_ROUTER)
+    );
+    let has_both = async || {
+        let endpoints = shop.admin("/v1/endpoints/shop/press?port=9080").await.unwrap_or_default().to_string();
+        [0, 3].iter().all(|site| endpoints.contains(&format!("10.78.{site}.1:{}", port::EAST_WEST)))
+    };
+    wait_until(SOON, "two relays", has_both).await;
+    for client in [&client, &at_relay] {
+        answers_from(client.outbound(), "press", "plant").await;
+    }
+    let loads =
+        [(client.outbound(), 200), (at_relay.outbound(), 50)].map(|(proxy, rate)| Load::start(proxy, "press", rate));
+    for is_killed in [false, true] {
+        for relay in [&mut east, &mut west] {
+            loads[0].goes_on(100).await;
+            match is_killed {
+                true => relay.crash().await,
+                false => {
+                    relay.process().terminate().expect("it ran");
+                    // Well within its 20 s for a drain: the sessions move.
+                    assert!(relay.process().wait(Duration::from_secs(10)).await.success());
+                }
+            }
+            loads[0].goes_on(100).await;
+            relay.start(None);
+            wait_until(SOON, "two relays again", has_both).await;
+        }
+    }
+    for load in loads {
+        assert_eq!(load.stop().await.failed, Vec::<String>::new());
+    }
+}
+
+#[tokio::test]
+async fn in_a_large_federation_the_relay_watches_in_place_of_heartbeats() {
+    let mut east = Cluster::new("us-east", "found: true");
+    east.start(None);
+    east.ready().await;
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+    let shops = join_all(names.map(|name| join(Cluster::new(name, "advertise: []"), &east))).await;
+    let b_at_a = async || listed(&shops[0], "b").await["gateways"][0].clone();
+    let is_quiet = |b: Value| b["reach"] == "up" && b["heard_ago_ms"].as_u64() > Some(2_000);
+    wait_until(SOON, "b to be up without heartbeats", async || is_quiet(b_at_a().await)).await;
+
+    // Three heartbeats would take 30 s.
+    let (b, well_before) = (shops[1].gateway.as_ref().expect("it runs"), Duration::from_secs(8));
+    b.pause().expect("paused");
+    wait_until(well_before, "b to be down", async || b_at_a().await["reach"] == "down").await;
+    b.resume().expect("resumed");
+    wait_until(well_before, "b to be up", async || b_at_a().await["reach"] == "up").await;
+    let _press = Workload::exported(&shops[1], "press", 20).await;
+    answers_from(shops[0].at(port::EGRESS), "press", "b").await;
+}

@@ -1,0 +1,75 @@
+//! Only the gateways may leave the cluster: its sidecars, at site 2, reach nothing else.
+
+use std::net::SocketAddr;
+
+use isthmus_tests::harness::{Spawn, wait_for};
+use isthmus_tests::wan::RoutedWan;
+
+use super::{FROM_ROUTER, found, has_path, join, network, reconfigure};
+use crate::federation::{Cluster, DOMAIN, SOON, port};
+use crate::load::Load;
+use crate::workload::{Client, Workload, call};
+
+/// Whether a TLS handshake from `site` to `address` arrives at the service `press` of the cluster `plant`.
+async fn leads_to_press(wan: &RoutedWan, site: u8, address: SocketAddr, directory: &std::path::Path) -> bool {
+    let name = format!("press.shop.svc.plant.{DOMAIN}");
+    let args = ["netns", "exec", wan.namespace(site), "openssl", "s_client", "-connect", &address.to_string()];
+    let spawn = Spawn::new(&format!("openssl-{site}-{address}"), "ip".as_ref()).args(args).args(["-servername", &name]);
+    let mut openssl = spawn.start(directory).expect("it runs");
+    openssl.wait(SOON).await;
+    openssl.stdout().contains("BEGIN CERTIFICATE")
+}
+
+async fn confined_sidecars_call(settings: &str) {
+    let Some(wan) = network(5) else { return };
+    wan.part(&[2], &[1]);
+    let mut first = found(&wan, settings).await;
+    let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
+    let (second, plant) = tokio::join!(join(second, &first), join(Cluster::at_site("plant", &wan, 1, ""), &first));
+    let pods = Cluster::at_site("us-east", &wan, 2, "");
+    let gateways = [&first, &second];
+    let (_press, client) =
+        tokio::join!(Workload::exported(&plant, "press", 20), Client::apart(&pods, &gateways, "client", FROM_ROUTER));
+    for gateway in gateways {
+        gateway.sees("press", "plant", 1).await;
+    }
+    has_path(&first, "plant", "direct").await;
+    let story = wait_for(SOON, "an answer", async || call(client.outbound(), "press").await.ok()).await;
+    assert_eq!(story["caller"], format!("spiffe://us-east.{DOMAIN}/ns/shop/sa/client"), "TLS has passed unopened");
+
+    // The way out is for the own sidecars, at each gateway of the cluster, and never on the east-west port.
+    for gateway in gateways {
+        let leads = async |site, port| leads_to_press(&wan, site, gateway.at(port), pods.directory()).await;
+        let found = tokio::join!(leads(2, port::CONTROL), leads(4, port::CONTROL), leads(2, port::EAST_WEST));
+        assert_eq!(found, (true, false, false));
+    }
+
+    let load = Load::start(client.outbound(), "press", 100);
+    load.goes_on(50).await;
+    first.crash().await;
+    load.goes_on(100).await;
+    assert_eq!(load.stop().await.failed, Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn sidecars_find_the_way_through_their_gateways_by_themselves() {
+    confined_sidecars_call("").await;
+}
+
+#[tokio::test]
+async fn sidecars_are_given_only_their_gateways_if_a_setting_says_so() {
+    confined_sidecars_call("east_west: {sidecars: gateway}").await;
+}
+
+#[tokio::test]
+async fn a_gateway_without_an_address_of_its_own_is_a_way_out_for_other_machines() {
+    let Some(wan) = network(3) else { return };
+    let east = found(&wan, "").await;
+    let shop = Cluster::at_site("shop", &wan, 1, "advertise: []\neast_west: {sidecars: gateway}");
+    reconfigure(&shop, "listen: {", "listen: {east_west: 0.0.0.0, control: 0.0.0.0, ");
+    let (shop, pods) = (join(shop, &east).await, Cluster::at_site("shop", &wan, 2, ""));
+    let (_press, client) = tokio::join!(Workload::exported(&east, "press", 20), async {
+        Client::apart(&pods, &[&shop], "client", FROM_ROUTER).await
+    });
+    wait_for(SOON, "an answer", async || call(client.outbound(), "press").await.ok()).await;
+}
