@@ -6,7 +6,7 @@ config:
 
 image: isthmus:0.2.0
 imagePullPolicy: IfNotPresent
-# Secrets for the image's registry, as [{name: NAME}]: in the namespace isthmus-system, and in those of pods with a sidecar.
+# Secrets for the image's registry, as [{name: NAME}]: in the namespaces isthmus-system and isthmus-node, and in those of pods with a sidecar.
 imagePullSecrets: []
 
 replicas: 2
@@ -43,6 +43,11 @@ resources:
   limits: {memory: 1Gi}
 
 inject:
+  # The installer of the rules that redirect a pod to its sidecar: initContainer, which needs NET_ADMIN in the pod, or node, a DaemonSet.
+  # With node, pods fit the pod security levels baseline and restricted.
+  redirectBy: initContainer
+  # Do not serve an application's metrics with its sidecar's. Merged metrics pass STRICT and policies by.
+  withoutMergedMetrics: false
   # Add sidecars also in namespaces with the label istio-injection=enabled. Not beside Istio.
   istioLabel: false
   # Which external hosts pods with a sidecar can call: allowAny, or registryOnly for those that a ServiceEntry of their namespace or of isthmus-system lists.

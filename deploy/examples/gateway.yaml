@@ -184,5 +184,13 @@ raft:
 join:
   attempt: 5s         # for one attempt at one contact
   deadline: 60s       # for all of them
+  # peers: [mesh.us-west.example.com]  # other clusters' gateways: contacts for a credential, and asked before a founding
+
+# Lists that this cluster keeps in force, while it is an administrator (docs/gitops.md).
+# declare:
+#   credentials: []     # the entries that `isthmus credential create` prints
+#   administrators: [us-east]
+#   keepers: [us-east]
+#   export_rules: [{scope: shop/reviews, clusters: [us-east]}]
 
 drain: 20s            # for what is open after a signal to stop, at most 10m; it stops earlier when nothing is

@@ -18,6 +18,6 @@ pub(crate) use admission::JoinService;
 pub(crate) use custody::Keeper;
 pub use enroll::{EnrollError, GatewayName, Member, Patience, resume};
 pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
-pub use join::join;
+pub use join::{find_peer, join};
 pub use recover::{Discarded, RecoverError, Remains, discard, read_remains, recover};
 pub use restore::{RestoreError, Restored, restore};

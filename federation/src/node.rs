@@ -5,6 +5,7 @@
 
 mod announce;
 mod context;
+mod declaration;
 mod file;
 mod follow;
 mod instance;

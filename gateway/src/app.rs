@@ -92,12 +92,12 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
     Ok(())
 }
 
-/// Starts to watch the other gateways, and to keep the registry in step with `catalog`. Returns the quotas and the health that
+/// Starts to watch the other gateways, and to keep the registry in step with `config` and `catalog`. Returns the quotas and the health that
 /// the others report.
 fn take_part(
     handle: &Handle,
     own: NodeId,
-    catalog: &Watched<LocalCatalog>,
+    (config, catalog): (&GatewayConfig, &Watched<LocalCatalog>),
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> (Quotas, Watched<PeerTable>) {
@@ -108,6 +108,9 @@ fn take_part(
     tasks.spawn(watcher.run(shutdown.clone()));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
+    if let Some(declare) = config.declare.clone() {
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().keep_declared(declare.0)));
+    }
     (quotas, peers)
 }
 
@@ -166,7 +169,7 @@ impl Gateway {
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, failed, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
-        let (quotas, peers) = take_part(&handle, member.node, &catalog, &tasks, &shutdown);
+        let (quotas, peers) = take_part(&handle, member.node, (&config, &catalog), &tasks, &shutdown);
         let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, failed)?;
         let view = publish::start(inputs, shutdown.clone());
 

@@ -193,6 +193,14 @@ impl Facts<'_> {
         }
     }
 
+    /// A further cause of a failed connection. A policy that admits an application's port does not admit its sidecar's.
+    fn network_policies(&self) -> &'static str {
+        match self.is_on_kubernetes {
+            true => "; a NetworkPolicy at either end can cause a timeout: see docs/platforms.md, \"NetworkPolicies\"",
+            false => "",
+        }
+    }
+
     fn route(&self) -> Finding {
         let remedy = || format!("correct the routes for {}, or create what they lead to", self.asked.to);
         self.tried(
@@ -247,8 +255,10 @@ impl Facts<'_> {
             false => Bad(
                 format!("{}: {}", dry_run_result.cluster, dry_run_result.reason),
                 format!(
-                    "check that the gateway of {} runs, and that the caller reaches {}",
-                    dry_run_result.cluster, dry_run_result.upstream
+                    "check that the gateway of {} runs, and that the caller reaches {}{}",
+                    dry_run_result.cluster,
+                    dry_run_result.upstream,
+                    self.network_policies()
                 ),
             ),
         };
@@ -358,7 +368,11 @@ impl Facts<'_> {
         };
         match &self.dry_run_result {
             Some(dry_run_result) if dry_run_result.cause() == Cause::Connection && self.is_here(dry_run_result) => {
-                let remedy = format!("check that the instance at {} and its sidecar run", dry_run_result.upstream);
+                let remedy = format!(
+                    "check that the instance at {} and its sidecar run{}",
+                    dry_run_result.upstream,
+                    self.network_policies()
+                );
                 Bad(dry_run_result.reason.clone(), remedy)
             }
             _ => self.tried(Cause::Instance, refused, |dry_run_result| match self.asked.send {

@@ -1,11 +1,12 @@
 //! A gateway in a pod of the cluster that it serves.
 //!
 //! `outside` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
-//! gateways, and `enroll` founds or joins the federation. `mcs` gives the federation's services addresses in the
+//! gateways, and `enroll` joins the federation or has `found` start it. `mcs` gives the federation's services addresses in the
 //! cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
 
 mod dns;
 mod enroll;
+mod found;
 mod gateways;
 mod ingress;
 mod inject;
@@ -13,6 +14,7 @@ mod invite;
 mod leader;
 mod lease;
 mod mcs;
+pub mod node_agent;
 mod outside;
 mod policies;
 mod properties;
@@ -29,6 +31,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 pub use dns::look_up;
+pub(crate) use enroll::EARLY_PAUSE;
 pub use ingress::UnusableSecrets;
 pub use invite::CreateToken;
 use isthmus_config::{GatewayConfig, Pod};
@@ -83,6 +86,15 @@ impl LastFailure {
     }
 }
 
+/// A client with the pod's service account.
+async fn client() -> anyhow::Result<Client> {
+    let mut access = Config::infer().await.context("cannot find the Kubernetes API: has the pod a service account?")?;
+    access.read_timeout = Some(READ_WITHIN);
+    // Every caller retries by itself, and reports failures. The client would do so in silence, for minutes.
+    access.default_retry = false;
+    Client::try_from(access).context("cannot use the Kubernetes API")
+}
+
 impl InPod {
     /// Returns a reviewer that verifies service account tokens with the API server.
     #[must_use]
@@ -95,12 +107,7 @@ impl InPod {
     /// # Errors
     /// When the pod has no service account.
     pub async fn watch(pod: Pod, config: &GatewayConfig, shutdown: &CancellationToken) -> anyhow::Result<Self> {
-        let mut access =
-            Config::infer().await.context("cannot find the Kubernetes API: has the pod a service account?")?;
-        access.read_timeout = Some(READ_WITHIN);
-        // Every caller retries by itself, and reports failures. The client would do so in silence, for minutes.
-        access.default_retry = false;
-        let client = Client::try_from(access).context("cannot use the Kubernetes API")?;
+        let client = client().await?;
         let (publish, outside) = watch::channel(config.advertise.clone().map(|advertise| advertise.0));
         if config.advertise.is_none() {
             let following = outside::follow(client.clone(), pod.node_ip, publish);

@@ -64,6 +64,8 @@ pub struct AgentConfig {
     pub introduction: Introduction,
     /// The workload's address in its cluster's endpoints.
     pub workload_address: IpAddr,
+    /// Its address of the other family, in a pod that has both.
+    pub second_address: Option<IpAddr>,
     /// The file that stores the identity. Not used with [`Introduction::User`], which is valid after a restart too.
     pub identity_file: Option<PathBuf>,
     /// Whether the view must include the hosts outside the federation.

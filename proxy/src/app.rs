@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Parser;
+use futures_util::future::join_all;
 use isthmus_model::view::View;
 use isthmus_wire::plugin::MEMORY_MAX;
 use prometheus_client::registry::Registry;
@@ -30,9 +31,10 @@ use crate::listeners::{BoundListener, ClientSources, Role};
 use crate::log;
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
+use crate::net::socket::loopback;
 use crate::net::unix;
 use crate::redirect::{self, RedirectArgs};
-use crate::status::StatusListener;
+use crate::status::{Scraper, StatusListener};
 use crate::workload_api::WorkloadApi;
 
 /// Index of the status port in `Workload::own_ports`.
@@ -151,6 +153,13 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     crate::net::copy::keep_freed_memory();
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
+    // Nothing listens before the test has passed, so the kubelet starts no other container.
+    if let Some(test) = &config.redirect_test {
+        tokio::select! {
+            () = test.run(config.agent.workload_address) => {}
+            _ = terminate.recv() => return Ok(()),
+        }
+    }
     let bound = retry_while_in_use(async || Sidecar::bind(config.clone())).await;
     // The error's message already includes its causes, so the chain of sources is dropped.
     let sidecar = bound.map_err(|error| anyhow!("{error}"))?;
@@ -189,8 +198,9 @@ pub struct Sidecar {
     pub agent: AgentHandle,
     agent_shutdown: CancellationToken,
     plane: DataPlane,
-    outbound: BoundListener,
-    inbound: BoundListener,
+    /// The listeners at the configured addresses, then those of the other family.
+    outbound: Vec<BoundListener>,
+    inbound: Vec<BoundListener>,
     status: Option<StatusListener>,
     workload_api: Option<WorkloadApi>,
     /// Whether the workload's connections are redirected to this process, so that it needs the names of services.
@@ -220,12 +230,19 @@ impl Sidecar {
         let is_redirected = !config.service_cidrs.is_empty();
         let role =
             Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
-        let outbound = BoundListener::bind(config.outbound, plane.clone(), role);
-        let outbound = outbound.map_err(failed("outbound"))?;
+        let bind_outbound = |address| BoundListener::bind(address, plane.clone(), role.clone());
+        let mut outbound = vec![bind_outbound(config.outbound).map_err(failed("outbound"))?];
+        // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
+        // Where a family is turned off, nothing can be bound and nothing is redirected.
+        if config.redirect_test.is_some() {
+            let other = SocketAddr::new(loopback(config.outbound.is_ipv4()), config.outbound.port());
+            outbound.extend(bind_outbound(other));
+        }
+        let scraper = config.application_metrics.map(|metrics| Scraper::new(config.application_address, metrics));
         let status =
             StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), istiod, health_checks);
         let status = match status {
-            Ok(status) => Some(status),
+            Ok(status) => Some(status.merging(scraper)),
             Err(error) if config.metrics_optional => {
                 warn!(address = %config.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
                 // The port belongs to another process, perhaps to the application.
@@ -234,8 +251,14 @@ impl Sidecar {
             }
             Err(source) => return Err(failed("metrics")(BindError { address: config.metrics, source })),
         };
-        let inbound = BoundListener::bind(config.inbound, plane.clone(), Role::Inbound(workload));
-        let inbound = inbound.map_err(failed("inbound"))?.while_ready(agent.watch_ready());
+        let other =
+            workload.in_other_family().map(|other| (SocketAddr::new(other.address, config.inbound.port()), other));
+        let bind_inbound = |(address, workload)| {
+            let bound = BoundListener::bind(address, plane.clone(), Role::Inbound(workload));
+            bound.map(|bound| bound.while_ready(agent.watch_ready())).map_err(failed("inbound"))
+        };
+        let inbound =
+            [(config.inbound, workload)].into_iter().chain(other).map(bind_inbound).collect::<Result<_, _>>()?;
         let workload_api = config.workload_api.map(|config| WorkloadApi::bind(config, agent.clone())).transpose()?;
         undo.disarm();
         Ok(Self {
@@ -254,13 +277,13 @@ impl Sidecar {
     /// The address for applications' connections.
     #[must_use]
     pub fn outbound_addr(&self) -> SocketAddr {
-        self.outbound.local_addr()
+        self.outbound[0].local_addr()
     }
 
     /// The address for tunnels.
     #[must_use]
     pub fn inbound_addr(&self) -> SocketAddr {
-        self.inbound.local_addr()
+        self.inbound[0].local_addr()
     }
 
     /// The address of `/metrics` and `/readyz`.
@@ -283,11 +306,11 @@ impl Sidecar {
             // The application may need to send requests until it has answered its inbound ones.
             let outbound_shutdown = CancellationToken::new();
             let inbound = async {
-                self.inbound.serve(shutdown).await;
+                serve_all(self.inbound, &shutdown).await;
                 self.plane.no_more_calls(LAST_CALL_WITHIN).await;
                 outbound_shutdown.cancel();
             };
-            let both = async { tokio::join!(self.outbound.serve(outbound_shutdown.clone()), inbound) };
+            let both = async { tokio::join!(serve_all(self.outbound, &outbound_shutdown), inbound) };
             let overdue = async {
                 draining.cancelled().await;
                 tokio::time::sleep(self.drain).await;
@@ -322,6 +345,10 @@ impl Sidecar {
     }
 }
 
+async fn serve_all(listeners: Vec<BoundListener>, shutdown: &CancellationToken) {
+    join_all(listeners.into_iter().map(|listener| listener.serve(shutdown.clone()))).await;
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -348,6 +375,7 @@ mod tests {
                 trust_domain: federation.trust_domain(),
                 introduction: Introduction::Token { token: federation.token(), gateways: vec![gateway] },
                 workload_address: any.ip(),
+                second_address: None,
                 identity_file: None,
                 external_hosts: false,
             },
@@ -366,6 +394,8 @@ mod tests {
             workload_api: None,
             istio: None,
             health_checks: BTreeMap::new(),
+            application_metrics: None,
+            redirect_test: None,
             drain: Duration::from_secs(1),
             log: Targets::new(),
         }

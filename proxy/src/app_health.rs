@@ -88,20 +88,22 @@ impl AppHealthCheck {
     }
 
     async fn get(&self, Target { address, path }: &Target) -> Result<Response<Body>, String> {
-        let mut request = Request::get(path).header(header::USER_AGENT, "kube-probe/isthmus");
-        for (name, value) in &self.headers {
-            request = request.header(name, value);
-        }
-        if !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
-            request = request.header(header::HOST, address.to_string());
-        }
-        let head = request.body(()).map_err(|error| error.to_string())?;
-        let request = || head.clone().map(|()| Body::empty());
-        let body = Replay::Whole(Bytes::new(), None);
-        // A fresh pool forces a new connection, as the kubelet makes one for each check.
-        let answer = Pool::default().send(*address, false, Reuse::default(), &body, &request).await;
-        answer.map_err(|error| error.to_string())
+        let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        get(*address, path, &[("user-agent", "kube-probe/isthmus")].into_iter().chain(own).collect::<Vec<_>>()).await
     }
+}
+
+/// Sends a GET request to the application, on a new connection as the kubelet does.
+pub(crate) async fn get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Result<Response<Body>, String> {
+    let mut request = headers.iter().fold(Request::get(path), |request, (name, value)| request.header(*name, *value));
+    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
+        request = request.header(header::HOST, address.to_string());
+    }
+    let head = request.body(()).map_err(|error| error.to_string())?;
+    let request = || head.clone().map(|()| Body::empty());
+    let body = Replay::Whole(Bytes::new(), None);
+    let answer = Pool::default().send(address, false, Reuse::default(), &body, &request).await;
+    answer.map_err(|error| error.to_string())
 }
 
 /// The target of an HTTP check.

@@ -28,6 +28,7 @@
 
 mod introduction;
 pub mod istio;
+mod pod;
 pub mod section;
 pub mod tree;
 mod workload_api;
@@ -52,9 +53,11 @@ use crate::istiod::IstioConfig;
 pub use crate::listeners::INBOUND_PORT;
 use crate::listeners::OutboundPolicy;
 use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
+use crate::net::redirect_test::RedirectTest;
 use crate::observe::peer::WorkloadNames;
 use crate::pipeline::authorize::{Inbound, Workload};
 use crate::pipeline::identify::SETTING as SOURCES;
+use crate::status::ApplicationMetrics;
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
@@ -104,6 +107,10 @@ pub struct SidecarConfig {
     pub istio: Option<IstioConfig>,
     /// The application health checks, by container and kind.
     pub health_checks: BTreeMap<String, AppHealthCheck>,
+    /// The application's metrics, which the status port serves with the sidecar's.
+    pub application_metrics: Option<ApplicationMetrics>,
+    /// The test that the pod's connections are redirected.
+    pub redirect_test: Option<RedirectTest>,
     /// The time that requests have to finish after a signal.
     pub drain: Duration,
     /// The log filter.
@@ -125,7 +132,13 @@ impl SidecarConfig {
     pub fn workload(&self) -> Workload {
         let (address, application) = (self.agent.workload_address, self.application_address);
         let own_ports = [self.outbound.port(), self.inbound.port(), self.metrics.port()];
-        Workload { address, application, inbound: self.inbound_mode, own_ports }
+        Workload {
+            address,
+            other_address: self.agent.second_address,
+            application,
+            inbound: self.inbound_mode,
+            own_ports,
+        }
     }
 
     /// Parses and validates `text`. `path` names the file in errors, and a relative `token_file` is resolved against
@@ -143,6 +156,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let beside = path.parent().unwrap_or(Path::new(""));
     let introduced = introduction::read(top, beside);
     let own = top.required("workload_address", str::parse::<IpAddr>);
+    let second_address = top.value("workload_addresses", |all| pod::second_address(all, own)).flatten();
     let metrics_optional = !top.has("metrics");
     let mut listen = |field, port| {
         let given = top.value(field, str::parse::<SocketAddr>);
@@ -169,8 +183,9 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let state_dir = state_dir.map_or_else(|| path.with_extension("state"), |given| beside.join(given));
     let workload_api = top.optional_section("workload_api", workload_api::read);
     let istio = top.optional_section("istio", |section| istio::read(section, beside));
-    let health_checks =
-        top.section("probes", |health_checks| health_checks.named_sections(health_check)).into_iter().collect();
+    let health_checks = top.section("probes", |checks| checks.named_sections(pod::health_check)).into_iter().collect();
+    let application_metrics = top.optional_section("application_metrics", pod::application_metrics);
+    let redirect_test = top.optional_section("redirect_test", pod::redirect_test);
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let (Introduced { trust_domain, introduction, token_source }, inbound) = (introduced?, inbound?);
@@ -181,6 +196,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
             trust_domain,
             introduction,
             workload_address: own?,
+            second_address,
             identity_file: Some(identity_file),
             external_hosts: outbound_policy != OutboundPolicy::AllowAny,
         },
@@ -199,6 +215,8 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
         workload_api,
         istio,
         health_checks,
+        application_metrics,
+        redirect_test,
         drain,
         log,
     })
@@ -226,13 +244,6 @@ fn application_address(text: &str, own: Option<IpAddr>) -> Result<IpAddr, &'stat
     let address = text.parse::<IpAddr>().ok();
     let is_here = |address: &IpAddr| own.is_none_or(|own| own == *address) || address.to_canonical().is_loopback();
     address.filter(is_here).ok_or("write a loopback address, or the workload_address itself")
-}
-
-fn health_check(section: &mut Section<'_>) -> Option<AppHealthCheck> {
-    let port = section.required("port", number);
-    let (path, grpc) = (section.value("path", text), section.value("grpc", text));
-    let headers = section.pairs("headers");
-    Some(AppHealthCheck { port: port?, path, grpc, headers })
 }
 
 fn drain(text: &str) -> Result<Duration, String> {
@@ -292,192 +303,4 @@ impl<T: fmt::Display> fmt::Display for Quoted<T> {
 }
 
 #[cfg(test)]
-mod tests {
-    use isthmus_identity::BearerToken;
-    use isthmus_model::value::digest::Digest;
-
-    use super::*;
-    use crate::agent::Introduction;
-    use crate::net::unix::Callers;
-
-    fn token() -> BearerToken {
-        let valid = "valid";
-        let contact = "10.0.0.5:15012".parse().expect("valid");
-        BearerToken::mint(
-            "acme.mesh".parse().expect(valid),
-            Some("us-east".parse().expect(valid)),
-            vec![contact],
-            Digest([7; 32]),
-        )
-    }
-
-    fn parse(text: &str) -> Result<SidecarConfig, ConfigError> {
-        SidecarConfig::parse(Path::new("sidecar.yaml"), text)
-    }
-
-    fn refused(text: &str) -> String {
-        parse(text).map(|config| config.to_string()).expect_err("must be refused").to_string()
-    }
-
-    #[test]
-    fn the_smallest_file_gets_the_usual_ports() {
-        let token = token();
-        let config = parse(&format!("token: {token}\nworkload_address: 10.0.7.21\n")).expect("valid");
-        let workload = Workload { own_ports: [15001, 15006, 15022], ..Workload::at_address([10, 0, 7, 21].into()) };
-        assert_eq!(config.workload(), workload);
-        let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
-        assert_eq!(gateways, Vec::from_iter(token.addresses()));
-        assert_eq!(config.outbound, ([10, 0, 7, 21], 15001).into());
-        assert_eq!(config.inbound, ([10, 0, 7, 21], 15006).into());
-        assert_eq!((config.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_WITHIN));
-        assert_eq!(config.agent.identity_file.as_deref(), Some(Path::new("sidecar.state/10.0.7.21_15006.pem")));
-    }
-
-    #[test]
-    fn the_effective_configuration_reads_back_and_hides_the_secret() {
-        let token = token();
-        let text = format!(
-            "token: {token}\ngateways: [\"[::1]:15012\"]\nworkload_address: ::1\nmetrics: 127.0.0.1:15020\n\
-             state_dir: /var/lib/sidecar\noutbound_sources: [172.17.0.0/16, \"fd00::7\"]\ninbound_mode: permissive\napplication_address: 127.0.0.1\n\
-             workload_api:\n  socket: /run/isthmus/workload.sock\n  uids: [1001, 1000]\nistio: {{address: \"istiod:15012\", cluster_id: a}}\n\
-             drain_seconds: 3\nlog: warn,isthmus_proxy=debug\n"
-        );
-        let config = parse(&text).expect("valid");
-        let printed = config.to_string();
-        assert!(!printed.contains(&token.to_string()) && printed.contains(&token.id.to_string()), "{printed}");
-        assert!(!format!("{config:?}").contains(&token.to_string()));
-        let again = parse(&printed.replace("(not shown)", &token.to_string())).expect("valid");
-        assert_eq!(again.to_string(), printed);
-        assert_eq!(again.workload(), config.workload());
-        assert_eq!(
-            again.outbound_sources.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            ["172.17.0.0/16", "fd00::7/128"]
-        );
-        assert_eq!(
-            (again.metrics, again.agent.identity_file, again.log),
-            (config.metrics, config.agent.identity_file, config.log)
-        );
-        assert!(again.istio.is_some() && again.istio == config.istio);
-        assert_eq!(again.workload_api, config.workload_api);
-        let callers = again.workload_api.expect("served").callers;
-        assert_eq!(callers, Callers::Uids([1000, 1001].into()));
-        assert!(callers.admit(1000) && !callers.admit(0), "nobody is let in for being root");
-    }
-
-    #[test]
-    fn a_pod_gets_its_configuration_as_json() {
-        let text = format!(
-            r#"{{"service_account": {{"token_file": "/t", "root": "{}", "gateway": "gw:15012"}}, "federation": "acme.mesh",
-            "cluster": "us-east", "workload_address": "10.0.7.21", "zone": "", "node": "n1", "workload_api": null,
-            "probes": {{"web/readiness": {{"port": 80, "path": "/x", "headers": [["Host", "a"], ["x-b", ""]]}}}}}}"#,
-            Digest([7; 32])
-        );
-        let config = parse(&text).expect("valid");
-        assert_eq!(config.place, Place { zone: None, node: Some("n1".into()) });
-        let health_check = &config.health_checks["web/readiness"];
-        assert_eq!(
-            (health_check.port, health_check.path.as_deref(), health_check.grpc.as_deref()),
-            (80, Some("/x"), None)
-        );
-        assert_eq!(
-            health_check.headers,
-            [("Host", "a"), ("x-b", "")].map(|(name, value)| (name.to_owned(), value.to_owned()))
-        );
-        assert_eq!(config.agent.trust_domain.to_string(), "us-east.acme.mesh");
-        let several = refused("token_file: /none\nworkload_address: here\nsurprise: 1\n");
-        assert_eq!(several.lines().count(), 3, "{several}");
-    }
-
-    #[test]
-    fn a_token_file_is_looked_for_beside_the_configuration() {
-        let token = token();
-        let dir = std::env::temp_dir().join(format!("isthmus-sidecar-config-{}", token.id));
-        std::fs::create_dir_all(&dir).expect("a directory");
-        std::fs::write(dir.join("token"), format!("{token}\n")).expect("a file");
-        let path = dir.join("sidecar.yaml");
-        std::fs::write(&path, "token_file: token\nworkload_address: 10.0.7.21\n").expect("a file");
-        let config = SidecarConfig::load(&path);
-        std::fs::write(dir.join("token"), "isthmus1.AAAA").expect("a file");
-        let damaged = SidecarConfig::load(&path);
-        std::fs::remove_dir_all(&dir).expect("removable");
-        let introduction = config.expect("valid").agent.introduction;
-        assert!(matches!(introduction, Introduction::Token { token: read, .. } if read == token));
-        let error = damaged.expect_err("damaged").to_string();
-        assert!(error.contains("sidecar.yaml:1: `token_file`: "), "{error}");
-    }
-
-    #[test]
-    fn on_the_gateways_machine_a_socket_takes_the_place_of_the_token() {
-        let text = "gateway_socket: /run/isthmus/control.sock\nfederation: acme.mesh\ncluster: us-east\n\
-                    workload_address: 10.0.7.21\n";
-        let config = parse(text).expect("valid");
-        assert_eq!(config.agent.trust_domain.to_string(), "us-east.acme.mesh");
-        assert_eq!(parse(&config.to_string()).expect("valid").to_string(), config.to_string());
-        let socket = Path::new("/run/isthmus/control.sock");
-        assert!(matches!(config.agent.introduction, Introduction::User { socket: read } if read == socket));
-        for (replace, with, expected) in [
-            ("cluster: us-east\n", "", "sidecar.yaml:1: `cluster` is missing"),
-            ("us-east", "us_east", "sidecar.yaml:3: `cluster`: "),
-            ("/run", "run", "sidecar.yaml:1: `gateway_socket`: set an absolute path"),
-            ("workload", "gateways: [10.0.0.5:15012]\nworkload", "sidecar.yaml:4: `gateways`: not with gateway_socket"),
-            ("workload", "token_file: token\nworkload", "more than one of"),
-        ] {
-            let error = refused(&text.replacen(replace, with, 1));
-            assert!(error.contains(expected), "{expected}: {error}");
-        }
-        let named = refused(&format!("token: {}\ncluster: us-east\nworkload_address: ::1\n", token()));
-        assert!(named.contains("sidecar.yaml:2: `cluster`: the token says it already"), "{named}");
-    }
-
-    #[test]
-    fn every_error_says_where_and_what() {
-        let token = token();
-        let with = |lines: &str| format!("token: {token}\nworkload_address: 10.0.7.21\n{lines}\n");
-        for (text, expected) in [
-            (with("metric: 1"), "sidecar.yaml:3: `metric` is not a field; did you mean `metrics`?"),
-            (with("metric:"), "sidecar.yaml:3: `metric` is not a field"),
-            ("isthmus1.AAAA".to_owned(), "sidecar.yaml:1: expected fields in here"),
-            (with("inbound: 10.0.7.21"), "sidecar.yaml:3: `inbound`: invalid socket address"),
-            (with("outbound_sources: [10.0.0.0/8, localhost]"), "sidecar.yaml:3: `outbound_sources`: write networks"),
-            (with("drain_seconds: 601"), "sidecar.yaml:3: `drain_seconds`: write a number of seconds, at most 600"),
-            (with("log: loud,=x"), "sidecar.yaml:3: `log`: use error"),
-            (with("inbound_mode: open"), "sidecar.yaml:3: `inbound_mode`: write strict or permissive"),
-            (with("application_address: 10.0.7.22"), "sidecar.yaml:3: `application_address`: write a loopback address"),
-            (
-                with("workload_api:\n  socket: run/workload.sock"),
-                "sidecar.yaml:4: `workload_api.socket`: set an absolute",
-            ),
-            (
-                with(&format!("workload_api:\n  socket: /{}", "a".repeat(100))),
-                "sidecar.yaml:4: `workload_api.socket`: a",
-            ),
-            (with("workload_api:\n  socket: /run/s\n  uids: []"), "sidecar.yaml:5: `workload_api.uids` is empty"),
-            (
-                with("workload_api:\n  socket: /run/s\n  mode: 0666"),
-                "sidecar.yaml:5: `workload_api.mode` is not a field",
-            ),
-            (with("workload_api:\n  uids: [1000]"), "sidecar.yaml:3: `workload_api.socket` is missing"),
-            (
-                with("workload_api:\n  socket: /run/s\n  uids: [65534]"),
-                "sidecar.yaml:5: `workload_api.uids`: it stands",
-            ),
-            (with("workload_api:\n  socket: /run/s\n  uids: [-1]"), "sidecar.yaml:5: `workload_api.uids`: write a"),
-            (with("istio: {address: istiod}"), "sidecar.yaml:3: `istio.address`: write istiod's host and port"),
-            (with("gateways: []"), "sidecar.yaml:3: `gateways` is empty"),
-            (with("probes: {web/ready: {port: 80, headers: [a]}}"), "`probes.web/ready.headers` takes a list of pairs"),
-            (with("gateway_socket: /x"), "more than one of token, token_file"),
-            (with("inbound: 10.0.7.21:1\ninbound: 10.0.7.21:2"), "sidecar.yaml:4: `inbound` is there twice"),
-            ("workload_address: 10.0.7.21\n".to_owned(), "sidecar.yaml:1: no token"),
-            ("token: isthmus1.AAAA\nworkload_address: 10.0.7.21\n".to_owned(), "sidecar.yaml:1: `token`: "),
-            (
-                "token_file: /nonexistent/token\nworkload_address: 10.0.7.21\n".to_owned(),
-                "sidecar.yaml:1: `token_file`: /nonexistent/token: cannot read",
-            ),
-        ] {
-            let error = refused(&text);
-            assert_eq!(error.lines().count(), 1, "{error}");
-            assert!(error.contains(expected), "{expected}: {error}");
-            assert!(!error.contains(&token.to_string()), "{error}");
-        }
-    }
-}
+mod tests;

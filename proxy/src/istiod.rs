@@ -16,7 +16,7 @@ use isthmus_wire::istio_ca::IstioCertificateRequest;
 use isthmus_wire::istio_ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -28,6 +28,8 @@ use crate::net::grpc;
 
 /// The default of [`IstioConfig::directory`], where pods have the volume.
 pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
+/// The default of [`IstioConfig::trust_domain`], as in Istio.
+pub const TRUST_DOMAIN: &str = "cluster.local";
 /// The file with the service account's token.
 pub const TOKEN_FILE: &str = "token";
 /// The file with the roots of istiod's own certificate, as the ConfigMap `istio-ca-root-cert` names it.
@@ -51,6 +53,9 @@ pub struct IstioConfig {
     /// Istio's name for this cluster, which an istiod in another cluster needs to check the token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+    /// Istio's trust domain, for the name in the request; [`TRUST_DOMAIN`] if `None`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust_domain: Option<String>,
     /// The directory of [`TOKEN_FILE`] and [`ROOTS_FILE`].
     pub directory: PathBuf,
 }
@@ -154,7 +159,7 @@ async fn request(config: &IstioConfig, roots: &io::Result<String>) -> Result<Ist
 }
 
 async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Result<IstioCredentials> {
-    let IstioConfig { address, cluster_id, directory } = config;
+    let IstioConfig { address, cluster_id, trust_domain, directory } = config;
     let tls = ServerTls { roots: Some(roots.to_owned()), ..ServerTls::default() };
     let tls =
         server_tls_config(&tls, &[], &[b"h2"]).ok().with_context(|| format!("{ROOTS_FILE} has no certificate"))?;
@@ -164,7 +169,8 @@ async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Re
     let channel = grpc::channel(Endpoint::from_shared(format!("http://{address}"))?, stream).await?;
     let (key, file) = (PrivateKey::generate()?, directory.join(TOKEN_FILE));
     let token = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let mut request = tonic::Request::new(IstioCertificateRequest { csr: istio_request(&key)? });
+    let name = spiffe_id(token.trim(), trust_domain.as_deref().unwrap_or(TRUST_DOMAIN));
+    let mut request = tonic::Request::new(IstioCertificateRequest { csr: istio_request(&key, name)? });
     request.metadata_mut().insert("authorization", format!("Bearer {}", token.trim()).parse()?);
     if let Some(cluster_id) = cluster_id {
         request.metadata_mut().insert("clusterid", cluster_id.parse()?);
@@ -172,4 +178,15 @@ async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Re
     let answer = IstioCertificateServiceClient::new(channel).create_certificate(request).await;
     let answer = answer.map_err(|status| anyhow::anyhow!("it answers {:?}; see its log", status.message()))?;
     Ok(IstioCredentials::read(&answer.get_ref().cert_chain, &key)?)
+}
+
+/// The name that Istio gives the service account of `token`. The token is only read here; the server verifies it.
+fn spiffe_id(token: &str, trust_domain: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Claims {
+        sub: String,
+    }
+    let Claims { sub } = jsonwebtoken::dangerous::insecure_decode_claims(token).ok()?;
+    let (namespace, account) = sub.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+    Some(format!("spiffe://{trust_domain}/ns/{namespace}/sa/{account}"))
 }

@@ -27,7 +27,7 @@ pub mod pipeline;
 pub mod plugins;
 mod rate_limit;
 pub mod redirect;
-mod status;
+pub mod status;
 pub mod upstream;
 pub mod workload_api;
 

@@ -10,6 +10,7 @@ pub mod limits;
 pub(crate) mod movable;
 pub mod preface;
 pub mod proxy_protocol;
+pub mod redirect_test;
 pub mod send_queue;
 pub mod socket;
 pub(crate) mod source;

@@ -5,6 +5,7 @@
 //! version of a plug-in takes over when it is ready. Requests in flight finish with the version that they began with.
 
 pub(crate) mod link;
+mod memory;
 mod metrics;
 mod process;
 mod spawn;
@@ -127,6 +128,8 @@ pub struct PluginState {
 pub(crate) struct Running {
     pub(crate) name: NamespacedName,
     pub(crate) plugin: Arc<Plugin>,
+    /// How many plug-ins the data plane had when this one began.
+    count: usize,
     state: watch::Receiver<State>,
 }
 
@@ -165,9 +168,10 @@ struct Supervised {
 }
 
 impl Supervised {
-    fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>) -> Self {
+    /// Starts one of the data plane's `count` plug-ins.
+    fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>, count: usize) -> Self {
         let (publish, state) = watch::channel(State::Starting);
-        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), state });
+        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), count, state });
         let retired = CancellationToken::new();
         tokio::spawn(process::keep(launcher.clone(), running.clone(), publish, retired.clone()));
         Self { running, _wanted: retired.drop_guard() }
@@ -307,7 +311,7 @@ impl Launcher {
                     is_wanted
                 });
                 for (name, plugin) in &wanted {
-                    let start = || Supervised::start(self, name, plugin);
+                    let start = || Supervised::start(self, name, plugin, wanted.len());
                     let Some(versions) = kept.get_mut(name) else {
                         let (present, next) = if is_known { (None, Some(start())) } else { (Some(start()), None) };
                         kept.insert(name.clone(), Versions { present, next });

@@ -8,10 +8,11 @@ use std::io::{self, Write as _};
 use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 
-use clap::Args;
+use clap::Parser;
 use ipnet::IpNet;
 
 use crate::config::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, network};
+use crate::net::redirect_test;
 use crate::net::source::{FIRST_BYTES, STAND_INS};
 
 /// The table's name.
@@ -20,7 +21,7 @@ const TABLE: &str = "inet isthmus";
 const LINK_LOCAL: [&str; 2] = ["169.254.0.0/16", "fe80::/10"];
 
 /// The connections to redirect.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(after_help = EXAMPLES)]
 pub struct RedirectArgs {
     /// Redirect all TCP connections, in and out: for a pod or container of its own
@@ -50,6 +51,16 @@ pub struct RedirectArgs {
     /// Print the rules and change nothing
     #[arg(long, alias = "print")]
     pub dry_run: bool,
+}
+
+impl RedirectArgs {
+    /// Parses a command line that begins with `redirect`.
+    ///
+    /// # Errors
+    /// The first invalid argument.
+    pub fn read(arguments: &[String]) -> Result<Self, String> {
+        Self::try_parse_from(arguments).map_err(|error| error.to_string().lines().next().unwrap_or_default().to_owned())
+    }
 }
 
 const EXAMPLES: &str = "\
@@ -98,6 +109,14 @@ pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     Ok(writeln!(io::stderr(), "the application will not see its callers' addresses: {error}")?)
 }
 
+/// Whether the calling thread's network namespace has the rules.
+#[must_use]
+pub fn is_installed() -> bool {
+    let mut nft = Command::new("nft");
+    let listed = nft.args(["list", "table", TABLE]).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    listed.is_ok_and(|status| status.success())
+}
+
 fn install(rules: &str) -> anyhow::Result<()> {
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let nft = nft.as_mut().map_err(|error| anyhow::anyhow!("cannot run nft: {error}; install the package nftables"))?;
@@ -123,7 +142,12 @@ fn rules(args: &RedirectArgs) -> String {
         text.push_str("  }\n");
     };
     let to_sidecar = |port: u16| format!("redirect to :{port}");
-    let mut out: Vec<String> = args.uid.iter().map(|user| format!("meta skuid {user} return")).collect();
+    let test = |hop_limit| {
+        let (users, back) = (args.uid.join(", "), to_sidecar(redirect_test::PORT));
+        format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp {back}")
+    };
+    let mut out: Vec<String> = ["ip ttl", "ip6 hoplimit"].into_iter().filter(|_| args.all).map(test).collect();
+    out.extend(args.uid.iter().map(|user| format!("meta skuid {user} return")));
     if args.all {
         out.push("oifname \"lo\" return".to_owned());
         let skipped = LINK_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
@@ -189,18 +213,10 @@ fn to_ports(ports: &[RangeInclusive<u16>], verdict: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
-    #[derive(Parser)]
-    struct Redirect {
-        #[command(flatten)]
-        args: RedirectArgs,
-    }
-
     fn written(args: &[&str]) -> String {
-        rules(&Redirect::parse_from([&["redirect"], args].concat()).args)
+        rules(&RedirectArgs::parse_from([&["redirect"], args].concat()))
     }
 
     #[test]

@@ -4,13 +4,18 @@
 //! Ready means: there is a view and a valid certificate, and the sidecar is not draining. An attached gateway is not
 //! required, because traffic continues without one; `isthmus_agent_*` shows whether there is one.
 
+mod merged;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+pub(crate) use merged::Scraper;
+use merged::Turn;
+pub use merged::{ApplicationMetrics, MERGED_PATH};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -47,6 +52,7 @@ pub(super) struct StatusListener {
     state: watch::Receiver<AgentState>,
     istiod: Option<Istiod>,
     health_checks: AppHealthChecks,
+    scraper: Option<Scraper>,
 }
 
 impl StatusListener {
@@ -64,7 +70,12 @@ impl StatusListener {
         let listener = TcpListener::from_std(listener)?;
         let local = listener.local_addr()?;
         registry.register_collector(Box::new(AgentMetrics(state.clone())));
-        Ok(Self { listener, local, registry, metrics, state, istiod, health_checks })
+        Ok(Self { listener, local, registry, metrics, state, istiod, health_checks, scraper: None })
+    }
+
+    /// Serves the application's metrics too.
+    pub(super) fn merging(self, scraper: Option<Scraper>) -> Self {
+        Self { scraper, ..self }
     }
 
     pub(super) fn local_addr(&self) -> SocketAddr {
@@ -73,8 +84,8 @@ impl StatusListener {
 
     /// Serves until `shutdown`. Reports not ready once `draining` is cancelled.
     pub(super) async fn serve(self, draining: CancellationToken, shutdown: CancellationToken) {
-        let Self { mut listener, registry, metrics, state, istiod, health_checks, .. } = self;
-        let status = Arc::new(Status { registry, metrics, state, istiod, draining, health_checks });
+        let Self { mut listener, registry, metrics, state, istiod, health_checks, scraper, .. } = self;
+        let status = Arc::new(Status { registry, metrics, state, istiod, draining, health_checks, scraper });
         let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
@@ -92,9 +103,10 @@ impl StatusListener {
 }
 
 async fn connection(status: Arc<Status>, stream: TcpStream) {
+    let turn = Arc::new(Turn::new());
     let answer = |request: Request<Received>| -> Answering {
-        let status = status.clone();
-        Box::pin(async move { status.answer(&request).await })
+        let (status, turn) = (status.clone(), turn.clone());
+        Box::pin(async move { status.answer(&request, &turn).await })
     };
     let drain = CancellationToken::new();
     let stream: Stream = Box::new(stream);
@@ -112,17 +124,17 @@ struct Status {
     istiod: Option<Istiod>,
     draining: CancellationToken,
     health_checks: AppHealthChecks,
+    scraper: Option<Scraper>,
 }
 
 impl Status {
-    async fn answer(&self, request: &Request<Received>) -> Response<Body> {
+    async fn answer(&self, request: &Request<Received>, turn: &Turn) -> Response<Body> {
         let path = request.uri().path();
         match (request.method(), path) {
-            (&Method::GET | &Method::HEAD, "/metrics") => {
-                match expose(&self.registry, &self.metrics, request.headers()) {
-                    Ok((content_type, text)) => response(StatusCode::OK, content_type, text),
-                    Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
-                }
+            (&Method::GET | &Method::HEAD, "/metrics") => self.expose(request.headers(), |own| own),
+            (&Method::GET, MERGED_PATH) if let Some(scraper) = &self.scraper => {
+                let scraped = Box::pin(scraper.scrape(request.headers(), turn)).await;
+                self.expose(&scraped.format(), |own| scraped.after(&own))
             }
             (&Method::GET | &Method::HEAD, "/readyz") => match self.unready() {
                 None => response(StatusCode::OK, TEXT, "ready\n".to_owned()),
@@ -134,6 +146,13 @@ impl Status {
                 Some(Err(reason)) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
                 None => response(StatusCode::NOT_FOUND, TEXT, "try /metrics or /readyz\n".to_owned()),
             },
+        }
+    }
+
+    fn expose(&self, asked: &HeaderMap, complete: impl FnOnce(String) -> String) -> Response<Body> {
+        match expose(&self.registry, &self.metrics, asked) {
+            Ok((content_type, own)) => response(StatusCode::OK, content_type, complete(own)),
+            Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Helm and `isthmus install` render the chart identically.
+//! Helm and `isthmus install` render the chart identically, and neither prints the Job that uninstalls.
 
 use std::collections::BTreeMap;
 use std::fs::write;
@@ -22,7 +22,7 @@ image: registry.example/isthmus@sha256:abc
 imagePullSecrets: [{name: registry}]
 eastWest: {type: NodePort, withoutService: true}
 storage: {className: fast, backupClaim: backups}
-inject: {istioLabel: true}
+inject: {istioLabel: true, redirectBy: node, withoutMergedMetrics: true}
 monitoring: {podMonitor: true, rules: true, grafana: true, labels: {release: prometheus}}
 webhook: {port: 9443}
 nodeSelector: {kubernetes.io/arch: amd64}
@@ -50,7 +50,7 @@ fn helm_and_install_render_the_same_objects() {
     for values in VALUES {
         write(&file, values).expect("written");
         let mut by_helm = Command::new(&helm);
-        by_helm.args(["template", "isthmus", "--namespace=isthmus-system", "--no-hooks", "--include-crds"]);
+        by_helm.args(["template", "isthmus", "--namespace=isthmus-system", "--include-crds"]);
         by_helm.args(["--kube-version", VERSION]).arg(&chart);
         let mut by_install = Command::new(env!("CARGO_BIN_EXE_isthmus"));
         by_install.args(["install", "--dry-run"]);

@@ -1,6 +1,6 @@
 //! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of one or more pairs, whose pods can be reached from here, and in which
 //! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside`, `hub`,
-//! `laptop`, `plain`, `labeled`, `mixed` and `isthmus-system` are made and deleted.
+//! `laptop`, `plain`, `labeled`, `mixed`, `restricted`, `isthmus-system` and `isthmus-node` are made and deleted.
 //!
 //! The clusters of a pair are joined once. Each test then takes whichever pair is free, in any order.
 
@@ -11,6 +11,7 @@ mod clock;
 mod conformance;
 mod databases;
 mod door;
+mod gitops;
 mod ingress;
 mod joining;
 mod listeners;
@@ -23,6 +24,7 @@ mod outages;
 mod outbound;
 mod pods;
 mod quotas;
+mod restricted;
 mod steering;
 mod tenancy;
 
@@ -264,6 +266,24 @@ impl Kubernetes {
         String::from_utf8(output.stdout).expect("text")
     }
 
+    async fn shell(&self, script: &str, arguments: &[&str]) -> String {
+        let mut shell = Command::new("sh");
+        shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context]).args(arguments);
+        let output = shell.stdout(Stdio::piped()).spawn().expect("sh runs").wait_with_output().await.expect("it ran");
+        assert!(output.status.success(), "{script}");
+        String::from_utf8(output.stdout).expect("text")
+    }
+
+    /// Runs the script `ISTHMUS_TEST_MACHINES` for the cluster of context `$1`. With `off` or `on` as `$2` it switches the power
+    /// of node `$3`. With `down` it deletes the cluster; with `up` it starts it, and prints the path of its kubeconfig last.
+    async fn machines(&self, arguments: &[&str]) -> String {
+        self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("`.ci/losses` sets it"), arguments).await
+    }
+
+    async fn has_all_gateways(&self) {
+        self.kubectl(["-n", "isthmus-system", "rollout", "status", "statefulset/isthmus"], "").await;
+    }
+
     async fn apply(&self, manifest: &str) {
         self.kubectl(["apply", "-f", "-"], manifest).await;
     }
@@ -349,7 +369,9 @@ impl Kubernetes {
             "plain",
             "labeled",
             "mixed",
+            "restricted",
             "isthmus-system",
+            "isthmus-node",
         ];
         self.kubectl(["delete", "namespace", "--ignore-not-found"].into_iter().chain(namespaces), "").await;
         let kinds = [

@@ -63,6 +63,7 @@ fn round_trips(view: &View, next: &View) {
         workload: None,
         rules_form: FORM,
         external_hosts: true,
+        second_address: None,
     };
     let full = View { coverage: Coverage::Complete, ..next.clone() };
     let (to, update) = difference(view, &full, &asked);

@@ -1,10 +1,10 @@
-# The ServiceExport of the Multi-Cluster Services API (KEP-1645), release v0.5.0. Other MCS software may share it.
+# The ServiceExport of the Multi-Cluster Services API (KEP-1645), release v0.5.1. Other MCS software may share it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: serviceexports.multicluster.x-k8s.io
   labels:
-    multicluster.x-k8s.io/release-version: v0.5.0
+    multicluster.x-k8s.io/release-version: v0.5.1
 spec:
   group: multicluster.x-k8s.io
   scope: Namespaced

@@ -229,6 +229,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: isthmus}
 subjects:
   - {kind: ServiceAccount, name: isthmus, namespace: isthmus-system}
+{{- if dig "dns" "configure" true .Values.config }}
 ---
 # In the DNS configuration, gateways may change their own block, entry and stub domain only. The Role below cannot say so.
 apiVersion: admissionregistration.k8s.io/v1
@@ -318,3 +319,4 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: isthmus-dns}
 subjects:
   - {kind: ServiceAccount, name: isthmus, namespace: isthmus-system}
+{{- end }}

@@ -82,6 +82,12 @@ spec:
             - {{ .Values.imagePullSecrets | toJson | toJson }}
             - --sidecar-outbound-policy
             - {{ .Values.inject.outboundPolicy | toJson }}
+{{- if eq .Values.inject.redirectBy "node" }}
+            - --sidecar-redirect-by=node
+{{- end }}
+{{- if .Values.inject.withoutMergedMetrics }}
+            - --sidecar-without-merged-metrics
+{{- end }}
 {{- if .Values.inject.kialiMark }}
             - --sidecar-kiali-mark
 {{- end }}

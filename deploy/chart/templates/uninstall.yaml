@@ -1,4 +1,6 @@
+{{- if lookup "v1" "Namespace" "" "kube-system" }}
 # `helm uninstall` knows nothing of what the gateways wrote: the zone in the cluster's DNS, and the addresses of imported services.
+# `lookup` finds nothing in `helm template`, whose output kubectl would apply, and so uninstall.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -21,4 +23,8 @@ spec:
           image: {{ .Values.image | toJson }}
           imagePullPolicy: {{ .Values.imagePullPolicy | toJson }}
           command: [/usr/local/bin/isthmus, uninstall, --written]
+{{- if not (dig "dns" "configure" true .Values.config) }}
+          args: [--keep-dns]
+{{- end }}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+{{- end }}

@@ -3,6 +3,9 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
   name: isthmus
+  annotations:
+    # AKS would add its own selectors, and the next upgrade would conflict with them. The webhooks leave kube-system out.
+    admissions.enforcer/disabled: "true"
 webhooks:
   - name: namespace.inject.isthmus.dev
     clientConfig: &client

@@ -6,6 +6,8 @@
 pub mod admission;
 pub mod audit;
 pub mod command;
+pub mod credential;
+pub mod declaration;
 pub mod departure;
 pub mod exporters;
 pub mod exports;
@@ -89,6 +91,9 @@ pub struct Federation {
     /// The takeovers that led to this registry, oldest first. Since protocol 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forks: Vec<takeover::Fork>,
+    /// The declaration that was applied last. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declaration: Option<declaration::Declaration>,
 }
 
 /// The version of the registry's state, for readers that receive parts of it: they never replace a newer state with an
@@ -316,9 +321,8 @@ impl Registry {
                 let record = self.own_node(origin, *node)?;
                 let (east_west, control, locality) = (*east_west, *control, locality.clone());
                 let updated = Node { east_west, advertised: advertised.clone(), control, locality, ..record.clone() };
-                let changed = updated != *record;
-                *record = updated;
-                Ok(if changed { Outcome::Changed } else { Outcome::Unchanged })
+                let former = std::mem::replace(record, updated);
+                Ok(if former == *record { Outcome::Unchanged } else { Outcome::Changed })
             }
             Command::Drain { cluster, draining } => self.drain(origin, cluster, *draining, at),
             Command::Evacuate { cluster, percent } => self.evacuate(origin, cluster, *percent, at),
@@ -336,6 +340,7 @@ impl Registry {
             Command::SetKeepers { clusters } => self.set_keepers(origin, clusters, at),
             Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
             Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
+            Command::Declare { declaration, gateway } => self.declare((origin, gateway), declaration, at),
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
@@ -419,6 +424,7 @@ impl Registry {
             roles: None,
             promised_roles: roles::Roles::new(),
             forks: Vec::new(),
+            declaration: None,
         }));
         self.record(at, &founder.cluster, Event::Founded);
         Ok(Outcome::Admitted { node: id })
@@ -438,16 +444,32 @@ impl Registry {
         if self.is_administrator(cluster) == administrator {
             return Ok(Outcome::Unchanged);
         }
-        let Some(federation) = self.federation_mut() else { return Err(Refusal::NotFounded) };
-        if administrator {
-            federation.administrators.insert(cluster.clone());
-        } else if federation.administrators.len() == 1 {
+        if !administrator && self.is_last_administrator(cluster) {
             return Err(Refusal::LastAdministrator { cluster: cluster.clone() });
+        }
+        self.record_administrator(origin, cluster, administrator, at);
+        self.restrict_credentials(cluster, token::ClusterRole::Keeper, administrator);
+        Ok(Outcome::Changed)
+    }
+
+    fn is_last_administrator(&self, cluster: &ClusterName) -> bool {
+        self.federation().is_some_and(|federation| federation.administrators.iter().eq([cluster]))
+    }
+
+    fn record_administrator(
+        &mut self,
+        origin: &ClusterName,
+        cluster: &ClusterName,
+        administrator: bool,
+        at: UnixMillis,
+    ) {
+        let Some(Federation { administrators, .. }) = self.federation_mut() else { return };
+        if administrator {
+            administrators.insert(cluster.clone());
         } else {
-            federation.administrators.remove(cluster);
+            administrators.remove(cluster);
         }
         self.record(at, origin, Event::AdministratorSet { cluster: cluster.clone(), administrator });
-        Ok(Outcome::Changed)
     }
 }
 

@@ -9,11 +9,12 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use isthmus_identity::{csr_key_digest, sha256};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Introduction, Issued, NO_ADDRESS, NodeId, Requests, SealingKey};
+use isthmus_model::registry::node::{Introduction, Issued, NO_ADDRESS, Node, NodeId, Requests, SealingKey};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::token::{Admitted, Grant, Redemption, Token, TokenId};
 use isthmus_model::registry::trust::Custody;
@@ -29,6 +30,7 @@ use super::data_dir::IndirectPaths;
 use super::rate_limit::Attempts;
 use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
+use crate::raft::status::RegistryStatus;
 use crate::rpc::caller;
 use crate::rpc::greet::{Answer, greet};
 
@@ -42,11 +44,16 @@ const SIGNED_WITHIN: Duration = Duration::from_secs(2);
 /// A CSR for a P-256 key is under 300 bytes.
 const CSR_LEN_MAX: usize = 4 << 10;
 
+/// The answer to a valid token while nothing can be committed.
+const NO_QUORUM: &str = "the registry has no quorum, and the join waits for one. If its voters are lost, as when their cluster was \
+                         rebuilt, it waits for `isthmus registry takeover` in a keeper";
+
 /// Serves joins.
 pub(crate) struct JoinService {
     federation: FederationDomain,
     proposer: Proposer,
     registry: watch::Receiver<Arc<Registry>>,
+    status: watch::Receiver<RegistryStatus>,
     /// This gateway's own.
     indirect_paths: Option<IndirectPaths>,
     at_once: Semaphore,
@@ -58,10 +65,11 @@ impl JoinService {
         federation: FederationDomain,
         proposer: Proposer,
         registry: watch::Receiver<Arc<Registry>>,
+        status: watch::Receiver<RegistryStatus>,
         indirect_paths: Option<IndirectPaths>,
     ) -> Self {
         let (at_once, attempts) = (Semaphore::new(JOINS_AT_ONCE), Mutex::default());
-        Self { federation, proposer, registry, indirect_paths, at_once, attempts }
+        Self { federation, proposer, registry, status, indirect_paths, at_once, attempts }
     }
 
     /// Validates the request and redeems its token.
@@ -99,6 +107,9 @@ impl JoinService {
                 tracing::warn!(token = %id, %cluster, ?from, %refusal, "refused a join");
                 return refusal_reply(&refusal).map(Admittance::Refused);
             }
+        }
+        if self.status.borrow().stale_since.is_some() {
+            return Err(Status::unavailable(NO_QUORUM));
         }
         let command = Command::RedeemToken { id: id.clone(), secret_hash, newcomer: introduction, from };
         match self.proposer.propose_proven(command, &token_secret).await {
@@ -140,18 +151,27 @@ impl JoinService {
         }
     }
 
-    /// Refuses the name of a running gateway, which the newcomer would replace, unless the token is meant for that.
+    /// Refuses to replace a running gateway, unless the token is meant for that. A credential would replace all of its
+    /// cluster's. The leader checks their silence too, but does not hear one whose replica has stopped.
     async fn check_name(&self, registry: &Registry, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
-        let is_meant = matches!(&token.grant, Grant::Join(invitation) if invitation.replaces);
-        let Some((id, node)) = registry.member(&newcomer.cluster, &newcomer.gateway).filter(|_| !is_meant) else {
-            return Ok(());
-        };
-        let is_this = id == self.own_id();
-        if !is_this && matches!(greet(&self.proposer.dialer, &node.into(), Greeting::default()).await, Answer::Silence)
-        {
+        if matches!(&token.grant, Grant::Join(invitation) if invitation.replaces) {
             return Ok(());
         }
-        Err(Refusal::NameInUse { cluster: node.cluster.clone(), gateway: node.gateway.clone() })
+        let (cluster, credential) = (newcomer.cluster.clone(), token.credential());
+        let is_replaced = |node: &Node| node.is_gateway(newcomer) || (credential.is_some() && node.cluster == cluster);
+        let runs = async |id: NodeId, node: &Node| {
+            id == self.own_id()
+                || !matches!(greet(&self.proposer.dialer, &node.into(), Greeting::default()).await, Answer::Silence)
+        };
+        let mut asked = Vec::new();
+        for (id, node) in registry.members().filter(|(_, node)| is_replaced(node)) {
+            asked.push(runs(*id, node));
+        }
+        match credential {
+            _ if !join_all(asked).await.contains(&true) => Ok(()),
+            Some((.., terms)) => Err(Refusal::ClusterAnswers { cluster, silence_secs: terms.silence_secs }),
+            None => Err(Refusal::NameInUse { cluster, gateway: newcomer.gateway.clone() }),
+        }
     }
 
     fn own_id(&self) -> NodeId {

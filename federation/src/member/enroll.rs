@@ -211,6 +211,23 @@ pub enum EnrollError {
     },
 }
 
+impl EnrollError {
+    /// Whether the token is of no use any more, so that a further attempt would be refused too.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        matches!(
+            self,
+            Self::Refused(Refusal::TokenUsed | Refusal::TokenExpired | Refusal::TokenRevoked | Refusal::TokenUnknown)
+        )
+    }
+
+    /// Whether a credential only has to wait: for its federation, its declaration, or the silence of its cluster.
+    #[must_use]
+    pub fn is_early(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Refused(Refusal::TokenUnknown | Refusal::ClusterAnswers { .. }))
+    }
+}
+
 /// Resumes the membership that the data directory records, if any.
 ///
 /// # Errors

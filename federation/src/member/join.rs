@@ -14,6 +14,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::node::{Certificates, Contact, NO_ADDRESS, NodeId};
 use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, JoinRequest};
@@ -96,6 +97,27 @@ pub async fn join(
     newborn.into_member(name, data, admission.node, &certificates, roots, indirect_paths)
 }
 
+/// Returns one of `peers` at which a gateway of the federation answers before the deadline, whatever its root.
+pub async fn find_peer(
+    name: &GatewayName,
+    peers: &[HostPort],
+    patience: Patience,
+    connectors: &[Connect],
+) -> Option<HostPort> {
+    if peers.is_empty() {
+        return None;
+    }
+    let seconds = patience.deadline.as_secs();
+    tracing::info!(seconds, "before it founds the federation, this gateway looks for it at `join.peers`");
+    // No root has this digest, so the handshake ends at the peer's certificate, and nothing is sent.
+    let nothing = BearerToken::mint(name.federation.clone(), None, Vec::new(), Digest([0; 32]));
+    let token = BearerToken { contacts: peers.to_vec(), ..nothing };
+    match ask_contacts(&token, &JoinRequest::default(), patience, connectors).await {
+        Err(EnrollError::WrongRoot { contact }) => Some(contact),
+        _ => None,
+    }
+}
+
 fn check_token(name: &GatewayName, token: &BearerToken) -> Result<(), EnrollError> {
     if token.federation != name.federation {
         let (token, configured) = (token.federation.clone(), name.federation.clone());
@@ -157,7 +179,9 @@ async fn ask_each(
         match tokio::time::timeout(NEXT_CONTACT_AFTER, asked.next()).await {
             Ok(Some((contact, Err(EnrollError::Unreachable { last })))) => errors.push(format!("{contact}: {last}")),
             Ok(Some((contact, answer))) => return answer.map(|answer| (contact.clone(), answer)),
-            Ok(None) if errors.is_empty() => errors.push("the token names no contact".to_owned()),
+            Ok(None) if errors.is_empty() => {
+                errors.push("the token names no contact, and `join.peers` is empty".to_owned())
+            }
             Ok(None) => return Err(EnrollError::Unreachable { last: errors.join("; ") }),
             Err(_) => {}
         }

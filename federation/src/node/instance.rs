@@ -35,7 +35,7 @@ use crate::raft::replicas::{Growth, Replicating};
 use crate::raft::service::RaftService;
 use crate::raft::signature::Signer;
 use crate::raft::snapshot::{self, Agreement, Receiver, Sending};
-use crate::raft::status::{self, QuorumAck};
+use crate::raft::status::{self, QuorumAck, RegistryStatus};
 use crate::raft::store::LogStore;
 use crate::raft::types::{Image, Raft};
 use crate::raft::writer::{Suspension, Writer};
@@ -95,7 +95,7 @@ impl Instance {
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
         let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);
-        let services = services(service, &proposer, registry, indirect_paths);
+        let services = services(service, &proposer, registry, context.status.subscribe(), indirect_paths);
         let instance =
             Self { proposer, election, replicating, snapshot: due, services, stop, tasks: TaskTracker::new() };
         instance.spawn(writing);
@@ -208,10 +208,12 @@ fn services(
     raft: RaftService,
     proposer: &Proposer,
     registry: watch::Receiver<Arc<Registry>>,
+    status: watch::Receiver<RegistryStatus>,
     indirect_paths: Option<IndirectPaths>,
 ) -> Routes {
     let elections = ElectionService::new(raft.election.clone(), raft.leadership.clone());
-    let joins = JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, indirect_paths);
+    let joins =
+        JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, status, indirect_paths);
     let raft =
         RaftServer::new(raft).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
     Routes::new(raft)

@@ -36,6 +36,8 @@ pub struct Clocks {
     others: Arc<Mutex<BTreeMap<NodeId, ClockSample>>>,
     /// The last verdict on the local clock.
     in_sync: Arc<AtomicBool>,
+    /// The instant since which this replica leads, and so hears all others.
+    leading_since: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Another replica's clock at an instant of the local monotonic clock.
@@ -133,7 +135,8 @@ impl Clocks {
     /// Starts without samples. `own` is this replica's clock.
     #[must_use]
     pub fn new(own: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
-        Self { own: Arc::new(own), others: Arc::default(), in_sync: Arc::new(AtomicBool::new(true)) }
+        let in_sync = Arc::new(AtomicBool::new(true));
+        Self { own: Arc::new(own), others: Arc::default(), in_sync, leading_since: Arc::default() }
     }
 
     /// This replica's time, as it is sent to others.
@@ -162,6 +165,19 @@ impl Clocks {
     /// How long ago a replica was heard, if ever.
     pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|sample| sample.at.elapsed())
+    }
+
+    /// Records whether this replica leads.
+    pub(crate) fn record_leading(&self, leads: bool) {
+        let mut since = self.leading_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = leads.then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    /// How long a replica has been silent to this leader. The time before it led does not count.
+    pub(crate) fn silence_of(&self, replica: NodeId) -> Duration {
+        let since = *self.leading_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let led_for = since.map(|since| since.elapsed()).unwrap_or_default();
+        self.last_heard(replica).unwrap_or(led_for).min(led_for)
     }
 
     /// The last round-trip time to a replica, if it ever answered.

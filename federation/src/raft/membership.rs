@@ -17,7 +17,6 @@ use isthmus_model::registry::trust::Trust;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Voting;
@@ -82,13 +81,11 @@ pub(crate) struct Patience {
 }
 
 impl View {
-    /// Builds the view of a replica that has led for `led_for`. Silence before that does not count, because it did not
-    /// hear from the other nodes.
+    /// Builds the view of the replica that leads.
     fn from_metrics(
         metrics: &RaftMetrics<NodeId, Peer>,
         Local { clocks, resignations, .. }: &Local,
         patience: &Patience,
-        led_for: Duration,
     ) -> Self {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
@@ -97,7 +94,7 @@ impl View {
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let silent = |id: &NodeId| {
             let patience = if voters.contains(id) { patience.replace_after } else { patience.lately };
-            *id != metrics.id && clocks.last_heard(*id).unwrap_or(led_for).min(led_for) > patience
+            *id != metrics.id && clocks.silence_of(*id) > patience
         };
         let ids = || membership.nodes().map(|(id, _)| *id);
         Self {
@@ -291,8 +288,9 @@ pub(crate) async fn reconcile_membership(
     shutdown: CancellationToken,
 ) {
     let metrics = local.raft.metrics();
+    // The clocks outlast a takeover, and this instance has not led yet.
+    local.clocks.record_leading(false);
     let patience = Patience { replace_after: voting.replace_after, lately };
-    let mut leading_since: Option<Instant> = None;
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
     loop {
@@ -301,10 +299,8 @@ pub(crate) async fn reconcile_membership(
             let leads = metrics.current_leader == Some(metrics.id) && metrics.state.is_leader();
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
-            leading_since = leads.then(|| leading_since.unwrap_or_else(Instant::now));
-            let led_for = leading_since.map(|since| since.elapsed());
-            led_for.and_then(|led_for| {
-                let mut view = View::from_metrics(&metrics, &local, &patience, led_for);
+            local.clocks.record_leading(leads);
+            leads.then(|| View::from_metrics(&metrics, &local, &patience)).and_then(|mut view| {
                 if registry.roles().is_none() {
                     // Only a role gives a vote to a gateway that cannot be dialed.
                     let is_relayed = |peer: &Peer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));

@@ -13,8 +13,9 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry, Signature};
-use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::registry::token::Token;
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::propose_reply::Result as ReplyResult;
 use isthmus_wire::peer::registry_client::RegistryClient;
@@ -216,9 +217,8 @@ impl Local {
         let signature = signature.filter(|_| registry.requires_signatures());
         let entry = Entry { origin, at, command, signature };
         // Refused here too, so that it does not fill the log.
-        if let Err(refusal) =
-            signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry))
-        {
+        let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
+        if let Err(refusal) = signed.and_then(|()| self.check_silence(&registry, &entry, metrics.id)) {
             return Attempt::Settled(Err(refusal), 0);
         }
         if let Some(gateways) = depart_with_quorum(&registry, &entry, replicas) {
@@ -232,6 +232,24 @@ impl Local {
             Written::Elsewhere(leader) => Attempt::Elsewhere(leader),
             Written::Unclear(why) => Attempt::Failed(why),
         }
+    }
+
+    /// Refuses a credential unless all gateways of its cluster have been silent for as long as it demands. Only the
+    /// leader, `own`, hears them all.
+    fn check_silence(&self, registry: &Registry, entry: &Entry, own: NodeId) -> Result<(), Refusal> {
+        let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
+        let Some((cluster, _, terms)) = registry.token(id).ok().and_then(Token::credential) else { return Ok(()) };
+        let silence = Duration::from_secs(terms.silence_secs);
+        // A repeated redemption finds its own gateway.
+        let is_former =
+            |node: &Node| node.cluster == *cluster && node.keys().all(|key| key != newcomer.requests.gateway_key);
+        let was_heard = |(id, node): (&NodeId, &Node)| {
+            is_former(node) && (*id == own || self.clocks.silence_of(*id).min(entry.at.since(node.joined_at)) < silence)
+        };
+        if registry.nodes().iter().any(was_heard) {
+            return Err(Refusal::ClusterAnswers { cluster: cluster.clone(), silence_secs: terms.silence_secs });
+        }
+        Ok(())
     }
 }
 

@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in chunks; several writes in one entry of the log |
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
-//! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances |
+//! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`introduced_in`]) is written
 //! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
@@ -144,6 +144,7 @@ fn introduced_in(command: &Command) -> u32 {
         Command::Found { with_roles: true, .. }
         | Command::SetRole { .. }
         | Command::ConfirmRole { .. }
+        | Command::Declare { .. }
         | Command::Merge { .. } => ROLES,
         Command::RedeemToken { newcomer: Introduction { advertised, .. }, .. }
         | Command::UpdateNode { advertised, .. }
@@ -178,7 +179,7 @@ fn introduced_in(command: &Command) -> u32 {
 }
 
 fn needs_roles(grant: &Grant) -> bool {
-    matches!(grant, Grant::Join(invitation) if invitation.role.is_some() || invitation.replaces)
+    matches!(grant, Grant::Join(invitation) if invitation.role.is_some() || invitation.replaces || invitation.lasting.is_some())
 }
 
 /// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.

@@ -171,13 +171,9 @@ mod tests {
             id: TokenId::from_random([1; 8]),
             secret_hash: Digest([0; 32]),
             grant: Grant::Join(Invitation {
-                role: None,
-                replaces: false,
                 cluster: Some("us-east".parse().expect("valid")),
-                region: None,
-                from: None,
                 uses: 200,
-                if_dialed: false,
+                ..Invitation::default()
             }),
             expires_at: UnixMillis(u64::MAX),
             gateway: "gw-1".parse().expect("valid"),

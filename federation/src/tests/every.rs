@@ -52,6 +52,7 @@ fn kind(command: &Command) -> usize {
         | Command::SetRole { .. }
         | Command::ConfirmRole { .. }
         | Command::Merge { .. }
+        | Command::Declare { .. }
         | Command::Evacuate { .. }
         | Command::RequireSignatures => KINDS,
     }

@@ -35,6 +35,8 @@ use std::net::IpAddr;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::rules::selector::Selector;
+use isthmus_model::view::{PolicyTarget, View};
 
 use crate::control;
 use crate::error::WireError;
@@ -79,6 +81,8 @@ pub struct Asked {
     pub addresses: HashSet<IpAddr>,
     /// The workload's address. Services with an instance there need no subscription.
     pub own_address: Option<IpAddr>,
+    /// Its address of the other family, for which the same holds.
+    pub second_address: Option<IpAddr>,
     /// The workload's name, by which policies may select it.
     pub workload: Option<WorkloadName>,
     /// The latest version of the rule format that the sidecar understands.
@@ -88,6 +92,22 @@ pub struct Asked {
 }
 
 impl Asked {
+    fn own_addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.own_address.into_iter().chain(self.second_address)
+    }
+
+    /// The workload as policies see it, at each of its addresses: a Service may list only one.
+    fn targets(&self) -> impl Iterator<Item = PolicyTarget<'_>> {
+        self.own_addresses().map(|own| PolicyTarget::Workload(self.workload.as_ref(), own))
+    }
+
+    /// Returns the selectors that mean the same to the sidecar. They are empty if none selects it.
+    fn selectors(&self, full: &View, selectors: &[Selector]) -> Vec<Selector> {
+        let mut all: Vec<_> = self.targets().flat_map(|own| full.selectors_for_sidecar(selectors, own)).collect();
+        all.dedup();
+        all
+    }
+
     /// Adds subscriptions. Returns whether any was new.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::{ClusterRole, TokenId};
+use isthmus_model::registry::token::{ClusterRole, Lasting, TokenId};
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +108,9 @@ pub struct Token {
     pub expires_at: UnixMillis,
     /// Its state.
     pub state: TokenState,
+    /// Its further terms, if it is a credential.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<Lasting>,
     /// Whether the root that it pins was replaced. Then it does not work any more.
     #[serde(default)]
     pub outdated: bool,

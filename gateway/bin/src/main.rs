@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
-use isthmus_cli::gateway::{self, Startup};
+use isthmus_cli::gateway::{self, NodeAgentArgs, Startup};
 use isthmus_cli::{CliError, Extension, Logged};
+use isthmus_gateway::kube::node_agent;
 use isthmus_gateway::warnings::RecentWarnings;
 
 #[derive(Debug, clap::Subcommand)]
@@ -11,6 +12,9 @@ enum Commands {
     /// Run a cluster's gateway
     #[command(after_help = gateway::EXAMPLES)]
     Gateway(Logged<gateway::Args>),
+    /// Redirect the pods of a Kubernetes node to their sidecars; the chart runs it
+    #[command(hide = true)]
+    NodeAgent(Logged<NodeAgentArgs>),
     #[cfg(feature = "demo")]
     #[command(flatten)]
     Demo(isthmus_demo::Commands),
@@ -23,6 +27,9 @@ impl Extension for Commands {
                 log.start(|| RecentWarnings)?;
                 let Startup { config, join, pod } = args.read()?;
                 Ok(isthmus_gateway::app::run(config, join, pod)?)
+            }
+            Self::NodeAgent(Logged { args, log }) => {
+                Ok(log.start(|| RecentWarnings).map(|()| node_agent::run(&args.node))??)
             }
             #[cfg(feature = "demo")]
             Self::Demo(command) => command.run(),

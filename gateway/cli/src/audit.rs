@@ -30,6 +30,7 @@ pub(super) fn table(audit: &Audit) -> String {
 fn describe(event: &Event) -> String {
     match event {
         Event::Founded => "founded the federation".to_owned(),
+        Event::Declared => "applied the section `declare` of its configuration".to_owned(),
         Event::TokenMinted { token, gateway } => format!("minted token {token} at {gateway}"),
         Event::TokenRevoked { token } => format!("revoked token {token}"),
         Event::TokenRedeemed { token, cluster, gateway, node, from } => {

@@ -10,8 +10,8 @@ use clap::Subcommand;
 
 use crate::asker::Asker;
 use crate::{
-    CliError, access_log, audit, backup, ca, cluster, completion, config, csr, dashboard, diagnose, explain,
-    export_rule, graph, init, kube, problem, registry, service, setup, sidecar, status, tap, token, top,
+    CliError, access_log, audit, backup, ca, cluster, completion, config, credential, csr, dashboard, diagnose,
+    explain, export_rule, graph, init, kube, problem, registry, service, setup, sidecar, status, tap, token, top,
 };
 
 #[derive(Debug, Subcommand)]
@@ -79,6 +79,9 @@ pub(crate) enum Command {
     /// Create, list and delete the tokens that let clusters join and sidecars attach
     #[command(subcommand, after_help = token::EXAMPLES)]
     Token(token::Command),
+    /// Create the credentials with which clusters join from files, also after they are rebuilt
+    #[command(subcommand, after_help = credential::EXAMPLES)]
+    Credential(credential::Command),
     /// Restrict which clusters may export a namespace or a service
     #[command(subcommand, after_help = export_rule::EXAMPLES)]
     ExportRule(export_rule::Command),
@@ -196,6 +199,7 @@ impl Command {
             Self::Problem(problem::Command::List) => block_on(asker.show("/v1/problems", problem::table)),
             Self::AccessLog(access_log::Command::Enable(args)) => block_on(access_log::enable(asker, args)),
             Self::Token(command) => block_on(token::run(asker, command)),
+            Self::Credential(command) => block_on(credential::run(asker, command)),
             Self::ExportRule(command) => block_on(export_rule::run(asker, command)),
             Self::Audit { .. } => block_on(asker.show("/v1/audit", audit::table)),
             Self::Backup(command) => block_on(backup::run(asker, command)),

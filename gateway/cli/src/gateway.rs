@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use isthmus_config::kube::WEBHOOK_PORT;
-use isthmus_config::{GatewayConfig, OutboundPolicy, Pod};
+use isthmus_config::{GatewayConfig, OutboundPolicy, Pod, RedirectBy};
 use isthmus_identity::{BearerToken, TokenParseError};
 use isthmus_model::name::Label;
 use k8s_openapi::api::core::v1::LocalObjectReference;
@@ -41,6 +41,14 @@ pub struct Args {
     pod: PodArgs,
 }
 
+/// The options of `isthmus node-agent`.
+#[derive(Debug, clap::Args)]
+pub struct NodeAgentArgs {
+    /// The name of this node
+    #[arg(long, value_name = "NAME")]
+    pub node: String,
+}
+
 /// The Helm chart sets these. A gateway in a pod gets its name from it, and its join token from a Secret.
 #[derive(Debug, clap::Args)]
 struct PodArgs {
@@ -68,6 +76,12 @@ struct PodArgs {
     /// Mark pods with a sidecar as Istio does, so that Kiali recognizes them
     #[arg(long, requires = "pod", help_heading = IN_A_POD)]
     sidecar_kiali_mark: bool,
+    /// The installer of the rules that redirect a pod's connections to its sidecar
+    #[arg(long, value_name = "INSTALLER", requires = "pod", value_enum, help_heading = IN_A_POD)]
+    sidecar_redirect_by: Option<RedirectBy>,
+    /// Leave the Prometheus annotations of applications as they are, instead of merging their metrics
+    #[arg(long, requires = "pod", help_heading = IN_A_POD)]
+    sidecar_without_merged_metrics: bool,
 }
 
 fn pull_secrets(text: &str) -> Result<Value, serde_json::Error> {
@@ -85,6 +99,8 @@ impl PodArgs {
             sidecar_pull_secrets: self.sidecar_pull_secrets.unwrap_or_default(),
             sidecar_outbound_policy: self.sidecar_outbound_policy.unwrap_or_default(),
             sidecar_kiali_mark: self.sidecar_kiali_mark,
+            sidecar_redirect_by: self.sidecar_redirect_by.unwrap_or_default(),
+            sidecar_merges_metrics: !self.sidecar_without_merged_metrics,
         })
     }
 }

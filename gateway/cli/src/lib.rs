@@ -15,6 +15,7 @@ mod cluster;
 mod command;
 mod completion;
 mod config;
+mod credential;
 mod csr;
 mod dashboard;
 mod diagnose;

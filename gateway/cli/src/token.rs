@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use isthmus_api::{Grant, Invitation, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens, time};
 use isthmus_config::duration;
 use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::credential::NEVER;
 use isthmus_model::registry::token::{ClusterRole, TokenId};
 
 use super::table::Table;
@@ -188,10 +189,12 @@ fn table(tokens: &Tokens) -> String {
             TokenState::Expired => "expired",
         };
         let purpose = match &token.grant {
+            Grant::Join(invitation) if token.credential.is_some() => format!("{} (credential)", join_of(invitation)),
             Grant::Join(invitation) => join_of(invitation),
             Grant::Workload { workload } => format!("workload {workload}"),
         };
         let uses = match &token.grant {
+            Grant::Join(_) if token.credential.is_some() => token.redemptions.len().to_string(),
             Grant::Join(Invitation { uses, .. }) => format!("{} of {uses}", token.redemptions.len()),
             Grant::Workload { .. } => "-".to_owned(),
         };
@@ -200,7 +203,7 @@ fn table(tokens: &Tokens) -> String {
             purpose,
             state.to_owned(),
             uses,
-            time::moment(token.expires_at),
+            if token.expires_at == NEVER { "never".to_owned() } else { time::moment(token.expires_at) },
             format!("{}/{}", token.minted_by, token.minted_at_gateway),
             time::moment(token.minted_at),
         ]);

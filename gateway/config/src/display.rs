@@ -8,7 +8,6 @@ use super::{ApiServer, CatalogSource, GatewayConfig, Ingress, ProxyProtocol, dur
 
 impl fmt::Display for GatewayConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let span = duration::format;
         writeln!(f, "federation: {}", quoted(self.federation.as_str()))?;
         writeln!(f, "cluster: {}", quoted(self.cluster.as_str()))?;
         writeln!(f, "gateway: {}", quoted(self.gateway.as_str()))?;
@@ -69,6 +68,14 @@ impl fmt::Display for GatewayConfig {
         if let Some(backup) = &self.backup {
             write!(f, "{backup}")?;
         }
+        self.write_membership(f)?;
+        writeln!(f, "drain: {}", duration::format(self.drain))
+    }
+}
+
+impl GatewayConfig {
+    fn write_membership(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let span = duration::format;
         writeln!(f, "workload_certificate_ttl: {}", span(self.workload_certificate_ttl))?;
         let raft = &self.raft;
         writeln!(f, "raft:\n  heartbeat: {}", span(raft.heartbeat))?;
@@ -76,7 +83,13 @@ impl fmt::Display for GatewayConfig {
         writeln!(f, "  voters: {}\n  voter_replace_after: {}", raft.voters, span(raft.voter_replace_after))?;
         writeln!(f, "  snapshot_rate: {}", size::format(raft.snapshot_rate))?;
         writeln!(f, "join:\n  attempt: {}\n  deadline: {}", span(self.join.attempt), span(self.join.deadline))?;
-        writeln!(f, "drain: {}", span(self.drain))
+        if !self.join.peers.is_empty() {
+            writeln!(f, "  peers: {}", listed(&self.join.peers))?;
+        }
+        if let Some(declare) = &self.declare {
+            writeln!(f, "declare: {}", serde_json::to_string(declare).map_err(|_| fmt::Error)?)?;
+        }
+        Ok(())
     }
 }
 

@@ -13,6 +13,9 @@ use crate::Listen;
 use crate::display::{listed, quoted};
 use crate::read::boolean;
 
+/// The default port between clusters.
+pub(super) const EAST_WEST_PORT: u16 = 15_443;
+
 /// The names and addresses at which other clusters reach a gateway, in order of preference. Empty if they cannot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise(pub Vec<HostPort>);
@@ -77,7 +80,7 @@ impl fmt::Display for EastWest {
 }
 
 pub(super) fn advertise(top: &mut Section<'_>, listen: Option<&Listen>) -> Option<Advertise> {
-    let port = listen.map_or(15443, |listen| listen.east_west.port());
+    let port = listen.map_or(EAST_WEST_PORT, |listen| listen.east_west.port());
     let host = |text: &str| {
         let host = HostPort::with_default_port(text, port).map_err(|error| error.to_string())?;
         match host.address() {

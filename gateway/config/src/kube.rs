@@ -16,8 +16,8 @@ use kube::Client;
 use kube::api::{ApiResource, GroupVersionKind};
 use kube::client::Body;
 pub use sidecar::{
-    INCLUDED_NETWORKS, ISTIO_INJECT, LINKERD_INJECT, OTHER_MESHES, SIDECAR_CONTAINER, SIDECAR_USER, SKIPPED,
-    container_index, declines_sidecar, other_mesh, unsuitable,
+    INCLUDED_NETWORKS, ISTIO_INJECT, LINKERD_INJECT, NODE_AGENT, OTHER_MESHES, REDIRECTED_BY_NODE, SIDECAR_CONTAINER,
+    SKIPPED, container_index, declines_sidecar, other_mesh, unsuitable,
 };
 
 /// The namespace of everything that the chart creates.
@@ -28,6 +28,10 @@ pub const OWNED: &str = "app.kubernetes.io/managed-by=isthmus.dev";
 pub const GATEWAY_PODS: &str = "app.kubernetes.io/name=isthmus";
 /// The Secret with the join token that an operator provides for the cluster's first gateway.
 pub const JOIN_SECRET: &str = "isthmus-join";
+/// The Secret with the cluster's credential, which gateways leave in place.
+pub const CREDENTIAL_SECRET: &str = "isthmus-credential";
+/// The Secret with the root under which the first gateway founds the federation.
+pub const ROOT_SECRET: &str = "isthmus-root";
 /// The token's key in a Secret.
 pub const TOKEN_KEY: &str = "token";
 /// The ConfigMap with the key that founded the federation here. A gateway that lost its disk must not found a second

@@ -5,6 +5,7 @@
 //! [`GatewayConfig`] prints itself as an equivalent file.
 
 mod backup;
+pub mod declare;
 mod display;
 pub mod duration;
 mod east_west;
@@ -27,9 +28,10 @@ use std::time::Duration;
 pub use backup::BackupSchedule;
 pub use east_west::{Advertise, EastWest, ProxyUrl};
 use ipnet::IpNet;
-use isthmus_federation::member::GatewayName;
+use isthmus_federation::member::{GatewayName, Patience};
 use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_federation::{Addresses, Timing, Voting};
+use isthmus_identity::BearerToken;
 use isthmus_model::decision::voters::VOTERS_DEFAULT;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::Locality;
@@ -43,7 +45,7 @@ use isthmus_proxy::istiod::IstioConfig;
 use isthmus_proxy::net::limits::ClientLimits;
 use isthmus_sources::{OwnListeners, ReadOptions};
 pub use objects::{FetchHost, ObjectSettings};
-pub use pod::{OutboundPolicy, Pod};
+pub use pod::{OutboundPolicy, Pod, RedirectBy};
 pub use providers::ExtensionProviders;
 use serde::Serialize;
 pub use telemetry::{AccessLog, Prometheus, Tracing};
@@ -139,8 +141,11 @@ pub struct GatewayConfig {
     pub workload_certificate_ttl: Duration,
     /// The registry's timing.
     pub raft: Raft,
-    /// The timeouts for joining.
+    /// The peers and timeouts for joining.
     pub join: Join,
+    /// The lists that this gateway applies while its cluster is an administrator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub declare: Option<declare::Declare>,
     /// The time that in-flight requests get to finish after a signal to stop.
     #[serde(with = "duration::text")]
     pub drain: Duration,
@@ -294,9 +299,12 @@ impl Default for Raft {
     }
 }
 
-/// The timeouts for joining.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+/// The peers and timeouts for joining.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Join {
+    /// Gateways of other clusters. A credential is presented there, and a gateway does not found while one answers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<HostPort>,
     /// The timeout for one attempt at one contact.
     #[serde(with = "duration::text")]
     pub attempt: Duration,
@@ -307,7 +315,22 @@ pub struct Join {
 
 impl Default for Join {
     fn default() -> Self {
-        Self { attempt: Duration::from_secs(5), deadline: Duration::from_secs(60) }
+        Self { peers: Vec::new(), attempt: Duration::from_secs(5), deadline: Duration::from_secs(60) }
+    }
+}
+
+impl Join {
+    /// The timeouts.
+    #[must_use]
+    pub fn patience(&self) -> Patience {
+        Patience { attempt: self.attempt, deadline: self.deadline }
+    }
+
+    /// Returns `token` with the peers after its own contacts, of which a credential has none.
+    #[must_use]
+    pub fn with_peers(&self, mut token: BearerToken) -> BearerToken {
+        token.contacts.extend(self.peers.iter().cloned());
+        token
     }
 }
 

@@ -26,6 +26,22 @@ pub struct Pod {
     pub sidecar_outbound_policy: OutboundPolicy,
     /// Whether pods with a sidecar are marked for Kiali.
     pub sidecar_kiali_mark: bool,
+    /// The installer of their redirection rules.
+    pub sidecar_redirect_by: RedirectBy,
+    /// Whether sidecars serve their application's metrics with their own.
+    pub sidecar_merges_metrics: bool,
+}
+
+/// The installer of a pod's redirection rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, ValueEnum)]
+#[serde(rename_all = "camelCase")]
+#[value(rename_all = "camelCase")]
+pub enum RedirectBy {
+    /// An init container with the capability NET_ADMIN
+    #[default]
+    InitContainer,
+    /// The agent on the pod's node
+    Node,
 }
 
 /// Which external hosts pods with a sidecar can call.

@@ -21,7 +21,7 @@ use isthmus_proxy::net::unix::{PATH_BYTES_MAX, is_one_user};
 
 use super::{
     Advertise, ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol,
-    backup, duration, east_west, is_loopback, objects, providers, telemetry, timing,
+    backup, declare, duration, east_west, is_loopback, objects, providers, telemetry, timing,
 };
 use crate::{Pod, Users};
 
@@ -79,11 +79,11 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let dns = top.section("dns", |section| dns(section, listen.as_ref()));
     let providers = providers::read(top);
     let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
-    let tracing = telemetry::read_tracing(top);
-    let prometheus = telemetry::read_prometheus(top);
+    let (tracing, prometheus) = (telemetry::read_tracing(top), telemetry::read_prometheus(top));
     let backup = top.optional_section("backup", |section| backup::read(section, base, data_dir.as_ref()));
     let ttl = top.scalar("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
     let (raft, join) = (top.section("raft", timing::raft), top.section("join", timing::join));
+    let declare = top.optional_section("declare", declare::read);
     let drain = top.scalar("drain", within(Duration::ZERO, DRAIN_WITHIN_MAX));
     Some(GatewayConfig {
         federation: federation?,
@@ -118,6 +118,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         workload_certificate_ttl: ttl.map_or(CERTIFICATE_TTL_DEFAULT, |ttl| ttl.value),
         raft,
         join,
+        declare,
         drain: drain.map_or(DRAIN_WITHIN, |drain| drain.value),
     })
 }
@@ -181,7 +182,7 @@ fn listen(top: &mut Section<'_>) -> Option<Listen> {
     top.section("listen", |section| {
         let mut taken: Vec<(&'static str, SocketAddr)> = Vec::new();
         let mut bind = |listener: Listener| bind(section, &listener, base, &mut taken);
-        let east_west = bind(listener("east_west", 15443));
+        let east_west = bind(listener("east_west", east_west::EAST_WEST_PORT));
         let dns = bind(listener("dns", 15053));
         let control = bind(listener("control", 15012));
         let egress = bind(listener("egress", 15001));

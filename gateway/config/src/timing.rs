@@ -1,12 +1,15 @@
-//! The timeouts of the registry and of joining.
+//! The sections `raft` and `join`, which are mostly timeouts.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use isthmus_identity::CONTACTS_MAX;
 use isthmus_model::decision::voters::VOTERS_MAX;
+use isthmus_model::name::host::HostPort;
 use isthmus_proxy::config::section::Section;
 use isthmus_proxy::config::tree::Located;
 
+use super::east_west::EAST_WEST_PORT;
 use super::read::within;
 use super::{Join, Raft, duration, size};
 
@@ -66,10 +69,13 @@ pub(super) fn raft(section: &mut Section<'_>) -> Raft {
 
 pub(super) fn join(section: &mut Section<'_>) -> Join {
     let default = Join::default();
+    let peers = section.list("peers", CONTACTS_MAX, |text| HostPort::with_default_port(text, EAST_WEST_PORT));
+    let peers = peers.into_iter().flatten().map(|peer| peer.value).collect();
     let mut timeout = |name, default| {
         section.scalar(name, within(Duration::from_millis(100), TIMEOUT_MAX)).map_or(default, |found| found.value)
     };
-    let join = Join { attempt: timeout("attempt", default.attempt), deadline: timeout("deadline", default.deadline) };
+    let join =
+        Join { peers, attempt: timeout("attempt", default.attempt), deadline: timeout("deadline", default.deadline) };
     if join.attempt > join.deadline {
         section.report(section.line(), "`join.attempt` is longer than `join.deadline`".to_owned());
     }

@@ -126,7 +126,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
                 return Err(Failure::new(StatusCode::BAD_REQUEST, message));
             }
             let mut invitation =
-                Invitation { cluster: cluster.clone(), region, from, uses, role, if_dialed: false, replaces };
+                Invitation { cluster: cluster.clone(), region, from, uses, role, replaces, ..Invitation::default() };
             let role = settle_role(reading, &mut invitation)?;
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
@@ -224,6 +224,7 @@ impl GatewaySnapshot {
             minted_at: token.minted_at,
             expires_at: token.expires_at,
             state: token_state(token, self.now),
+            credential: token.credential().map(|(.., terms)| terms),
             outdated: !self.is_root_in_use(token),
             redemptions: token.redemptions.iter().map(redemption).collect(),
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::{DataDir, DataDirError};
-use isthmus_federation::member::{self, Member, Patience};
+use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
@@ -25,7 +25,7 @@ use tokio_util::task::TaskTracker;
 use crate::east_west::{Connector, EastWestListener};
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
-use crate::kube::InPod;
+use crate::kube::{EARLY_PAUSE, InPod};
 use crate::paths::PathState;
 use crate::paths::advertise::first_address;
 use crate::state::Fetched;
@@ -61,14 +61,20 @@ pub(super) async fn enroll(
     let first = first_address(&config.advertised(east_west), None, connector.allows_loopback).await;
     name.east_west = first.unwrap_or(name.east_west);
     let directory = config.data_dir.display();
-    let patience = Patience { attempt: config.join.attempt, deadline: config.join.deadline };
     match (join, pod) {
         (Some(token), _) => {
-            let joined = member::join(&name, &data, &token, patience, &connector.for_join()).await;
+            let joined = join_with(token, (&name, &data), config, connector).await;
             joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
         }
-        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config, (patience, connector)).await?),
-        (None, None) if config.found => member::found(&name, &data).context("cannot found the federation"),
+        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config, connector).await?),
+        (None, None) if config.found => {
+            let peer =
+                member::find_peer(&name, &config.join.peers, config.join.patience(), &connector.for_join()).await;
+            if let Some(peer) = peer {
+                anyhow::bail!("the federation answers at {peer}, and is not founded again: join with --join @FILE");
+            }
+            member::found(&name, &data).context("cannot found the federation")
+        }
         (None, None) if data.founding_request().exists() => anyhow::bail!(
             "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
         ),
@@ -77,6 +83,24 @@ pub(super) async fn enroll(
              or start a new federation with `isthmus init` or `found: true`",
             config.cluster
         ),
+    }
+}
+
+/// Joins with a token. A credential, which has no contacts of its own, waits for as long as it is too early.
+async fn join_with(
+    token: BearerToken,
+    (name, data): (&GatewayName, &DataDir),
+    config: &GatewayConfig,
+    connector: &Connector,
+) -> Result<Member, EnrollError> {
+    let is_credential = token.contacts.is_empty() && !config.join.peers.is_empty();
+    let token = config.join.with_peers(token);
+    loop {
+        match member::join(name, data, &token, config.join.patience(), &connector.for_join()).await {
+            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential waits: {error}"),
+            joined => return joined,
+        }
+        tokio::time::sleep(EARLY_PAUSE).await;
     }
 }
 

@@ -354,6 +354,8 @@ async fn serve(
     send(outgoing, ToSidecar::Welcome(welcome)).await?;
     let asked = Asked {
         own_address: Some(own_address),
+        // Unverified, because it adds only policies and the services of the workload's own namespace.
+        second_address: hello.second_address.parse().ok(),
         workload: identity.as_workload().cloned(),
         rules_form: hello.rules_form,
         external_hosts: hello.external_hosts,

@@ -1,6 +1,6 @@
 //! Enrollment of a gateway in a pod.
 //!
-//! The cluster's first gateway founds the federation, or joins with the token that an operator puts into a Secret.
+//! The cluster's first gateway founds the federation, or joins with the token or credential in an operator's Secret.
 //! Every other gateway creates a Secret of its own, into which a running gateway writes a token ([`super::invite`]). A
 //! Secret needs no further port, and anyone who may write Secrets in this namespace controls its gateways anyway.
 
@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use isthmus_config::GatewayConfig;
-use isthmus_config::kube::{FOUNDER_MAP, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause, server_time};
+use isthmus_config::kube::{CREDENTIAL_SECRET, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause, server_time};
 use isthmus_federation::Addresses;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
-use isthmus_identity::BearerToken;
+use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_identity::{BearerToken, RootAuthority};
 use isthmus_model::name::Label;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use kube::{Api, Error};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{InPod, LastFailure};
 use crate::east_west::Connector;
@@ -26,12 +26,13 @@ use crate::paths::advertise::first_address;
 
 /// The label of Secrets with which gateways ask for a token.
 pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";
-const FOUNDER_KEY: &str = "founder-key";
 
 /// How often to look for a token.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a refused join, because the contacted gateway counts failed attempts.
 const REFUSED_PAUSE: Duration = Duration::from_secs(15);
+/// The pause before a credential that came too early is presented again. The contact allows a failure every 6 s.
+pub(crate) const EARLY_PAUSE: Duration = Duration::from_secs(6);
 /// How long a join waits for the load balancer's address. Without one, the gateway is reached through relays for a start.
 const ADDRESS_WITHIN: Duration = Duration::from_secs(5);
 /// The lifetime of a token that one gateway creates for another.
@@ -40,15 +41,30 @@ pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// The next step of enrollment.
-enum Step {
-    Found,
+pub(super) enum Step {
+    /// Found under this root, or under a new one.
+    Found(Option<Box<RootAuthority>>),
     /// Join with the token from the named Secret.
     Join(String, BearerToken),
     Wait(String),
 }
 
+/// An operator's join token that has failed. Git may keep restoring its Secret, so it must not hide other ways to join.
+struct Failed {
+    token: BearerToken,
+    reason: String,
+    /// `None` after its second refusal for good. The first may have come from a replica that lags.
+    again_at: Option<Instant>,
+}
+
+impl Failed {
+    fn holds_back(&self, token: &BearerToken) -> bool {
+        self.token == *token && self.again_at.is_none_or(|again_at| Instant::now() < again_at)
+    }
+}
+
 impl InPod {
-    /// Founds or joins the federation, and retries until it succeeds. `may_found` is the setting `found`.
+    /// Founds or joins the federation, and retries until it succeeds.
     ///
     /// # Errors
     /// When the data directory cannot be used.
@@ -57,22 +73,37 @@ impl InPod {
         name: &GatewayName,
         data: &DataDir,
         config: &GatewayConfig,
-        (patience, connector): (Patience, &Connector),
+        connector: &Connector,
     ) -> Result<Member, EnrollError> {
-        let mut last = LastFailure::default();
+        let (mut last, mut failed) = (LastFailure::default(), None::<Failed>);
         loop {
-            let (reason, pause) = match self.next_step(name, data, config.found).await {
-                Ok(Step::Found) => return member::found(name, data),
+            let (reason, pause) = match self.next_step((name, data), config, connector, failed.as_ref()).await {
+                Ok(Step::Found(None)) => return member::found(name, data),
+                Ok(Step::Found(Some(root))) => return member::found_under(name, data, || Ok(*root)),
                 Ok(Step::Join(..)) if config.east_west.relayed == Some(false) && self.outside.borrow().is_none() => (
                     "with `east_west.relayed: false`, the join waits for an address of the Service".to_owned(),
                     LOOK_INTERVAL,
                 ),
-                Ok(Step::Join(secret, token)) => match self.join(name, data, &token, patience, connector).await {
+                Ok(Step::Join(secret, token)) => match self.join((name, data), &token, config, connector).await {
                     Ok(member) => {
-                        self.delete(&secret).await;
+                        self.delete(&request_name(&self.pod.name)).await;
+                        if secret == JOIN_SECRET {
+                            self.delete(&secret).await;
+                        }
                         return Ok(member);
                     }
-                    Err(error) => (format!("cannot join with the token in Secret {secret}: {error}"), REFUSED_PAUSE),
+                    Err(error) if secret == CREDENTIAL_SECRET && error.is_early() => {
+                        (format!("the credential waits: {error}"), EARLY_PAUSE)
+                    }
+                    Err(error) => {
+                        let reason = format!("cannot join with the token in Secret {secret}: {error}");
+                        if secret == JOIN_SECRET {
+                            let is_spent = error.is_final() && failed.is_some_and(|failed| failed.token == token);
+                            let again_at = (!is_spent).then(|| Instant::now() + REFUSED_PAUSE);
+                            failed = Some(Failed { token, reason: reason.clone(), again_at });
+                        }
+                        (reason, if secret == JOIN_SECRET { Duration::ZERO } else { REFUSED_PAUSE })
+                    }
                 },
                 Ok(Step::Wait(reason)) => (reason, LOOK_INTERVAL),
                 Err(StepError::Kube(error)) => {
@@ -87,13 +118,34 @@ impl InPod {
         }
     }
 
-    async fn next_step(&self, name: &GatewayName, data: &DataDir, may_found: bool) -> Result<Step, StepError> {
-        let is_first = self.pod.name.as_str().ends_with("-0");
-        if is_first && may_found && self.claim_founding(&member::founder_key(name, data)?.to_string()).await? {
-            return Ok(Step::Found);
-        }
-        if is_first && let Some(secret) = self.secrets().get_opt(JOIN_SECRET).await? {
-            return Ok(with_token(JOIN_SECRET.to_owned(), &secret));
+    async fn next_step(
+        &self,
+        gateway: (&GatewayName, &DataDir),
+        config: &GatewayConfig,
+        connector: &Connector,
+        failed: Option<&Failed>,
+    ) -> Result<Step, StepError> {
+        let mut waiting = "waiting for a token from another gateway of this cluster".to_owned();
+        if self.pod.name.as_str().ends_with("-0") {
+            if config.found
+                && let Some(step) = self.founding_step(gateway, config, connector).await?
+            {
+                return Ok(step);
+            }
+            // A credential would replace the whole cluster, and is refused while a sibling runs.
+            let is_alone = self.ready_siblings.borrow().is_empty();
+            for name in [JOIN_SECRET].into_iter().chain(is_alone.then_some(CREDENTIAL_SECRET)) {
+                match self.secrets().get_opt(name).await?.map(|secret| with_token(name.to_owned(), &secret)) {
+                    Some(Step::Join(_, token)) if failed.is_some_and(|failed| failed.holds_back(&token)) => {}
+                    Some(step) => return Ok(step),
+                    None => {}
+                }
+            }
+            waiting += &format!(
+                ". If there is none: for a cluster that is to join, put a token into Secret {JOIN_SECRET}, or a credential into \
+                 {CREDENTIAL_SECRET}; after the loss of all gateways, see docs/backup.md"
+            );
+            waiting.extend(failed.map(|failed| format!(". It {}", failed.reason)));
         }
         let own = request_name(&self.pod.name);
         match self.secrets().get_opt(&own).await? {
@@ -104,49 +156,26 @@ impl InPod {
                 self.secrets().create(&PostParams::default(), &request(&own)).await?;
             }
         }
-        let mut reason = "waiting for a token from another gateway of this cluster".to_owned();
-        if is_first {
-            reason += &format!(
-                ". If there is none: for a cluster that is to join, put a token into Secret {JOIN_SECRET}; after the loss of all gateways, \
-                 see docs/backup.md"
-            );
-        }
-        Ok(Step::Wait(reason))
-    }
-
-    /// Whether this gateway may found the federation. The first one to record its key in the founder's ConfigMap may.
-    async fn claim_founding(&self, key: &str) -> kube::Result<bool> {
-        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
-        let data = Some(BTreeMap::from([(FOUNDER_KEY.to_owned(), key.to_owned())]));
-        let metadata = ObjectMeta { name: Some(FOUNDER_MAP.to_owned()), ..ObjectMeta::default() };
-        let claim = ConfigMap { metadata, data, ..ConfigMap::default() };
-        match maps.create(&PostParams::default(), &claim).await {
-            Ok(_) => Ok(true),
-            Err(Error::Api(status)) if status.is_already_exists() => {
-                let known = maps.get(FOUNDER_MAP).await?.data.unwrap_or_default();
-                Ok(known.get(FOUNDER_KEY).is_some_and(|known| known == key))
-            }
-            Err(error) => Err(error),
-        }
+        Ok(Step::Wait(waiting))
     }
 
     async fn join(
         &self,
-        name: &GatewayName,
-        data: &DataDir,
+        (name, data): (&GatewayName, &DataDir),
         token: &BearerToken,
-        patience: Patience,
+        config: &GatewayConfig,
         connector: &Connector,
     ) -> Result<Member, EnrollError> {
         let _ = timeout(ADDRESS_WITHIN, self.outside.clone().wait_for(Option::is_some)).await;
         let hosts = self.outside.borrow().clone().unwrap_or_default();
         let first = first_address(&hosts, None, connector.allows_loopback).await;
         let Addresses { east_west, advertised } = Addresses::new(first, hosts);
-        let name = GatewayName { east_west, advertised, ..name.clone() };
-        member::join(&name, data, token, patience, &connector.for_join()).await
+        let (name, token) =
+            (GatewayName { east_west, advertised, ..name.clone() }, config.join.with_peers(token.clone()));
+        member::join(&name, data, &token, config.join.patience(), &connector.for_join()).await
     }
 
-    fn secrets(&self) -> Api<Secret> {
+    pub(super) fn secrets(&self) -> Api<Secret> {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
@@ -158,7 +187,7 @@ impl InPod {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum StepError {
+pub(super) enum StepError {
     #[error(transparent)]
     Kube(#[from] Error),
     #[error(transparent)]

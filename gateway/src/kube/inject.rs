@@ -3,23 +3,28 @@
 //! The pod stays JSON throughout, because typed structs would drop unknown fields. The sidecar is a native one (an init
 //! container that keeps running), so that the pod's other init containers are in the mesh and Jobs can complete.
 
-mod redirect;
+pub(super) mod redirect;
 pub(super) mod resources;
+mod scraping;
+pub(super) mod user;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
-use isthmus_config::OutboundPolicy;
 use isthmus_config::kube::{
-    ISTIO_INJECT, LINKERD_INJECT, SIDECAR_CONTAINER, SIDECAR_USER, container_index, declines_sidecar, other_mesh,
+    ISTIO_INJECT, LINKERD_INJECT, REDIRECTED_BY_NODE, SIDECAR_CONTAINER, container_index, declines_sidecar, other_mesh,
     unsuitable,
 };
+use isthmus_config::{OutboundPolicy, RedirectBy};
 use isthmus_model::name::TrustDomain;
 use isthmus_model::value::digest::Digest;
 use isthmus_proxy::app_health::{AppHealthCheck, PATH};
 use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
 use isthmus_proxy::istiod::{self, IstioConfig};
+use isthmus_proxy::net::redirect_test::RedirectTest;
+use isthmus_proxy::net::socket::loopback;
 use isthmus_proxy::observe::peer::WorkloadNames;
+use isthmus_proxy::status::ApplicationMetrics;
 use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
 use resources::Constraints;
 use serde_json::{Value, json};
@@ -43,14 +48,12 @@ const TOKEN_SECONDS: u32 = 12 * 3600;
 /// The address of the gateways' control Service.
 const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
 
-/// The prefix of Prometheus's scrape annotations.
-const SCRAPING: &str = "prometheus.io/";
 /// The annotation by which Kiali recognizes pods with a sidecar.
 const KIALI_MARK: &str = "sidecar.istio.io/status";
 /// The annotations for which the webhooks of Istio and Linkerd leave a pod alone. The API server calls webhooks in the
 /// order of their names, and so this one first. A namespace then moves by one label, and keeps the other mesh's.
 const DECLINING: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
-/// The annotation whose value `none` omits the redirection, for namespaces where Pod Security forbids it.
+/// The annotation whose value `none` omits the redirection.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
 
 /// The fewest digits in the suffix that a CronJob gives its Jobs' names: minutes since 1970.
@@ -69,14 +72,28 @@ pub(super) struct Sidecars {
     pub(super) domain: TrustDomain,
     /// The key digest of the root by which sidecars verify the gateways.
     pub(super) root: Digest,
-    /// Whether the pods' primary address is IPv6. The sidecar serves connections of that family.
+    /// Whether the pods' primary address is IPv6.
     pub(super) ipv6: bool,
     /// The networks of the cluster's Services.
     pub(super) service_cidrs: Vec<String>,
     /// Whether pods are marked for Kiali.
     pub(super) kiali_mark: bool,
+    /// The installer of the redirection rules.
+    pub(super) redirect_by: RedirectBy,
+    /// Whether they serve their application's metrics with their own.
+    pub(super) merges_metrics: bool,
     /// The way to istiod, if the cluster also runs Istio.
     pub(super) istio: Option<IstioConfig>,
+}
+
+/// The settings of one pod's sidecar.
+struct Sidecar {
+    user: u32,
+    /// `None` if the pod is not redirected.
+    redirect_by: Option<RedirectBy>,
+    probes: BTreeMap<String, AppHealthCheck>,
+    names: Option<WorkloadNames>,
+    application_metrics: Option<ApplicationMetrics>,
 }
 
 /// The result for one pod.
@@ -120,17 +137,28 @@ impl Sidecars {
                 "no sidecar was added: the label {ISTIO_INJECT} asks for Istio's; remove it"
             ));
         }
-        let annotation = |name: &str| pod["metadata"]["annotations"][name].as_str();
+        Injection::Patch(self.patch(pod, constraints).into())
+    }
+
+    fn patch(&self, pod: &Value, constraints: &Constraints) -> Vec<Value> {
+        let (spec, metadata) = (&pod["spec"], &pod["metadata"]);
         let (probes, mut patch) = take_over_probes(spec);
-        let mut containers = vec![self.proxy(&probes, names(pod).as_ref())];
+        let sidecar = Sidecar {
+            user: user::choose(spec, constraints.users.as_deref()),
+            redirect_by: Some(self.redirect_by).filter(|_| metadata["annotations"][REDIRECT_ANNOTATION] != "none"),
+            probes,
+            names: names(pod),
+            application_metrics: scraping::to_merge(&metadata["annotations"]).filter(|_| self.merges_metrics),
+        };
+        let mut containers = vec![self.proxy(&sidecar)];
+        if sidecar.redirect_by == Some(RedirectBy::InitContainer) {
+            containers.insert(0, self.redirect(&metadata["annotations"], sidecar.user));
+        }
         let mut labels = vec![(SIDECAR_LABEL, INBOUND_PORT.to_string())];
-        if annotation(REDIRECT_ANNOTATION) != Some("none") {
-            // Istio's clients call the application's port, so only a redirection leads their TLS to the sidecar.
-            let (name, value) = ISTIO_TLS_LABEL;
-            if self.istio.is_some() && pod["metadata"]["labels"][name].is_null() {
-                labels.push((name, value.to_owned()));
-            }
-            containers.insert(0, self.redirect(&pod["metadata"]["annotations"]));
+        // Istio's clients call the application's port, so only a redirection leads their TLS to the sidecar.
+        let (name, value) = ISTIO_TLS_LABEL;
+        if self.istio.is_some() && sidecar.redirect_by.is_some() && metadata["labels"][name].is_null() {
+            labels.push((name, value.to_owned()));
         }
         // The first container ends before the second starts, so a quota counts these resources once.
         let resources = constraints.resources(pod);
@@ -144,30 +172,24 @@ impl Sidecars {
         if !secrets.is_empty() {
             put_first(&mut patch, "/spec/imagePullSecrets", known, secrets);
         }
-        let metadata = &pod["metadata"];
         put_entries(&mut patch, "/metadata/labels", &metadata["labels"], labels);
-        let mut annotations = self.annotations(&metadata["annotations"]);
-        annotations.extend(DECLINING.map(|(name, value)| (name, value.to_owned())));
+        let annotations = self.annotations(&metadata["annotations"], &sidecar);
         put_entries(&mut patch, "/metadata/annotations", &metadata["annotations"], annotations);
-        Injection::Patch(patch.into())
+        patch
     }
 
-    /// Returns the annotations for Prometheus and Kiali. Existing Prometheus annotations are kept, because they may
-    /// describe the application's metrics.
-    fn annotations(&self, known: &Value) -> Vec<(&'static str, String)> {
-        let is_scraped = known.as_object().is_some_and(|known| known.keys().any(|name| name.starts_with(SCRAPING)));
-        let scraping = [
-            ("prometheus.io/scrape", "true".to_owned()),
-            ("prometheus.io/port", METRICS_PORT.to_string()),
-            ("prometheus.io/path", "/metrics".to_owned()),
-        ];
-        let mark = (KIALI_MARK, json!({ "containers": [SIDECAR_CONTAINER] }).to_string());
-        let scraping = scraping.into_iter().filter(|_| !is_scraped);
-        scraping.chain(Some(mark).filter(|_| self.kiali_mark)).collect()
+    /// Returns the annotations for Prometheus, Kiali, the node's agent and other meshes.
+    fn annotations(&self, known: &Value, sidecar: &Sidecar) -> Vec<(&'static str, String)> {
+        let mut annotations = scraping::annotations(known, sidecar.application_metrics.is_some());
+        annotations
+            .extend(self.kiali_mark.then(|| (KIALI_MARK, json!({ "containers": [SIDECAR_CONTAINER] }).to_string())));
+        let by_node = (sidecar.redirect_by == Some(RedirectBy::Node)).then_some(REDIRECTED_BY_NODE);
+        annotations.extend(by_node.into_iter().chain(DECLINING).map(|(name, value)| (name, value.to_owned())));
+        annotations
     }
 
-    fn redirect(&self, annotations: &Value) -> Value {
-        let args = redirect::arguments(annotations, self.ipv6);
+    fn redirect(&self, annotations: &Value, user: u32) -> Value {
+        let args = redirect::arguments(annotations, user);
         json!({
             "name": REDIRECT,
             "image": self.image,
@@ -184,18 +206,18 @@ impl Sidecars {
         })
     }
 
-    fn proxy(&self, probes: &BTreeMap<String, AppHealthCheck>, names: Option<&WorkloadNames>) -> Value {
+    /// Returns the sidecar's configuration. The kubelet fills in the values that only the pod knows.
+    fn config(&self, Sidecar { redirect_by, probes, names, application_metrics, .. }: &Sidecar) -> Value {
         let token_file = format!("{TOKEN_DIRECTORY}/token");
-        let loopback = if self.ipv6 { IpAddr::from(Ipv6Addr::LOCALHOST) } else { Ipv4Addr::LOCALHOST.into() };
-        let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
-        // The kubelet fills in the values that only the pod knows.
-        let mut config = json!({
+        let test = redirect_by.map(|by| RedirectTest { to: CONTROL.to_owned(), required: by == RedirectBy::Node });
+        json!({
             "service_account": { "token_file": token_file, "root": self.root, "gateway": CONTROL },
             "federation": self.domain.federation,
             "cluster": self.domain.cluster,
             "workload_address": "$(POD_IP)",
+            "workload_addresses": "$(POD_IPS)",
             "state_dir": STATE_DIRECTORY,
-            "outbound": SocketAddr::new(loopback, OUTBOUND_PORT),
+            "outbound": SocketAddr::new(loopback(self.ipv6), OUTBOUND_PORT),
             "service_cidrs": self.service_cidrs,
             "outbound_policy": match self.outbound_policy {
                 OutboundPolicy::AllowAny => ALLOW_ANY,
@@ -203,26 +225,33 @@ impl Sidecars {
             },
             "zone": "$(ZONE)",
             "node": "$(NODE)",
-            "about": names.map(ToString::to_string),
+            "about": names.as_ref().map(ToString::to_string),
             "inbound_mode": "permissive",
             "probes": probes,
-        });
+            "application_metrics": application_metrics,
+            "redirect_test": test,
+            "istio": self.istio,
+        })
+    }
+
+    fn proxy(&self, sidecar: &Sidecar) -> Value {
+        let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
         let mut mounts = vec![
             json!({ "name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true }),
             json!({ "name": STATE_VOLUME, "mountPath": STATE_DIRECTORY }),
         ];
         if let Some(istio) = &self.istio {
-            config["istio"] = json!(istio);
             mounts.push(json!({ "name": ISTIO_VOLUME, "mountPath": istio.directory, "readOnly": true }));
         }
         json!({
             "name": SIDECAR_CONTAINER,
             "image": self.image,
             "command": [PROGRAM],
-            "args": ["--config-text", config.to_string()],
+            "args": ["--config-text", self.config(sidecar).to_string()],
             "restartPolicy": "Always",
             "env": [
                 known("POD_IP", "status.podIP"),
+                known("POD_IPS", "status.podIPs"),
                 known("NODE", "spec.nodeName"),
                 // Pods have this label since Kubernetes 1.35.
                 known("ZONE", "metadata.labels['topology.kubernetes.io/zone']"),
@@ -234,8 +263,8 @@ impl Sidecars {
                 "failureThreshold": 120,
             },
             "securityContext": {
-                "runAsUser": SIDECAR_USER,
-                "runAsGroup": SIDECAR_USER,
+                "runAsUser": sidecar.user,
+                "runAsGroup": sidecar.user,
                 "runAsNonRoot": true,
                 "allowPrivilegeEscalation": false,
                 "readOnlyRootFilesystem": true,

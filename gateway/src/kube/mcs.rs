@@ -288,12 +288,17 @@ impl InPod {
             object["apiVersion"] = served.api_version.as_str().into();
         }
         api.patch(&place.name, &params, &Patch::Apply(&object)).await?;
-        if let Some(status) = status {
-            object["spec"].take();
-            object["status"] = status.clone();
-            api.patch_status(&place.name, &params, &Patch::Apply(object)).await?;
+        let Some(status) = status else { return Ok(()) };
+        object["spec"].take();
+        object["status"] = status.clone();
+        match api.patch_status(&place.name, &params, &Patch::Apply(&object)).await {
+            // Helm upgrades no definitions, and other software may own them.
+            Err(Error::Api(answer)) if answer.message.contains(objects::SLICE_OBJECTS) => {
+                object["status"].as_object_mut().map(|status| status.remove(objects::SLICE_OBJECTS));
+                api.patch_status(&place.name, &params, &Patch::Apply(object)).await.map(drop)
+            }
+            written => written.map(drop),
         }
-        Ok(())
     }
 
     fn api(&self, place: &Place, imports: Option<&ApiResource>) -> Option<Api<DynamicObject>> {

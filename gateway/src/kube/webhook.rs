@@ -26,7 +26,7 @@ use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
 use json_patch::Patch;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
-use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota, Secret};
+use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota, Secret};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
@@ -40,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::InPod;
 use super::inject::resources::Constraints;
+use super::inject::user::USER_RANGE;
 use super::inject::{Injection, Sidecars};
 use crate::http_server::serve_connection;
 
@@ -161,6 +162,8 @@ impl Injector {
             ipv6: pod.ip.is_ipv6(),
             service_cidrs: service_cidrs.borrow().clone(),
             kiali_mark: pod.sidecar_kiali_mark,
+            redirect_by: pod.sidecar_redirect_by,
+            merges_metrics: pod.sidecar_merges_metrics,
             istio: self.istio.clone(),
         })
     }
@@ -276,17 +279,21 @@ async fn inject(State(injector): State<Injector>, request: Request) -> Result<Js
     Ok(Json(answer(&injector, &review["request"], &constraints)))
 }
 
-/// Reads the quotas and LimitRanges of a namespace, from the API server's cache.
+/// Reads the quotas, LimitRanges and users of a namespace, from the API server's cache.
 async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
     let (namespace, cached) = (namespace.parse::<Label>().ok()?, ListParams::default().match_any());
     let quotas: Api<ResourceQuota> = Api::namespaced(client.clone(), namespace.as_str());
     let ranges: Api<LimitRange> = Api::namespaced(client.clone(), namespace.as_str());
-    let (quotas, ranges) = tokio::try_join!(quotas.list(&cached), ranges.list(&cached)).ok()?;
+    let (namespaces, own) =
+        (Api::<Namespace>::all(client.clone()), cached.clone().fields(&format!("metadata.name={namespace}")));
+    let (quotas, ranges, own) =
+        tokio::try_join!(quotas.list(&cached), ranges.list(&cached), namespaces.list(&own)).ok()?;
     let mut quotas = quotas.into_iter().filter_map(|quota| quota.spec?.hard);
     let ranges = ranges.into_iter().filter_map(|range| range.spec).flat_map(|spec| spec.limits);
     Some(Constraints {
         is_cpu_unlimited: !quotas.any(|hard| hard.contains_key("limits.cpu")),
         ranges: ranges.filter(|range| range.type_ == "Container").collect(),
+        users: own.into_iter().find_map(|own| own.metadata.annotations?.remove(USER_RANGE)),
     })
 }
 

@@ -2,6 +2,7 @@
 
 mod availability;
 mod clusters;
+mod declaration;
 mod exports;
 mod instances;
 mod issuance;
@@ -213,7 +214,7 @@ impl GatewaySnapshot {
             problem("istiod".to_owned(), "error", &why)
         });
         let others = others.chain(self.forbidden_exports()).chain(self.steering_problems()).chain(istiod);
-        let others = others.chain(self.instance_problems());
+        let others = others.chain(self.instance_problems()).chain(self.declaration_problems());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
             about: is_api.then(|| "kubernetes".to_owned()),

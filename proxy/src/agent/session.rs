@@ -124,6 +124,7 @@ fn build_hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionErr
         token_id,
         token_secret,
         workload_address: agent.config.workload_address.to_string(),
+        second_address: agent.config.second_address.map(|address| address.to_string()).unwrap_or_default(),
         known_restored_at: restored_at.0,
         known_revision: revision,
         rules_form: rules::FORM,

@@ -67,6 +67,7 @@ fn sidecar(token: BearerToken, gateways: Vec<SocketAddr>) -> Sidecar {
         trust_domain,
         introduction,
         workload_address: [127, 0, 0, 9].into(),
+        second_address: None,
         identity_file: None,
         external_hosts: false,
     };

@@ -188,17 +188,21 @@ impl Listener {
         accepted: Accepted,
     ) -> Serving {
         let Accepted { stream, peer, life, permit } = accepted;
-        let known = services_at(&plane.view(), workload.address, original.port());
+        let view = plane.view();
+        let known = workload.addresses().find_map(|address| services_at(&view, address, original.port()));
         if !workload.takes_plaintext(original.port(), known.is_some()) {
             tracing::debug!(%peer, port = original.port(), "no port for plaintext clients: closed");
             return Box::pin(std::future::ready(()));
         }
         let (services, protocol) = known.unwrap_or((Vec::new(), AppProtocol::Detect));
         // A sidecar's view has no other namespace's claim to its address.
-        let promised = plane.view().promised_http(SocketAddr::new(workload.address, original.port()), None);
+        let promised = workload
+            .addresses()
+            .find_map(|address| view.promised_http(SocketAddr::new(address, original.port()), None));
         let (application, protocol) =
             (SocketAddr::new(workload.application, original.port()), promised.unwrap_or(protocol));
-        let target = Arc::new(ApplicationPort { services, address: workload.address, application, protocol });
+        let Workload { address, other_address, .. } = workload;
+        let target = Arc::new(ApplicationPort { services, address, other_address, application, protocol });
         let peer = Peer::Address(peer.ip().to_canonical());
         let scope = Scope::Application(target.clone());
         let connection = self.new_connection(plane, peer, scope, life, Arc::new(permit));

@@ -21,7 +21,8 @@ use crate::observe::flow::NONE;
 use crate::observe::pairs::{Called, Distribution, End, Exemplar, LENGTH_BOUNDS, Pair, PairKey, Protocol, Reporter};
 use crate::observe::peer::GATEWAY_NAMESPACE;
 
-const OPENMETRICS: &str = "application/openmetrics-text";
+/// The media type of OpenMetrics.
+pub(crate) const OPENMETRICS: &str = "application/openmetrics-text";
 /// The label value for unknown data: Prometheus drops empty labels, and Kiali skips series that lack one.
 const UNKNOWN: &str = "unknown";
 

@@ -2,7 +2,7 @@
 //! streams.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -94,6 +94,12 @@ async fn race<T, F: Future<Output = io::Result<T>>>(attempt: impl Fn() -> F) -> 
             (result, ..) => return result,
         }
     }
+}
+
+/// The loopback address of a family.
+#[must_use]
+pub fn loopback(is_ipv6: bool) -> IpAddr {
+    if is_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() }
 }
 
 /// The original destination, if the connection was redirected here.

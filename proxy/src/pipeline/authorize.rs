@@ -57,6 +57,8 @@ pub enum Inbound {
 pub struct Workload {
     /// The workload's address in the cluster's endpoints.
     pub address: IpAddr,
+    /// Its address of the other family, if it has both.
+    pub other_address: Option<IpAddr>,
     /// The address to connect to the application at: `address`, or a loopback address if it listens only there. It then
     /// sees its callers as loopback too.
     pub application: IpAddr,
@@ -70,7 +72,19 @@ impl Workload {
     /// A workload that is known by `address`, listens there, and admits only peers of the federation.
     #[must_use]
     pub fn at_address(address: IpAddr) -> Self {
-        Self { address, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
+        Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
+    }
+
+    /// The same workload as its callers of the other family see it.
+    pub(crate) fn in_other_family(self) -> Option<Self> {
+        let address = self.other_address?;
+        let application = if self.application == self.address { address } else { self.application };
+        Some(Self { address, other_address: Some(self.address), application, ..self })
+    }
+
+    /// Its addresses, the called one first. A Service may list only one of them, and a pod answers at both.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        [self.address].into_iter().chain(self.other_address)
     }
 
     /// Whether plaintext clients may reach `port`. If the application listens on loopback only, the port must be a

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::link::Link;
 use super::spawn::spawn;
-use super::{Launcher, Modules, READY_WITHIN, Running, State};
+use super::{Launcher, Modules, READY_WITHIN, Running, State, memory};
 use crate::fair_queue::Ticket;
 
 /// The first and the longest backoff before a restart. The backoff is reset after a process has run for longer than the
@@ -99,17 +99,10 @@ async fn run(
     retired: &CancellationToken,
 ) -> Result<End, String> {
     let (process, socket) = spawn().await?;
-    let link = Arc::new(Link::new(socket));
-    let variable = |(name, value): &(String, String)| Variable { name: name.clone(), value: value.clone() };
-    let plugin = &running.plugin;
-    let start = Start {
-        module: module.clone(),
-        name: running.name.to_string(),
-        configuration: plugin.configuration.clone().into(),
-        environment: plugin.environment.iter().map(variable).collect(),
-        memory_max: launcher.memory_max,
-    };
-    link.send(0, ToPlugin::Start(start));
+    let (link, plugin) = (Arc::new(Link::new(socket)), &running.plugin);
+    let share = memory::in_container(running.count).filter(|share| process.is_child() && *share < launcher.memory_max);
+    let memory_max = share.unwrap_or(launcher.memory_max);
+    link.send(0, ToPlugin::Start(start(running, module, memory_max)));
     let flushed = link.clone();
     let _flushing = AbortOnDropHandle::new(tokio::spawn(async move { flushed.flush().await }));
     let (started, mut problem) = (CancellationToken::new(), None);
@@ -162,9 +155,21 @@ async fn run(
             Ok(End::Over)
         }
         (Err(_), None) => Err(format!(
-            "its process ended at the start ({status}): compiling it may need more than {} MiB of memory",
-            launcher.memory_max >> 20
+            "its process ended at the start ({status}): compiling it may need more than {} MiB of memory{}",
+            memory_max >> 20,
+            if share.is_some() { ", its share of the container's memory limit" } else { "" },
         )),
+    }
+}
+
+fn start(Running { name, plugin, .. }: &Running, module: &Bytes, memory_max: u64) -> Start {
+    let variable = |(name, value): &(String, String)| Variable { name: name.clone(), value: value.clone() };
+    Start {
+        module: module.clone(),
+        name: name.to_string(),
+        configuration: plugin.configuration.clone().into(),
+        environment: plugin.environment.iter().map(variable).collect(),
+        memory_max,
     }
 }
 

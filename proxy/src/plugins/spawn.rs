@@ -45,6 +45,11 @@ fn program() -> Option<PathBuf> {
 }
 
 impl Process {
+    /// Whether its memory counts against this process's container.
+    pub(super) fn is_child(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Kills the process, which has no state to save, and returns its exit status as text.
     pub(super) async fn end(self) -> String {
         let Some(mut child) = self.0 else { return "see `journalctl -u 'isthmus-wasm@*'`".to_owned() };

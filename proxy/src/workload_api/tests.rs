@@ -76,6 +76,7 @@ impl Served {
             introduction,
             trust_domain: federation.trust_domain(),
             workload_address,
+            second_address: None,
             identity_file: None,
             external_hosts: false,
         };

@@ -2,10 +2,13 @@
 
 Usage: istiod.py ADDRESS PORT NAME...
 
-A token is NAMESPACE/ACCOUNT. Writes root-cert.pem, and NAME.crt and NAME.key for each NAME, which is an account of `shop`,
-or DOMAIN_ACCOUNT for another trust domain. Prints each token that it gets.
+As cert-manager's istio-csr does, it demands that name in the request. Tokens are not verified.
+Writes root-cert.pem, and NAME.crt and NAME.key for each NAME, which is an account of `shop`,
+or DOMAIN_ACCOUNT for another trust domain. Prints the NAMESPACE/ACCOUNT of each token.
 """
 
+import base64
+import json
 import subprocess
 import sys
 import tempfile
@@ -36,11 +39,14 @@ def write(file, name):
 
 def create(request, context):
     token = dict(context.invocation_metadata())["authorization"].removeprefix("Bearer ")
-    print(token, flush=True)
-    if "/" not in token:
-        context.abort(grpc.StatusCode.UNAUTHENTICATED, "request authenticate failure")
+    subject = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["sub"].split(":")[2:]
+    print("/".join(subject), flush=True)
     # Both messages have text in field 1 only, and a repeated field is one message after the other.
-    leaf = sign(StringValue.FromString(request).value, "URI:spiffe://cluster.local/ns/{}/sa/{}".format(*token.split("/")))
+    request = StringValue.FromString(request).value
+    name = "URI:spiffe://cluster.local/ns/{}/sa/{}".format(subject[0], subject[-1])
+    if len(subject) != 2 or name not in openssl("req", "-noout", "-text", data=request).split():
+        context.abort(grpc.StatusCode.UNAUTHENTICATED, "request authenticate failure")
+    leaf = sign(request, name)
     return b"".join(StringValue(value=pem).SerializeToString() for pem in [leaf, open("root-cert.pem").read()])
 
 

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use data_encoding::BASE64URL_NOPAD;
 use isthmus_tests::harness::{Netns, Process, Spawn, http, wait_until};
 use isthmus_tests::skip;
 
@@ -38,9 +39,12 @@ impl Istio {
         Some(Self { istiod, address, envoy, directory, netns })
     }
 
-    /// Writes the volume of a pod with this token, and returns the section `istio` for it.
-    fn section(&self, token: &str) -> String {
-        let volume = self.directory.join(token.replace('/', "-"));
+    /// Writes the volume of a pod with a token for `NAMESPACE/ACCOUNT`, and returns the section `istio` for it.
+    fn section(&self, account: &str) -> String {
+        let volume = self.directory.join(account.replace('/', "-"));
+        let claims = format!(r#"{{"sub":"system:serviceaccount:{}"}}"#, account.replace('/', ":"));
+        let token =
+            [r#"{"alg":"RS256"}"#, &claims, "unsigned"].map(|part| BASE64URL_NOPAD.encode(part.as_bytes())).join(".");
         fs::create_dir(&volume).expect("a directory");
         fs::write(volume.join("token"), token).expect("written");
         fs::copy(self.directory.join("root-cert.pem"), volume.join("root-cert.pem")).expect("copied");

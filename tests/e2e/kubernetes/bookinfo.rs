@@ -6,13 +6,13 @@ use isthmus_tests::skip;
 
 use super::{Clusters, Kubernetes};
 
-/// As the first page of Istio's documentation labels it.
+/// As the first page of Istio's documentation labels it, and without privileged pods.
 const NAMESPACE: &str = "
 apiVersion: v1
 kind: Namespace
 metadata:
   name: bookinfo
-  labels: {istio-injection: enabled}
+  labels: {istio-injection: enabled, pod-security.kubernetes.io/enforce: baseline}
 ";
 
 /// Its pod ends although it has a sidecar. Half of the reviews have ratings.
@@ -52,7 +52,7 @@ spec:
 /// Every call is made over mutual TLS, with the identity of the calling service's account.
 #[tokio::test(flavor = "multi_thread")]
 async fn bookinfo_runs_unchanged() {
-    let Some(Clusters { east: cluster, .. }) = Clusters::joined().await else { return };
+    let Some(Clusters { west: cluster, .. }) = Clusters::joined().await else { return };
     let Ok(manifest) = std::env::var("ISTHMUS_TEST_BOOKINFO") else {
         return skip("ISTHMUS_TEST_BOOKINFO does not name a manifest");
     };
@@ -72,10 +72,13 @@ async fn bookinfo_runs_unchanged() {
         ("ratings-v1", "bookinfo-reviews"),
     ] {
         let calls: Vec<&str> = answers.lines().filter(|line| line.starts_with(called)).collect();
-        let identity = format!("URI=spiffe://us-east.acme.mesh/ns/bookinfo/sa/{caller}");
+        let identity = format!("URI=spiffe://us-west.acme.mesh/ns/bookinfo/sa/{caller}");
         assert!(!calls.is_empty() && calls.iter().all(|call| call.contains(&identity)), "{called}: {answers}");
     }
     route(cluster, Path::new(&manifest)).await;
+    // The next test may uninstall, which running sidecars prevent.
+    kubectl("scale deployment --all --replicas=0").await;
+    kubectl("delete pods --all --wait=false").await;
     kubectl("delete namespace bookinfo --wait=false").await;
 }
 

@@ -109,7 +109,7 @@ async fn postgres_moves([primary, standby]: [Pod<'_>; 2], client: Pod<'_>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes five minutes: `just nightly` runs it"]
+#[ignore = "takes eight minutes: `just nightly` runs it"]
 async fn databases_span_two_clusters_and_outlive_pods_and_gateways() {
     let Some(clusters) = Clusters::joined().await else { return };
     let Clusters { east, west, .. } = clusters;

@@ -84,8 +84,10 @@ pub(super) async fn join(east: &Kubernetes, west: &Kubernetes) {
     join_with(east, west, &[]).await;
 }
 
+/// The pods of us-west are redirected by their node, and those of us-east by an init container.
 async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
-    west.isthmus([&["install", "--cluster", "us-west", "--join-via", &east.context], options].concat()).await;
+    let install = ["install", "--cluster", "us-west", "--join-via", &east.context, "--set", "inject.redirectBy=node"];
+    west.isthmus([&install, options].concat()).await;
     let reload_dns = async |cluster: &Kubernetes| {
         wait_until(SOON, "a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
         // It would read the change within a minute and a half.
@@ -106,6 +108,8 @@ async fn two_commands_join_two_clusters() {
     assert_eq!(gateways, [2, 2], "{clusters:#}");
     let secrets = west.kubectl(["-n", "isthmus-system", "get", "secrets", "-o", "name"], "").await;
     assert!(!secrets.contains("isthmus-join"), "the tokens are used up: {secrets}");
+    let rendered = west.isthmus(["install", "--dry-run"]).await;
+    assert!(rendered.contains("--sidecar-redirect-by=node"), "a dry run has the installed settings");
     let named = async || west.kubectl(["get", "clusterproperties", "-o", "jsonpath={.items[*].spec.value}"], "").await;
     wait_until(SOON, "the cluster's name", async || named().await == format!("us-west {DOMAIN}")).await;
 }
@@ -117,6 +121,7 @@ async fn an_import_has_an_address_for_pods_without_a_sidecar() {
     let answer = clusters.west.call("books", &format!("--resolve {name}:9080:{address} http://{name}:9080/")).await;
     assert!(answer.contains(&name), "the application gets the name that was called: {answer}");
     clusters.west.call("books", &format!("http://{name}:9080/")).await;
+    assert_eq!(clusters.west.get("books", "serviceimport/reviews", ".status.endpointSliceObjects").await, "Present");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +188,8 @@ async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port(
     west.isthmus(["uninstall", "--purge"]).await;
     let left = (west.dns().await, west.kubectl(["get", "clusterproperties", "-o", "name"], "").await);
     let members = east.isthmus(["clusters", "-o", "json"]).await;
-    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "--timeout=120s"], "").await;
+    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "namespace/isthmus-node", "--timeout=120s"], "")
+        .await;
     // Nothing serves this class, so the Service stays without an address, as in kind.
     join_with(east, west, &["--set", "eastWest.loadBalancerClass=example.com/none"]).await;
     call_both_ways(east, west).await;

@@ -1,13 +1,11 @@
 //! A node and then a whole cluster are lost under load. `.ci/losses` starts the three clusters that this needs; the first
-//! has three nodes. `ISTHMUS_TEST_MACHINES` is a script for the cluster of context `$1`: with `off` or `on` as `$2` it switches
-//! the power of node `$3`, and with `down` it deletes the cluster.
+//! has three nodes.
 
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::Value;
-use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::joining::join;
@@ -27,25 +25,11 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(5);
 const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
 
 impl Kubernetes {
-    async fn shell(&self, script: &str, arguments: &[&str]) {
-        let mut shell = Command::new("sh");
-        shell.env("KUBECONFIG", &self.config).args(["-c", script, "sh", &self.context]).args(arguments);
-        assert!(shell.status().await.expect("sh runs").success(), "{script}");
-    }
-
-    async fn machines(&self, arguments: &[&str]) {
-        self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("see the top of this file"), arguments).await;
-    }
-
-    async fn has_all_gateways(&self) {
-        self.kubectl(["-n", SYSTEM, "rollout", "status", "statefulset/isthmus"], "").await;
-    }
-
     async fn node_of(&self, gateway: &str) -> String {
         self.get(SYSTEM, &format!("pod/{gateway}"), ".spec.nodeName").await
     }
 
-    async fn survives(&self, line: &str) {
+    pub(super) async fn survives(&self, line: &str) {
         let says = async || {
             let status: Value = serde_json::from_str(&self.isthmus(["status", "-o", "json"]).await).expect("JSON");
             status["survives"].as_str().is_some_and(|survives| survives.starts_with(line))

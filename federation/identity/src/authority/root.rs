@@ -10,8 +10,10 @@ use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 use isthmus_model::registry::trust::{Custody, Envelope, Root};
 use isthmus_model::value::digest::Digest;
 use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, SanType};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::certificate::X509Certificate;
+use zeroize::Zeroizing;
 
 use super::{ROOT_LIFETIME, RootCertificate, dated, issuer, named};
 use crate::certificate::{self, Window};
@@ -88,6 +90,23 @@ impl RootAuthority {
     ) -> Result<Self, IdentityError> {
         let certificate = RootCertificate::load(certificate, &federation, now)?;
         Self::new(federation, PrivateKey::load(key)?, certificate.der().to_vec())
+    }
+
+    /// As [`adopt`](Self::adopt), from the contents of the two files.
+    ///
+    /// # Errors
+    /// As [`adopt`](Self::adopt).
+    pub fn from_pem(
+        federation: FederationDomain,
+        certificate: &[u8],
+        key: &[u8],
+        now: SystemTime,
+    ) -> Result<Self, IdentityError> {
+        let unreadable = |_| IdentityError::Certificate { role: "root", reason: "it is not in PEM".to_owned() };
+        let certificate = CertificateDer::from_pem_slice(certificate).map_err(unreadable)?;
+        let certificate = RootCertificate::new(certificate.to_vec(), &federation, now)?;
+        let key = Zeroizing::new(PrivatePkcs8KeyDer::from_pem_slice(key).map_err(|_| IdentityError::Key)?);
+        Self::new(federation, PrivateKey::from_pkcs8(key.secret_pkcs8_der())?, certificate.der().to_vec())
     }
 
     /// Whether `dir` contains a root's key or certificate.

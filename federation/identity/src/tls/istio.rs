@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_model::name::spiffe::WorkloadName;
+use rcgen::SanType;
 use rustls::crypto::aws_lc_rs::sign;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -22,12 +23,15 @@ use crate::error::{IdentityError, VerifyError};
 use crate::file::encode_pem;
 use crate::key::PrivateKey;
 
-/// Returns the certificate request for `key`, as istiod reads it. The caller's token decides about the name.
+/// Returns the certificate request for `key`. istiod takes the name from the caller's token; cert-manager's istio-csr
+/// also wants it in the request, as the SPIFFE ID `name`, and nothing else.
 ///
 /// # Errors
 /// [`IdentityError::Crypto`] when signing fails.
-pub fn istio_request(key: &PrivateKey) -> Result<String, IdentityError> {
-    Ok(encode_pem("CERTIFICATE REQUEST", &key.csr()?).to_string())
+pub fn istio_request(key: &PrivateKey, name: Option<String>) -> Result<String, IdentityError> {
+    let name = name.map(TryInto::try_into).transpose().map_err(|_| IdentityError::Crypto("encoding a name"))?;
+    let request = key.csr_with(name.map(SanType::URI).into_iter().collect())?;
+    Ok(encode_pem("CERTIFICATE REQUEST", &request).to_string())
 }
 
 /// A certificate from istiod, with its key and Istio's roots.

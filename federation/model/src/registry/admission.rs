@@ -11,6 +11,7 @@ use crate::name::host::HostPort;
 use crate::value::time::UnixMillis;
 
 use super::audit::Event;
+use super::credential::REDEMPTIONS_MAX;
 use super::node::{ADVERTISED_MAX, Certificates, Contact, ISSUED_MAX, Node, NodeId, Pending, Requests};
 use super::token::{Admitted, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
@@ -37,6 +38,8 @@ impl Registry {
         match grant {
             Grant::Workload { cluster, .. } if cluster != minter => Err(Refusal::NotOwner { origin: minter.clone() }),
             Grant::Workload { .. } => Ok(()),
+            // A credential sets its cluster's rights.
+            Grant::Join(Invitation { lasting: Some(_), .. }) => self.check_administrator(minter),
             Grant::Join(Invitation { cluster: granted, .. }) => {
                 let own = newcomer.or(granted.as_ref()) == Some(minter);
                 if own { Ok(()) } else { self.check_administrator(minter) }
@@ -45,11 +48,19 @@ impl Registry {
     }
 
     pub(super) fn mint_token(&mut self, id: &TokenId, token: Token, at: UnixMillis) -> Result<Outcome, Refusal> {
+        if matches!(token.grant, Grant::Join(Invitation { lasting: Some(_), .. })) {
+            return Err(Refusal::TokenWrongKind);
+        }
         // A gateway that waits for an offline root presents its token again until it is certified.
         let nodes = &self.nodes;
         let waits = |used: &Redemption| nodes.get(&used.node).is_some_and(|node| !node.is_certified());
         let retained = |token: &Token| {
-            token.expires_at.saturating_add(TOKEN_RECORD_KEPT) > at || token.redemptions.iter().any(waits)
+            // A later declaration must neither revive a revoked credential, nor exceed the rights of a used one.
+            let is_remembered =
+                token.credential().is_some() && (token.revoked_at.is_some() || !token.redemptions.is_empty());
+            is_remembered
+                || token.expires_at.saturating_add(TOKEN_RECORD_KEPT) > at
+                || token.redemptions.iter().any(waits)
         };
         if let Some(known) = self.tokens.get(id).filter(|known| retained(known)) {
             return if known.same_content(&token) { Ok(Outcome::Unchanged) } else { Err(Refusal::TokenConflict) };
@@ -91,9 +102,8 @@ impl Registry {
                 }
                 clusters.clear();
             }
-            if let Grant::Workload { cluster, .. } = &token.grant {
-                clusters.insert(cluster.clone());
-            }
+            // These revocations also outlast a takeover by a registry that lacks them.
+            clusters.extend(token.lasts_for().cloned());
             changed = token.revoked_at.is_none();
             token.revoked_at.get_or_insert(at);
         }
@@ -126,18 +136,27 @@ impl Registry {
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
         self.check_addresses(&newcomer.east_west, &newcomer.advertised)?;
         check_requests(&newcomer.requests)?;
-        self.check_keys(&newcomer.requests, |node| node.is_gateway(newcomer))?;
+        let credential = token.credential().map(|(_, role, terms)| (&newcomer.cluster, role, terms));
+        self.check_keys(&newcomer.requests, |node| credential.is_none() && node.is_gateway(newcomer))?;
         if self.nodes.values().filter(|node| !node.is_gateway(newcomer)).count() >= NODES_MAX {
             return Err(limit_reached("gateways", NODES_MAX));
         }
         if self.nodes.values().any(|node| node.is_gateway(newcomer)) {
             self.check_denied_by_itself(&newcomer.cluster)?;
         }
-        if let Grant::Join(Invitation { role, if_dialed, .. }) = token.grant {
+        if let Some(credential) = credential {
+            self.renew_cluster(origin, credential, at)?;
+        } else if let Grant::Join(Invitation { cluster: ref named, role, if_dialed, .. }) = token.grant {
+            if named.is_none() && self.is_reserved(&newcomer.cluster) {
+                return Err(Refusal::NameDeclared { cluster: newcomer.cluster.clone() });
+            }
             self.admit_in_role(&newcomer.cluster, role, if_dialed)?;
         }
         let node = self.admit_gateway(newcomer, at);
         if let Some(token) = self.tokens.get_mut(id) {
+            if credential.is_some() && token.redemptions.len() >= REDEMPTIONS_MAX {
+                token.redemptions.remove(0);
+            }
             token.redemptions.push(Redemption { key: newcomer.requests.gateway_key, node, from, at });
         }
         let (cluster, gateway) = (newcomer.cluster.clone(), newcomer.gateway.clone());

@@ -51,6 +51,8 @@ pub enum Event {
         /// Its role.
         role: ClusterRole,
     },
+    /// Another declaration came into force. Since protocol 5.
+    Declared,
     /// A token was minted.
     TokenMinted {
         /// The token's id.

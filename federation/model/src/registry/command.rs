@@ -10,6 +10,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::declaration::Declaration;
 use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
 use super::token::{ClusterRole, Grant, TokenId};
 use super::trust::{Envelopes, Phase, Root};
@@ -147,6 +148,13 @@ pub enum Command {
         /// The cluster.
         cluster: ClusterName,
     },
+    /// Makes the registry match a declaration. Since protocol 5.
+    Declare {
+        /// The declaration.
+        declaration: Declaration,
+        /// The gateway whose configuration has it.
+        gateway: Label,
+    },
     /// Carries changes over from a registry that this one has replaced.
     Merge {
         /// The changes, which are applied in order.
@@ -277,7 +285,7 @@ pub enum Carried {
     Demotion(ClusterName, ClusterRole),
     /// Only these clusters may export. An empty set allows none.
     Exporters(ExportScope, BTreeSet<ClusterName>),
-    /// A cluster's workload token was revoked.
+    /// A cluster's workload token or credential was revoked.
     Revocation(ClusterName, TokenId),
     /// A cluster's key is denied. Its last certificate expires at this time.
     Denial(ClusterName, Digest, UnixMillis),

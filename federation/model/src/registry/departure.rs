@@ -89,6 +89,11 @@ impl Registry {
         !self.is_member(cluster) && self.departed.get(cluster).is_some_and(|gone| gone.manner == DepartureKind::Left)
     }
 
+    /// Whether the cluster's last departure is a fence that was not lifted. It may have joined again since.
+    pub(super) fn was_fenced(&self, cluster: &ClusterName) -> bool {
+        self.departed.get(cluster).is_some_and(Departure::is_fence)
+    }
+
     pub(super) fn leave_federation(
         &mut self,
         origin: &ClusterName,
@@ -118,10 +123,17 @@ impl Registry {
         if why.len() > WHY_LEN_MAX {
             return Err(limit_reached("bytes of a reason", WHY_LEN_MAX));
         }
-        if !self.is_member(cluster) && self.departed.get(cluster).is_some_and(Departure::is_fence) {
+        if !self.is_member(cluster) && self.was_fenced(cluster) {
             return Ok(Outcome::Unchanged);
         }
-        self.remove_cluster(origin, cluster, DepartureKind::Fenced { why: why.to_owned() }, at)?;
+        let manner = DepartureKind::Fenced { why: why.to_owned() };
+        // A cluster with a credential could leave before its fence, and return at any time.
+        if self.is_member(cluster) || self.credentials_of(cluster).is_empty() {
+            self.remove_cluster(origin, cluster, manner, at)?;
+        } else {
+            self.record_departure(cluster, Departure { manner, by: origin.clone(), at, nodes: BTreeMap::new() });
+        }
+        self.revoke_credentials(cluster, at);
         self.record(at, origin, Event::Fenced { cluster: cluster.clone(), why: why.to_owned() });
         Ok(Outcome::Changed)
     }
@@ -133,7 +145,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         self.check_administrator(origin)?;
-        if self.is_member(cluster) || !self.departed.get(cluster).is_some_and(Departure::is_fence) {
+        if self.is_member(cluster) || !self.was_fenced(cluster) {
             return Err(Refusal::NotFenced { cluster: cluster.clone() });
         }
         if self.departed.get(cluster).is_some_and(|gone| self.missed_rotation(gone)) {
@@ -179,30 +191,13 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<(), Refusal> {
         self.check_member_cluster(cluster)?;
-        let mut administrators = self.federation.iter().flat_map(|federation| &federation.administrators);
-        if self.is_administrator(cluster) && administrators.all(|administrator| administrator == cluster) {
+        if self.is_last_administrator(cluster) {
             return Err(Refusal::LastAdministrator { cluster: cluster.clone() });
         }
-        let kept_by_others = |root: &Root| match &root.custody {
-            Custody::Offline => true,
-            Custody::Sealed { envelopes } => {
-                envelopes.0.keys().any(|id| self.nodes.get(id).is_some_and(|node| node.cluster != *cluster))
-            }
-        };
-        let is_named_alone =
-            |trust: &Trust| trust.keepers().is_some_and(|named| named.iter().all(|one| one == cluster));
-        let is_kept =
-            self.trust().is_some_and(|trust| trust.roots().iter().all(kept_by_others) && !is_named_alone(trust));
-        if !is_kept || (self.roles().is_some() && self.is_last_keeper(cluster)) {
+        if !self.is_key_kept_without(cluster) || (self.roles().is_some() && self.is_last_keeper(cluster)) {
             return Err(Refusal::LastKeeper { cluster: cluster.clone() });
         }
-        let ids: Vec<NodeId> =
-            self.nodes.iter().filter(|(_, node)| node.cluster == *cluster).map(|(id, _)| *id).collect();
-        let nodes: BTreeMap<NodeId, Node> =
-            ids.into_iter().filter_map(|id| Some((id, self.remove_node(id)?))).collect();
-        for node in nodes.values() {
-            self.deny_keys(node, at);
-        }
+        let nodes = self.remove_gateways(cluster, at);
         self.withdraw_all(cluster);
         self.draining.remove(cluster);
         self.evacuated.remove(cluster);
@@ -214,7 +209,15 @@ impl Registry {
             federation.trust.forget_cluster(cluster);
         }
         // Workload tokens stay valid: the cluster manages them itself, even after its departure.
-        self.revoke_joins(at, |token| token.is_of(cluster));
+        // The credentials that it declared for others need an administrator that declares them again.
+        self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
+        // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
+        let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
+        self.record_departure(cluster, Departure { manner, by: by.clone(), at, nodes });
+        Ok(())
+    }
+
+    fn record_departure(&mut self, cluster: &ClusterName, departure: Departure) {
         if self.departed.len() >= DEPARTED_MAX {
             let oldest = self.departed.iter().min_by_key(|(_, gone)| gone.at).map(|(name, _)| name.clone());
             if let Some(name) = oldest {
@@ -224,10 +227,32 @@ impl Registry {
                 }
             }
         }
-        // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
-        let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
-        self.departed.insert(cluster.clone(), Departure { manner, by: by.clone(), at, nodes });
-        Ok(())
+        self.departed.insert(cluster.clone(), departure);
+    }
+
+    /// Whether other clusters can sign with all roots.
+    pub(super) fn is_key_kept_without(&self, cluster: &ClusterName) -> bool {
+        let kept_by_others = |root: &Root| match &root.custody {
+            Custody::Offline => true,
+            Custody::Sealed { envelopes } => {
+                envelopes.0.keys().any(|id| self.nodes.get(id).is_some_and(|node| node.cluster != *cluster))
+            }
+        };
+        let is_named_alone =
+            |trust: &Trust| trust.keepers().is_some_and(|named| named.iter().all(|one| one == cluster));
+        self.trust().is_some_and(|trust| trust.roots().iter().all(kept_by_others) && !is_named_alone(trust))
+    }
+
+    /// Removes a cluster's gateways, and denies all their keys.
+    pub(super) fn remove_gateways(&mut self, cluster: &ClusterName, at: UnixMillis) -> BTreeMap<NodeId, Node> {
+        let ids: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, node)| node.cluster == *cluster).map(|(id, _)| *id).collect();
+        let nodes: BTreeMap<NodeId, Node> =
+            ids.into_iter().filter_map(|id| Some((id, self.remove_node(id)?))).collect();
+        for node in nodes.values() {
+            self.deny_keys(node, at);
+        }
+        nodes
     }
 
     pub(super) fn remove_node(&mut self, id: NodeId) -> Option<Node> {

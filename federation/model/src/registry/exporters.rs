@@ -1,7 +1,7 @@
 //! Rules that restrict which clusters may export a namespace or a service. Without a rule, every member may export a
 //! service and so receive a share of its traffic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
 
@@ -75,6 +75,24 @@ impl Registry {
         self.enforce_rule(scope);
         self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
         Ok(Outcome::Changed)
+    }
+
+    /// Replaces all rules at once, so that no export is judged by a mixture. Returns whether they have changed.
+    pub(super) fn replace_export_rules(
+        &mut self,
+        origin: &ClusterName,
+        rules: &BTreeMap<ExportScope, BTreeSet<ClusterName>>,
+        at: UnixMillis,
+    ) -> bool {
+        let former = std::mem::replace(&mut self.export_rules, rules.clone().into());
+        let scopes: BTreeSet<&ExportScope> = former.keys().chain(rules.keys()).collect();
+        let changed: Vec<_> = scopes.into_iter().filter(|scope| former.get(*scope) != rules.get(*scope)).collect();
+        for scope in &changed {
+            self.enforce_rule(scope);
+            let clusters = rules.get(*scope).cloned().unwrap_or_default();
+            self.record(at, origin, Event::ExportersSet { scope: (*scope).clone(), clusters });
+        }
+        !changed.is_empty()
     }
 
     /// Withdraws the exports within `scope` that the rules forbid.

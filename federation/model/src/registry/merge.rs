@@ -17,7 +17,7 @@ use super::node::{Node, NodeId};
 use super::outcome::{Outcome, Refusal};
 use super::restoration::Lineage;
 use super::takeover::Rights;
-use super::token::{Grant, TokenId};
+use super::token::TokenId;
 use super::vip::VipNumber;
 use super::{NODES_MAX, Registry, limit_reached};
 use crate::name::{ClusterName, ServiceName};
@@ -108,7 +108,7 @@ impl Registry {
             }
             Carried::Revocation(cluster, id) => {
                 if let Some(token) = self.tokens.get_mut(id)
-                    && matches!(&token.grant, Grant::Workload { cluster: granted, .. } if granted == cluster)
+                    && token.lasts_for() == Some(cluster)
                 {
                     token.revoked_at.get_or_insert(at);
                 }

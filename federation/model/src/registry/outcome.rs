@@ -116,6 +116,30 @@ pub enum Refusal {
         /// The name.
         gateway: Label,
     },
+    /// A credential was presented for a cluster that was heard lately.
+    #[error(
+        "cluster {cluster} is a member, and its credential admits a gateway only after all former ones have been silent for {silence_secs} s"
+    )]
+    ClusterAnswers {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The silence that the credential demands.
+        silence_secs: u64,
+    },
+    /// A token that names no cluster was presented for a name in the declaration.
+    #[error(
+        "the name {cluster} is declared: let it join with its credential, or with `isthmus token create --cluster {cluster}`"
+    )]
+    NameDeclared {
+        /// The cluster.
+        cluster: ClusterName,
+    },
+    /// A credential was presented for a cluster that is fenced.
+    #[error("cluster {cluster} is fenced: lift the fence, or let it join with a token of `isthmus token create`")]
+    Fenced {
+        /// The cluster.
+        cluster: ClusterName,
+    },
     /// The federation has no such gateway, or has replaced it.
     #[error("gateway {node} is not a member: it was replaced, left or was fenced; join again with a new token")]
     NodeUnknown {

@@ -111,7 +111,7 @@ impl Registry {
         federation.restored_at = Some(at);
         self.next_node += NODES_MAX as NodeId;
         self.vips.reserve_next();
-        self.revoke_joins(at, |_| true);
+        self.revoke_joins(at, |token| token.credential().is_none());
         self.now = at;
         self.revision += 1;
         Ok(())

@@ -174,18 +174,28 @@ impl Registry {
             return Err(Refusal::LastKeeper { cluster: cluster.clone() });
         }
         self.begin_roles();
+        self.assign_role(cluster, role);
+        self.restrict_credentials(cluster, role, true);
+        if role == ClusterRole::Keeper
+            && let Some(federation) = self.federation_mut()
+        {
+            federation.trust.add_keeper(cluster);
+        }
+        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role });
+        Ok(Outcome::Changed)
+    }
+
+    /// Records a role, and takes away the key and the exports that it does not allow.
+    pub(super) fn assign_role(&mut self, cluster: &ClusterName, role: ClusterRole) {
         self.record_role(cluster, Some(role));
-        let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
-        if role == ClusterRole::Keeper {
-            trust.add_keeper(cluster)
-        } else {
-            trust.forget_cluster(cluster)
+        if role != ClusterRole::Keeper
+            && let Some(federation) = self.federation_mut()
+        {
+            federation.trust.forget_cluster(cluster);
         }
         if role == ClusterRole::Witness {
             self.withdraw_all(cluster);
         }
-        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role });
-        Ok(Outcome::Changed)
     }
 
     pub(super) fn is_last_keeper(&self, cluster: &ClusterName) -> bool {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::credential::NEVER;
 use super::node::{Introduction, NodeId};
 use super::outcome::Refusal;
 use crate::name::spiffe::WorkloadName;
@@ -102,6 +103,15 @@ impl std::str::FromStr for ClusterRole {
     }
 }
 
+/// The terms that make a join token a [credential](super::credential).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lasting {
+    /// Whether the cluster administers the federation.
+    pub administrator: bool,
+    /// The seconds for which all former gateways of the cluster must have been silent.
+    pub silence_secs: u64,
+}
+
 /// The restrictions of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -122,12 +132,24 @@ pub struct Invitation {
     /// Whether a gateway may replace a running one of the same name. Since protocol 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
+    /// The terms of a credential, which is never used up. Since protocol 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasting: Option<Lasting>,
 }
 
 /// One gateway of any cluster.
 impl Default for Invitation {
     fn default() -> Self {
-        Self { cluster: None, region: None, from: None, uses: 1, role: None, if_dialed: false, replaces: false }
+        Self {
+            cluster: None,
+            region: None,
+            from: None,
+            uses: 1,
+            role: None,
+            if_dialed: false,
+            replaces: false,
+            lasting: None,
+        }
     }
 }
 
@@ -259,9 +281,30 @@ impl Token {
             return false;
         }
         match &self.grant {
-            Grant::Join(invitation) => self.redemptions.len() >= invitation.uses as usize,
-            Grant::Workload { .. } => false,
+            Grant::Join(Invitation { uses, lasting: None, .. }) => self.redemptions.len() >= *uses as usize,
+            Grant::Join(_) | Grant::Workload { .. } => false,
         }
+    }
+
+    /// The cluster, its role and the further terms, if this is a credential.
+    #[must_use]
+    pub fn credential(&self) -> Option<(&ClusterName, ClusterRole, Lasting)> {
+        let Grant::Join(Invitation { cluster, role, lasting, .. }) = &self.grant else { return None };
+        Some((cluster.as_ref()?, (*role)?, (*lasting)?))
+    }
+
+    /// The cluster of a token that a takeover leaves valid: a workload token, or a credential.
+    pub(super) fn lasts_for(&self) -> Option<&ClusterName> {
+        match &self.grant {
+            Grant::Workload { cluster, .. } => Some(cluster),
+            Grant::Join(_) => self.credential().map(|(cluster, ..)| cluster),
+        }
+    }
+
+    /// Whether this is a credential that is declared, and not revoked.
+    #[must_use]
+    pub fn is_open_credential(&self) -> bool {
+        self.credential().is_some() && self.revoked_at.is_none() && self.expires_at == NEVER
     }
 
     /// Whether `cluster` minted the token, or is invited by name.

@@ -7,7 +7,7 @@ use isthmus_model::rules::authentication::{
 };
 use isthmus_model::rules::http::valid;
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{PolicyTarget, View};
+use isthmus_model::view::View;
 
 use super::authorization::{bounded, name};
 use super::routes::checked;
@@ -24,9 +24,8 @@ pub(super) type Authentications = OrdMap<NamespacedName, RequestAuthentication>;
 
 /// The policies that a sidecar receives. Those past the limit are left out: the sidecar would refuse the whole message.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authentications {
-    let Some(own) = asked.own_address else { return Authentications::new() };
     let about = full.authentications.iter().filter_map(|(name, RequestAuthentication { selects, rules })| {
-        let selects = full.selectors_for_sidecar(selects, PolicyTarget::Workload(asked.workload.as_ref(), own));
+        let selects = asked.selectors(full, selects);
         (!selects.is_empty()).then(|| (name.clone(), RequestAuthentication { selects, rules: rules.clone() }))
     });
     about.take(AUTHORIZATIONS_MAX).collect()

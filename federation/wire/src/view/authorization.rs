@@ -2,7 +2,6 @@
 //! would have another meaning.
 
 use std::fmt::Display;
-use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use isthmus_model::rules::pattern::{PATTERN_BYTES_MAX, Pattern, PatternError};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders};
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{PolicyTarget, View};
+use isthmus_model::view::View;
 
 use super::routes::{checked, field_of, fields, millis};
 use super::{AUTHORIZATIONS_MAX, Asked, authentication, plugins, scopes};
@@ -36,11 +35,9 @@ pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 /// workload's own endpoints, so it admits no peer. A sidecar that accepts plaintext clients continues to accept them.
 #[must_use]
 pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
-    asked.own_address.is_some_and(|own| {
-        about(full, asked, own).any(|(_, policy)| policy.says.form() > asked.rules_form)
-            || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
-            || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
-    })
+    about(full, asked).any(|(_, policy)| policy.says.form() > asked.rules_form)
+        || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
+        || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
 }
 
 /// The first version of the rule format with templates for principals.
@@ -64,12 +61,12 @@ fn without_templates(says: &AccessRules) -> Arc<AccessRules> {
 
 /// Returns the policies that apply to the sidecar's workload, or a single deny-all policy if there are too many.
 pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
-    let about = asked.own_address.into_iter().flat_map(|own| about(full, asked, own));
     let adapted = |policy: AuthorizationPolicy| match asked.rules_form {
         ..TEMPLATES_FORM => AuthorizationPolicy { says: without_templates(&policy.says), ..policy },
         _ => policy,
     };
-    let mut policies: Authorizations = about.map(|(name, policy)| (name.clone(), adapted(policy))).collect();
+    let mut policies: Authorizations =
+        about(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
     if policies.len() > AUTHORIZATIONS_MAX {
         // The sidecar would refuse the whole message, and later denials with it.
         let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });
@@ -79,14 +76,10 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     policies
 }
 
-fn about<'a>(
-    full: &'a View,
-    asked: &'a Asked,
-    own: IpAddr,
-) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
+fn about<'a>(full: &'a View, asked: &'a Asked) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
     let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
     full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says })| {
-        let selects = full.selectors_for_sidecar(selects, PolicyTarget::Workload(asked.workload.as_ref(), own));
+        let selects = asked.selectors(full, selects);
         (!selects.is_empty() && is_known(says)).then(|| (name, AuthorizationPolicy { selects, says: says.clone() }))
     })
 }

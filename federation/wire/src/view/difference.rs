@@ -67,10 +67,11 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
         }
     }
     let too_old = authorization::is_sidecar_too_old(full, asked);
-    if let Some(own_address) = asked.own_address {
+    for own_address in asked.own_addresses() {
         for service in full.services_at(own_address) {
             let is_own = service.has_instance_at(own_address, namespace);
             if is_own || services.contains_key(&service.name) {
+                let service = services.get(&service.name).unwrap_or(service);
                 let visible =
                     if is_own && !too_old { service.clone() } else { without_endpoints_at(own_address, service) };
                 services.insert(service.name.clone(), visible);

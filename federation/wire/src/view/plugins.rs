@@ -10,7 +10,7 @@ use isthmus_model::rules::plugin::{
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{PolicyTarget, View};
+use isthmus_model::view::View;
 
 use super::Asked;
 use super::authorization::{bounded, name};
@@ -25,8 +25,10 @@ pub const FORM: u32 = 5;
 pub(super) type Plugins = OrdMap<NamespacedName, WasmPlugin>;
 
 fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
-    let own = asked.own_address;
-    own.map(|own| full.plugins_for(PolicyTarget::Workload(asked.workload.as_ref(), own))).unwrap_or_default()
+    let mut plugins: Vec<_> = asked.targets().flat_map(|own| full.plugins_for(own)).collect();
+    plugins.sort_by_key(|(name, plugin)| plugin.rank(name));
+    plugins.dedup_by_key(|(name, _)| *name);
+    plugins
 }
 
 /// Whether any of the workload's plug-ins fails closed.

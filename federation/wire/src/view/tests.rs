@@ -291,6 +291,7 @@ fn asked() -> impl Strategy<Value = Asked> {
             services,
             addresses,
             own_address,
+            second_address: None,
             workload: Some("shop/default".parse().expect("valid")),
             rules_form: FORM,
             external_hosts: true,

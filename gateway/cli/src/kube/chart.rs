@@ -1,8 +1,8 @@
 //! The Helm chart, embedded in the binary, and a renderer for it.
 //!
 //! The templates use only three constructs: `{{ .Values.a.b | toJson }}`, with one or two `toJson`; a file, as in `{{
-//! .Files.Get "F" | fromYaml | toJson }}`; and the whole lines `{{- if .Values.a.b }}`, also with `not`, and `{{- end
-//! }}`. JSON is valid YAML, so the result equals Helm's.
+//! .Files.Get "F" | fromYaml | toJson }}`; and the whole lines `{{- if CONDITION }}` and `{{- end }}`, with the
+//! conditions of [`holds`]. JSON is valid YAML, so the result equals Helm's.
 
 use serde_json::Value;
 
@@ -14,11 +14,12 @@ pub(super) const CRDS: &str = concat!(
 );
 pub(super) const VALUES: &str = include_str!("../../../../deploy/chart/values.yaml");
 
-const TEMPLATES: [&str; 7] = [
+const TEMPLATES: [&str; 8] = [
     include_str!("../../../../deploy/chart/templates/access.yaml"),
     include_str!("../../../../deploy/chart/templates/alerts.yaml"),
     include_str!("../../../../deploy/chart/templates/dashboards.yaml"),
     include_str!("../../../../deploy/chart/templates/gateway.yaml"),
+    include_str!("../../../../deploy/chart/templates/node.yaml"),
     include_str!("../../../../deploy/chart/templates/scraping.yaml"),
     include_str!("../../../../deploy/chart/templates/services.yaml"),
     include_str!("../../../../deploy/chart/templates/webhook.yaml"),
@@ -52,10 +53,7 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
     for line in template.lines() {
         let unknown = || UnknownTemplate(line.to_owned());
         if let Some(condition) = line.strip_prefix("{{- if ").and_then(|rest| rest.strip_suffix(" }}")) {
-            let (path, wanted) = condition.strip_prefix("not ").map_or((condition, true), |path| (path, false));
-            // The fields of `config` are optional. Any other value has a default.
-            let value = find(values, path).or(path.starts_with(".Values.config.").then_some(&Value::Null));
-            open.push(is_true(value.ok_or_else(unknown)?) == wanted);
+            open.push(holds(condition, values).ok_or_else(unknown)?);
         } else if line == "{{- end }}" {
             open.pop().ok_or_else(unknown)?;
         } else if open.iter().all(|wanted| *wanted) {
@@ -64,6 +62,22 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
         }
     }
     if open.is_empty() { Ok(text) } else { Err(UnknownTemplate("`if` without `end`".to_owned())) }
+}
+
+/// Evaluates a condition. `None` if it has another form than these.
+fn holds(condition: &str, values: &Value) -> Option<bool> {
+    // The fields of `config` are optional. Any other value has a default.
+    let value = |path: &str| find(values, path).or(path.starts_with(".Values.config.").then_some(&Value::Null));
+    let text = |quoted| serde_json::from_str::<&str>(quoted).ok();
+    match condition.split(' ').collect::<Vec<_>>()[..] {
+        [path] => Some(is_true(value(path)?)),
+        ["not", path] => Some(!is_true(value(path)?)),
+        ["eq", path, other] => Some(value(path)? == text(other)?),
+        ["dig", section, field, "true", path] => {
+            Some(value(path)?[text(section)?].get(text(field)?).is_none_or(is_true))
+        }
+        _ => None,
+    }
 }
 
 fn fill_in(line: &str, values: &Value) -> Option<String> {
@@ -153,7 +167,14 @@ mod tests {
         assert_eq!(std::fs::read_dir(directory).expect("there").count(), TEMPLATES.len() + 1, "and one for Helm");
         let hook = include_str!("../../../../deploy/chart/templates/uninstall.yaml");
         assert!(hook.contains("helm.sh/hook: pre-delete"), "`isthmus uninstall` does it without");
-        let values = serde_saphyr::from_str(VALUES).expect("YAML");
-        render_template(hook, &values).expect("it has nothing that the others have not");
+    }
+
+    #[test]
+    fn nothing_is_in_kube_system_unless_the_gateways_configure_its_dns() {
+        let mut values: Value = serde_saphyr::from_str(VALUES).expect("YAML");
+        let has_role = |values: &Value| render(values).expect("known").contains("namespace: kube-system");
+        assert!(has_role(&values));
+        values["config"]["dns"] = json!({ "configure": false });
+        assert!(!has_role(&values));
     }
 }

@@ -3,6 +3,8 @@
 mod certificates;
 mod conditions;
 mod definitions;
+mod node_agents;
+mod platform;
 mod pods;
 mod preflight;
 mod problems;
@@ -23,6 +25,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{DynamicObject, ListParams, PostParams};
 use kube::{Api, Client, ResourceExt, discovery};
+use platform::Platform;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -63,7 +66,7 @@ pub(crate) struct Args {
 
 /// A fault or a warning.
 #[derive(Debug, Serialize)]
-pub(super) struct Finding {
+struct Finding {
     severity: Severity,
     what: String,
     /// The command or action that fixes it.
@@ -79,7 +82,7 @@ fn warning(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
 }
 
 pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
-    let mut foreign = BTreeMap::new();
+    let (mut foreign, mut platform) = (BTreeMap::new(), None);
     let findings = match &args.file {
         Some(path) => {
             // The trust domain is arbitrary: policies refer to the local cluster as `cluster.local`.
@@ -99,15 +102,25 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             foreign = checked.foreign;
             findings
         }
-        None if args.pre => before_installation(&client(context).await.map_err(CliError::Failed)?).await?,
+        None if args.pre => {
+            let client = client(context).await.map_err(CliError::Failed)?;
+            let findings = preflight(&client).await?;
+            platform = Platform::of(&client).await;
+            findings
+        }
         None => Installation::of(context).await?.check().await?,
     };
     if output == Output::Table && !foreign.is_empty() {
         let kinds: Vec<String> = foreign.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
         print(&format!("not checked, because they are for other software: {}\n", kinds.join(", ")))?;
     }
+    if let (Output::Table, Some(platform)) = (output, platform) {
+        print(&platform.describe())?;
+    }
     match output {
-        Output::Json => print(&format!("{:#}\n", json!({ "findings": findings, "not_checked": foreign })))?,
+        Output::Json => {
+            print(&format!("{:#}\n", json!({ "findings": findings, "not_checked": foreign, "platform": platform })))?
+        }
         Output::Table if findings.is_empty() => print("ok\n")?,
         Output::Table => print(&findings.iter().map(line).collect::<String>())?,
     }
@@ -119,13 +132,14 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
     }
 }
 
-/// Checks whether a cluster is fit for an installation.
-pub(super) async fn before_installation(client: &Client) -> Result<Vec<Finding>, CliError> {
+async fn preflight(client: &Client) -> Result<Vec<Finding>, CliError> {
     preflight::check(client).await.map_err(|error| super::failed("cannot look at the cluster", &error))
 }
 
-/// Prints the findings, and fails if one is an error.
-pub(super) fn report(findings: &[Finding]) -> Result<(), CliError> {
+/// Checks whether a cluster is fit for an installation. Prints the findings, and fails if one is an error.
+pub(super) async fn before_installation(client: &Client) -> Result<(), CliError> {
+    let mut findings = preflight(client).await?;
+    findings.extend(Platform::of(client).await.and_then(|platform| platform.hint()));
     let broken = findings.iter().any(|finding| finding.severity == Severity::Error);
     let text: String = findings.iter().map(line).collect();
     if broken {
@@ -181,6 +195,8 @@ impl Installation {
         findings.extend(self.names().await);
         findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
         findings.extend(self.webhook().await);
+        findings.extend(self.node_agents().await);
+        findings.extend(platform::cilium(&self.client).await);
         findings.extend(other_importer(&self.client).await);
         findings.extend(conditions::not_met(&self.client).await);
         findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);

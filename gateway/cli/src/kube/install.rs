@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use isthmus_api::{Clusters, Grant, Invitation, Status, TokenCreated, TokenRequest};
 use isthmus_config::duration;
-use isthmus_config::kube::{JOIN_SECRET, NAMESPACE, TOKEN_KEY};
+use isthmus_config::kube::{CREDENTIAL_SECRET, JOIN_SECRET, NAMESPACE, TOKEN_KEY};
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::token::ClusterRole;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
@@ -50,6 +50,8 @@ const ISTIO_LABEL: &str = "inject.istioLabel";
 const KIALI_MARK: &str = "inject.kialiMark";
 /// The lifetime of the join token.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
+/// How long a dry run that needs no cluster waits for the current one.
+const LOOK_WITHIN: Duration = Duration::from_secs(3);
 /// The retry interval for requests to a gateway that is not ready.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -81,7 +83,7 @@ pub(crate) struct Args {
     /// A value of the Helm chart, as in eastWest.type=NodePort; one for each --set
     #[arg(long, value_name = "PATH=VALUE")]
     set: Vec<String>,
-    /// Print the objects and change nothing
+    /// Print the objects and change nothing; values with federation, cluster and locality need no cluster
     #[arg(long, conflicts_with_all = ["root", "root_cert"])]
     dry_run: bool,
     /// How long the gateways may take to become ready
@@ -93,7 +95,9 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let deadline = Instant::now() + args.timeout;
     let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
     let given = settings(&args)?;
-    if args.dry_run && via.is_none() && given.config("locality").is_some() {
+    // Complete values need no cluster, as in a pipeline that renders them for git.
+    let is_complete = args.dry_run && context.is_none() && via.is_none() && given.config("locality").is_some();
+    if is_complete && !is_installed_here(&given).await {
         return print(&rendered(&given.checked()?, true)?);
     }
     let client = client(context).await.map_err(CliError::Failed)?;
@@ -101,8 +105,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         check_owner(&client, |release| format!("helm upgrade {release} deploy/chart")).await?;
     }
     let mut applier = Applier::new(client.clone());
-    // The output of a dry run depends on the arguments alone.
-    let mut settings = if args.dry_run { given } else { applier.settings().await?.with(given) };
+    let mut settings = applier.settings().await?.with(given);
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
     // Istio may be installed later, so its absence is checked each time and not stored.
@@ -129,7 +132,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     }
     let is_running = is_running(&client).await?;
     if !is_running {
-        check::report(&check::before_installation(&client).await?)?;
+        check::before_installation(&client).await?;
     }
     if !is_running && via.is_none() && values["config"]["found"] != true && !has_token(&client).await? {
         return Err(CliError::Usage(format!(
@@ -169,6 +172,13 @@ impl Args {
         }
         self.root.read(federation).map(drop)
     }
+}
+
+/// Whether the current context's cluster answers, and has the installation that `given` describes.
+async fn is_installed_here(given: &Settings) -> bool {
+    let stored = async { Applier::new(client(None).await.ok()?).settings().await.ok() };
+    let stored = tokio::time::timeout(LOOK_WITHIN, stored).await.ok().flatten();
+    stored.is_some_and(|stored| ["federation", "cluster"].iter().all(|name| stored.config(name) == given.config(name)))
 }
 
 /// Fills in unset values: the federation, whose domain is returned, and the cluster's locality.
@@ -288,12 +298,12 @@ async fn is_running(client: &Client) -> Result<bool, CliError> {
     Ok(set.and_then(|set| set.status?.ready_replicas).unwrap_or(0) > 0)
 }
 
-/// Whether an operator created the Secret with a join token.
+/// Whether an operator created a Secret with a join token or a credential.
 async fn has_token(client: &Client) -> Result<bool, CliError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    let secret =
-        secrets.get_metadata_opt(JOIN_SECRET).await.map_err(|error| failed("cannot look for a join token", &error))?;
-    Ok(secret.is_some())
+    let found = tokio::try_join!(secrets.get_metadata_opt(JOIN_SECRET), secrets.get_metadata_opt(CREDENTIAL_SECRET));
+    let (token, credential) = found.map_err(|error| failed("cannot look for a join token", &error))?;
+    Ok(token.or(credential).is_some())
 }
 
 /// Creates a join token for one gateway of `cluster`. Retries while `via` lacks the address to put in the token.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use isthmus_config::{GatewayConfig, OutboundPolicy};
+use isthmus_config::{GatewayConfig, OutboundPolicy, RedirectBy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -86,6 +86,8 @@ enum ServiceType {
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Inject {
+    redirect_by: RedirectBy,
+    without_merged_metrics: bool,
     istio_label: bool,
     outbound_policy: OutboundPolicy,
     kiali_mark: bool,

@@ -52,12 +52,15 @@ pub(crate) struct Args {
     /// Remove only the objects that the gateways wrote; for Helm, which deletes the rest itself
     #[arg(long, hide = true, conflicts_with_all = ["force", "purge"])]
     written: bool,
+    /// With --written: the gateways have no right to change the cluster's DNS
+    #[arg(long, hide = true, requires = "written")]
+    keep_dns: bool,
 }
 
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
     if args.written {
         let own = Client::try_default().await;
-        return take_back(&own.map_err(|error| failed("cannot find the Kubernetes API", &error))?).await;
+        return take_back(&own.map_err(|error| failed("cannot find the Kubernetes API", &error))?, args.keep_dns).await;
     }
     let client = client(context).await.map_err(CliError::Failed)?;
     check_owner(&client, |release| format!("helm uninstall {release}")).await?;
@@ -77,6 +80,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     delete_webhook(&client).await?;
     // Running gateways would write the other objects again.
     end_gateways(&client).await?;
+    restore_dns(&client).await?;
     restore(&client).await?;
     Applier::new(client.clone()).delete_chart().await?;
     if args.purge {
@@ -86,11 +90,14 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
 }
 
 /// Removes the objects and DNS entries that the gateways wrote, while the gateways still run.
-async fn take_back(client: &Client) -> Result<(), CliError> {
+async fn take_back(client: &Client, keeps_dns: bool) -> Result<(), CliError> {
     take_lease(client).await?;
     sleep(LEASE_NOTICED_AFTER).await;
     // The former leader may have renewed the Lease once more, with a shorter duration.
     take_lease(client).await?;
+    if !keeps_dns {
+        restore_dns(client).await?;
+    }
     restore(client).await
 }
 
@@ -104,10 +111,13 @@ async fn take_lease(client: &Client) -> Result<(), CliError> {
     }
 }
 
-/// Restores the cluster's DNS and the status of objects, and deletes the gateways' objects.
-async fn restore(client: &Client) -> Result<(), CliError> {
+async fn restore_dns(client: &Client) -> Result<(), CliError> {
     let restored = ClusterDns::new(client.clone()).restore().await;
-    restored.map_err(|reason| CliError::Failed(format!("cannot restore the cluster's DNS configuration: {reason}")))?;
+    restored.map_err(|reason| CliError::Failed(format!("cannot restore the cluster's DNS configuration: {reason}")))
+}
+
+/// Restores the status of objects, and deletes the gateways' objects.
+async fn restore(client: &Client) -> Result<(), CliError> {
     // A cluster without the Gateway API also answers 404, which `delete_opt` ignores.
     let classes: Api<DynamicObject> = Api::all_with(client.clone(), &gateway_class());
     let deleted = classes.delete_opt(INGRESS, &DeleteParams::default()).await;

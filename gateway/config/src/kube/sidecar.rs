@@ -7,8 +7,10 @@ use super::INJECT_LABEL;
 
 /// The sidecar's container.
 pub const SIDECAR_CONTAINER: &str = "isthmus-proxy";
-/// The user that the sidecar runs as; its connections are not redirected.
-pub const SIDECAR_USER: i64 = 1337;
+/// The annotation of pods that their node's agent redirects, and its value.
+pub const REDIRECTED_BY_NODE: (&str, &str) = ("isthmus.dev/redirected-by", "node");
+/// The namespace of the nodes' agents, and the name of their DaemonSet.
+pub const NODE_AGENT: &str = "isthmus-node";
 /// Istio's label, and annotation, for pods.
 pub const ISTIO_INJECT: &str = "sidecar.istio.io/inject";
 /// Linkerd's annotation for pods and namespaces.
@@ -78,11 +80,5 @@ pub fn unsuitable(spec: &Value) -> Option<String> {
     if spec["hostNetwork"] == true {
         return Some("the pod uses its node's network (hostNetwork)".to_owned());
     }
-    if let Some(other) = other_mesh(spec) {
-        return Some(format!("the pod has another mesh's, {other}"));
-    }
-    let containers = spec["containers"].as_array().into_iter().flatten();
-    let users = containers.map(|container| &container["securityContext"]["runAsUser"]);
-    let uses_ours = users.chain([&spec["securityContext"]["runAsUser"]]).any(|user| *user == SIDECAR_USER);
-    uses_ours.then(|| format!("the pod runs as user {SIDECAR_USER}, which is the sidecar's"))
+    other_mesh(spec).map(|other| format!("the pod has another mesh's, {other}"))
 }

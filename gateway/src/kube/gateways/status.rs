@@ -108,10 +108,11 @@ impl Inputs<'_> {
             own.into_iter().flat_map(|own| &own.addresses).find(|asked| !addresses.contains(&asked.to_string()));
         let refusal = if let Some(trouble) = self.troubles.get(name) {
             Some(trouble.clone())
+        } else if let Some(asked) = missing {
+            // A load balancer that refuses an address stays pending, and its Service does not say why.
+            Some(Refusal::new("AddressNotUsable", format!("its load balancer has not taken the address {asked}")))
         } else if addresses.is_empty() {
             Some(Refusal::new("AddressNotAssigned", "its Service in isthmus-system has no address yet".to_owned()))
-        } else if let Some(asked) = missing {
-            Some(Refusal::new("AddressNotUsable", format!("its load balancer has not taken the address {asked}")))
         } else {
             let closed =
                 served.find(|listener| service.is_some_and(|service| !service.ports.contains_key(&listener.port)));
@@ -164,7 +165,7 @@ impl Inputs<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use isthmus_model::rules::ingress::ListenerProtocol;
+    use isthmus_model::rules::ingress::{Infrastructure, ListenerProtocol};
     use isthmus_model::value::map::OrdMap;
 
     use super::*;
@@ -185,6 +186,26 @@ mod tests {
             let conditions = of["conditions"].as_array().expect("a list").iter();
             conditions.filter_map(|condition| condition["reason"].as_str()).collect::<Vec<_>>().join(" ")
         })
+    }
+
+    #[test]
+    fn a_requested_address_that_stays_pending_is_not_usable() {
+        let name = NamespacedName::try_from("shop/public".to_owned()).expect("valid");
+        let reason = |asked: Vec<IpAddr>, assigned: &[&str]| {
+            let infrastructure = Some(Infrastructure { addresses: asked, ..Infrastructure::default() });
+            let gateways =
+                OrdMap::unit(name.clone(), Arc::new(IngressGateway { infrastructure, ..IngressGateway::default() }));
+            let addresses = assigned.iter().map(ToString::to_string).collect();
+            let service = IngressService { gateway: Some(name.clone()), addresses, ..IngressService::default() };
+            let catalog = LocalCatalog { gateways, ingress_services: [service].into(), ..LocalCatalog::default() };
+            let (unusable, troubles) = (&UnusableSecrets::default(), &Troubles::new());
+            let inputs = Inputs { catalog: &catalog, unusable, troubles, node: [10, 0, 0, 1].into() };
+            inputs.addresses(&name, &[]).1.map(|refusal| refusal.reason.to_string())
+        };
+        let asked = || vec![[192, 0, 2, 1].into()];
+        assert_eq!(reason(asked(), &[]).as_deref(), Some("AddressNotUsable"));
+        assert_eq!(reason(asked(), &["192.0.2.1"]), None);
+        assert_eq!(reason(Vec::new(), &[]).as_deref(), Some("AddressNotAssigned"));
     }
 
     #[test]

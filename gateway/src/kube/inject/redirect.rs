@@ -7,21 +7,16 @@ use isthmus_sources::INCLUDED_PORTS;
 use serde_json::Value;
 
 /// Returns the arguments. The program refuses invalid values, so the pod does not start with less protection.
-pub(super) fn arguments(annotations: &Value, ipv6: bool) -> Vec<String> {
+pub(in crate::kube) fn arguments(annotations: &Value, user: u32) -> Vec<String> {
     let list = |name: &str| {
         let entries = annotations[name].as_str().filter(|text| text.trim() != "*")?.split(',').map(str::trim);
         Some(entries.filter(|entry| !entry.is_empty()).collect::<Vec<_>>())
     };
-    let mut arguments = vec!["redirect".to_owned(), "--all".to_owned()];
-    let all = if ipv6 { "::/0" } else { "0.0.0.0/0" };
-    // The sidecar serves only the pod's primary family.
-    let of_family = |networks: Vec<&str>| {
-        networks.into_iter().filter(|one| one.contains(':') == ipv6).collect::<Vec<_>>().join(",")
-    };
-    arguments.push(match list(INCLUDED_NETWORKS).map(of_family) {
-        Some(networks) if networks.is_empty() => format!("--skip-to-port=1-{}", u16::MAX),
-        networks => format!("--to={}", networks.as_deref().unwrap_or(all)),
-    });
+    let mut arguments = vec!["redirect".to_owned(), "--all".to_owned(), format!("--uid={user}")];
+    arguments.extend(list(INCLUDED_NETWORKS).map(|networks| match networks.join(",") {
+        networks if networks.is_empty() => format!("--skip-to-port=1-{}", u16::MAX),
+        networks => format!("--to={networks}"),
+    }));
     for (flag, names) in SKIPPED {
         let entries: Vec<&str> = names.into_iter().filter_map(list).flatten().collect();
         arguments.extend((!entries.is_empty()).then(|| format!("{flag}={}", entries.join(","))));
@@ -47,19 +42,16 @@ mod tests {
     #[test]
     fn the_annotations_of_other_meshes_are_followed() {
         for (annotations, expected) in [
-            (
-                json!({"traffic.sidecar.istio.io/excludeOutboundPorts": "5432, 6379"}),
-                "--to=0.0.0.0/0 --skip-to-port=5432,6379",
-            ),
+            (json!({"traffic.sidecar.istio.io/excludeOutboundPorts": "5432, 6379"}), "--skip-to-port=5432,6379"),
             (
                 json!({"config.linkerd.io/skip-inbound-ports": "4000-4010", "isthmus.dev/skip-inbound-ports": "22"}),
-                "--to=0.0.0.0/0 --skip-port=22,4000-4010",
+                "--skip-port=22,4000-4010",
             ),
-            (json!({INCLUDED_NETWORKS: "10.0.0.0/8,fd00::/8", INCLUDED_PORTS: "*"}), "--to=10.0.0.0/8"),
+            (json!({INCLUDED_NETWORKS: "10.0.0.0/8,fd00::/8", INCLUDED_PORTS: "*"}), "--to=10.0.0.0/8,fd00::/8"),
             (json!({INCLUDED_NETWORKS: "", INCLUDED_PORTS: ""}), "--skip-to-port=1-65535 --skip-port=1-65535"),
-            (json!({INCLUDED_PORTS: "81,80,443"}), "--to=0.0.0.0/0 --skip-port=1-79,82-442,444-65535"),
+            (json!({INCLUDED_PORTS: "81,80,443"}), "--skip-port=1-79,82-442,444-65535"),
         ] {
-            assert_eq!(arguments(&annotations, false)[2..].join(" "), expected);
+            assert_eq!(arguments(&annotations, 7)[3..].join(" "), expected);
         }
     }
 }

@@ -29,6 +29,8 @@ pub(in crate::kube) struct Constraints {
     pub(in crate::kube) is_cpu_unlimited: bool,
     /// The items of its LimitRanges that are about containers.
     pub(in crate::kube) ranges: Vec<LimitRangeItem>,
+    /// The range of users that OpenShift has given it.
+    pub(in crate::kube) users: Option<String>,
 }
 
 fn amount(quantity: &str) -> Option<f64> {
@@ -92,7 +94,8 @@ mod tests {
         let containers: Vec<Value> =
             limits.iter().map(|cpu| json!({ "resources": { "limits": { "cpu": cpu } } })).collect();
         let ranges = serde_json::from_value(ranges).expect("valid");
-        Constraints { is_cpu_unlimited, ranges }.resources(&json!({ "spec": { "containers": containers } }))
+        Constraints { is_cpu_unlimited, ranges, users: None }
+            .resources(&json!({ "spec": { "containers": containers } }))
     }
 
     #[test]

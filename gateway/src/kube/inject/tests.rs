@@ -13,6 +13,8 @@ fn sidecars() -> Sidecars {
         ipv6: false,
         service_cidrs: Vec::new(),
         kiali_mark: false,
+        redirect_by: RedirectBy::InitContainer,
+        merges_metrics: true,
         istio: None,
     }
 }
@@ -27,6 +29,18 @@ fn paths(injection: Injection) -> Vec<String> {
     patch.iter().map(described).collect()
 }
 
+fn injected(sidecars: &Sidecars, metadata: Value) -> Value {
+    let mut pod = json!({ "metadata": metadata, "spec": { "containers": [{ "name": "a" }] } });
+    let Injection::Patch(patch) = sidecars.inject(&pod, &Constraints::default()) else { panic!("a patch") };
+    json_patch::patch(&mut pod, &serde_json::from_value::<json_patch::Patch>(patch).expect("a patch"))
+        .expect("it applies");
+    pod
+}
+
+fn config(proxy: &Value) -> Value {
+    serde_json::from_str(proxy["args"][1].as_str().expect("text")).expect("JSON")
+}
+
 #[test]
 fn the_sidecar_starts_before_the_pods_own_init_containers() {
     let pod = json!({
@@ -35,7 +49,7 @@ fn the_sidecar_starts_before_the_pods_own_init_containers() {
     });
     let injected = sidecars().inject(&pod, &Constraints::default());
     let Injection::Patch(patch) = &injected else { panic!("a patch") };
-    assert_eq!(patch[1]["value"]["args"], json!(["redirect", "--all", "--to=0.0.0.0/0", "--skip-port=22,23"]));
+    assert_eq!(patch[1]["value"]["args"], json!(["redirect", "--all", "--uid=61337", "--skip-port=22,23"]));
     assert_eq!(patch[0]["value"]["restartPolicy"], "Always");
     let expected = [
         "/spec/initContainers/0 isthmus-proxy",
@@ -65,22 +79,20 @@ fn the_sidecars_registry_may_need_secrets() {
 
 #[test]
 fn beside_istio_a_pod_is_marked_for_its_clients_and_gets_a_token_for_istiod() {
-    let istio = IstioConfig { address: "istiod:15012".to_owned(), cluster_id: None, directory: "/istio".into() };
-    let sidecars = Sidecars { istio: Some(istio), ..sidecars() };
-    let injected = |metadata: Value| {
-        let mut pod = json!({ "metadata": metadata, "spec": { "containers": [{ "name": "a" }] } });
-        let Injection::Patch(patch) = sidecars.inject(&pod, &Constraints::default()) else { panic!("a patch") };
-        json_patch::patch(&mut pod, &serde_json::from_value::<json_patch::Patch>(patch).expect("a patch"))
-            .expect("it applies");
-        pod
+    let istio = IstioConfig {
+        address: "istiod:15012".to_owned(),
+        cluster_id: None,
+        trust_domain: None,
+        directory: "/istio".into(),
     };
+    let sidecars = Sidecars { istio: Some(istio), ..sidecars() };
+    let injected = |metadata| injected(&sidecars, metadata);
     let (pod, label) = (injected(json!({})), ISTIO_TLS_LABEL.0);
     assert_eq!(pod["metadata"]["labels"][label], "istio");
     assert_eq!(pod["spec"]["volumes"][2]["projected"]["sources"][0]["serviceAccountToken"]["audience"], "istio-ca");
     let proxy = &pod["spec"]["initContainers"][1];
-    let config: Value = serde_json::from_str(proxy["args"][1].as_str().expect("text")).expect("JSON");
     assert_eq!(
-        config["istio"],
+        config(proxy)["istio"],
         json!({ "address": "istiod:15012", "directory": proxy["volumeMounts"][2]["mountPath"] })
     );
     assert_eq!(injected(json!({ "labels": { label: "disabled" } }))["metadata"]["labels"][label], "disabled");
@@ -102,11 +114,32 @@ fn a_bare_pod_gets_the_lists_that_it_lacks() {
 }
 
 #[test]
-fn annotations_about_the_applications_metrics_stay() {
-    let annotations = json!({ "prometheus.io/port": "9090" });
-    assert!(sidecars().annotations(&annotations).is_empty());
-    let marked = Sidecars { kiali_mark: true, ..sidecars() }.annotations(&annotations);
-    assert_eq!(marked, [(KIALI_MARK, r#"{"containers":["isthmus-proxy"]}"#.to_owned())]);
+fn the_applications_metrics_are_merged_unless_that_is_turned_off() {
+    let metadata = json!({ "annotations": { "prometheus.io/scrape": "true", "prometheus.io/port": "9090" } });
+    let merged = json!({ "port": 9090, "path": "/metrics" });
+    for (merges_metrics, port, expected) in [(true, "15022", merged), (false, "9090", Value::Null)] {
+        let pod = injected(&Sidecars { merges_metrics, ..sidecars() }, metadata.clone());
+        assert_eq!(pod["metadata"]["annotations"]["prometheus.io/port"], port);
+        assert_eq!(config(&pod["spec"]["initContainers"][1])["application_metrics"], expected);
+    }
+}
+
+#[test]
+fn pods_can_be_marked_for_kiali() {
+    let pod = injected(&Sidecars { kiali_mark: true, ..sidecars() }, json!({}));
+    assert_eq!(pod["metadata"]["annotations"][KIALI_MARK], r#"{"containers":["isthmus-proxy"]}"#);
+}
+
+#[test]
+fn a_pod_that_its_node_redirects_has_no_privilege_and_waits_for_the_rules() {
+    let sidecars = Sidecars { redirect_by: RedirectBy::Node, ..sidecars() };
+    let pod = injected(&sidecars, json!({}));
+    assert!(!pod.to_string().contains("NET_ADMIN"));
+    assert_eq!(pod["metadata"]["annotations"][REDIRECTED_BY_NODE.0], "node");
+    assert_eq!(config(&pod["spec"]["initContainers"][0])["redirect_test"]["required"], true);
+    let pod = injected(&sidecars, json!({ "annotations": { REDIRECT_ANNOTATION: "none" } }));
+    assert!(pod["metadata"]["annotations"][REDIRECTED_BY_NODE.0].is_null());
+    assert!(config(&pod["spec"]["initContainers"][0])["redirect_test"].is_null());
 }
 
 #[test]
@@ -201,8 +234,6 @@ fn some_pods_are_left_alone() {
         (json!({ "hostNetwork": true }), "hostNetwork"),
         (json!({ "nodeSelector": { "kubernetes.io/os": "windows" } }), "Windows"),
         (json!({ "containers": [{ "name": "istio-proxy" }] }), "istio-proxy"),
-        (json!({ "securityContext": { "runAsUser": 1337 } }), "1337"),
-        (json!({ "containers": [{ "securityContext": { "runAsUser": 1337 } }] }), "1337"),
     ] {
         let Injection::Left(reason) = sidecars().inject(&json!({ "spec": spec }), &Constraints::default()) else {
             panic!("{named}")

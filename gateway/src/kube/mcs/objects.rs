@@ -213,6 +213,9 @@ fn described_port(port: &ServicePort) -> Value {
     described
 }
 
+/// The field of a ServiceImport's status that says whether it has EndpointSlices. Releases before v0.5.1 lack it.
+pub(super) const SLICE_OBJECTS: &str = "endpointSliceObjects";
+
 /// Returns a ServiceImport's status. `ready` is the message of `Ready=True`, or the reason and message of
 /// `Ready=False`.
 pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>) -> Value {
@@ -230,7 +233,8 @@ pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>
         "message": message,
         "lastTransitionTime": moment(since),
     });
-    json!({ "clusters": clusters.collect::<Vec<_>>(), "conditions": [condition] })
+    let slices = if ready.is_ok() { "Present" } else { "Absent" };
+    json!({ "clusters": clusters.collect::<Vec<_>>(), "conditions": [condition], SLICE_OBJECTS: slices })
 }
 
 /// Returns a slice's ports. `number` maps each service port to the slice's port.

@@ -24,6 +24,8 @@ pub(crate) struct ApplicationPort {
     pub(crate) services: Vec<ServiceName>,
     /// The address by which the cluster knows the workload.
     pub(crate) address: IpAddr,
+    /// Its address of the other family, if it has both.
+    pub(crate) other_address: Option<IpAddr>,
     /// The application's listening address.
     pub(crate) application: SocketAddr,
     pub(crate) protocol: AppProtocol,

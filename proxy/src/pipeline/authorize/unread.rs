@@ -30,12 +30,14 @@ impl Connection {
         match &self.scope {
             Scope::Session(session, LandingSite::Workload(workload)) => {
                 let last = self.listener.drain.last_view(&session.service);
-                [&view].into_iter().chain(&last).any(|view| promises(view, workload.address, own))
+                [&view].into_iter().chain(&last).any(|view| workload.addresses().any(|at| promises(view, at, own)))
             }
             Scope::Session(session, LandingSite::Gateway) => {
                 promises(&view, application.ip(), Some(&session.service.namespace))
             }
-            Scope::Application(target) => promises(&view, target.address, own),
+            Scope::Application(target) => {
+                [target.address].into_iter().chain(target.other_address).any(|at| promises(&view, at, own))
+            }
             Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => false,
         }
     }

@@ -21,11 +21,11 @@ fn four() -> Federated {
     fed
 }
 
-fn administer(name: &str, administrator: bool) -> Command {
+pub(super) fn administer(name: &str, administrator: bool) -> Command {
     Command::SetAdministrator { cluster: cluster(name), administrator }
 }
 
-fn fence(name: &str) -> Command {
+pub(super) fn fence(name: &str) -> Command {
     Command::Fence { cluster: cluster(name), why: "stolen".to_owned() }
 }
 
@@ -37,7 +37,7 @@ fn rule(scope: &str, names: &[&str]) -> Command {
 }
 
 impl Federated {
-    fn taken_over(&mut self, node: u8) -> Self {
+    pub(super) fn taken_over(&mut self, node: u8) -> Self {
         self.now += 10;
         let takeover = self.registry.takeover_by(node.into(), Digest([node; 32])).expect("a keeper");
         let signed = SignedTakeover { takeover, key: Blob::default(), signature: Blob::default() };
@@ -46,7 +46,12 @@ impl Federated {
     }
 
     /// Has us-west take a gateway of `old` back.
-    fn takes_back(&mut self, (name, node): (&str, NodeId), old: &Self, consent: Consent) -> Result<(), Conflict> {
+    pub(super) fn takes_back(
+        &mut self,
+        (name, node): (&str, NodeId),
+        old: &Self,
+        consent: Consent,
+    ) -> Result<(), Conflict> {
         let changes = self.registry.plan_return(
             &cluster("us-west"),
             (&cluster(name), node),
@@ -62,7 +67,7 @@ impl Federated {
         self.registry.yields_to(&takeovers).cloned()
     }
 
-    fn denies(&self, key: u8) -> bool {
+    pub(super) fn denies(&self, key: u8) -> bool {
         self.registry.denied().contains_key(&requests(key).authority_key)
     }
 }

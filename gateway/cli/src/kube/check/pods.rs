@@ -108,12 +108,12 @@ impl Installation {
 
     /// Finds namespaces that are labelled for injection but have pods without a sidecar, or forbid the redirection.
     async fn without_sidecar(&self) -> Result<Vec<Finding>, kube::Error> {
-        let mut findings = Vec::new();
+        let (mut findings, has_agents) = (Vec::new(), matches!(self.agents().await, Ok(Some(_))));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
-            if forbids_redirection(&json!(namespace.labels())).is_some() {
+            if !has_agents && forbids_redirection(&json!(namespace.labels())).is_some() {
                 let what = format!("pod security of namespace {name} forbids the redirection, which needs NET_ADMIN");
-                findings.push(warning(what, "annotate its pods with isthmus.dev/redirect: none"));
+                findings.push(warning(what, format!("{} --set inject.redirectBy=node", self.install())));
             }
             let bare = running().labels(&format!("!{SIDECAR_LABEL},{INJECT_LABEL}!=disabled"));
             let pods: Api<Pod> = Api::namespaced(self.client.clone(), &name);

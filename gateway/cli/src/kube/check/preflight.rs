@@ -10,15 +10,12 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client, ResourceExt, discovery};
 
-use super::{Finding, MCS_GROUP, broken, other_importer, warning};
+use super::{Finding, MCS_GROUP, broken, other_importer, platform, warning};
 
 /// Kubernetes 1.33 is the first version with all that the chart uses.
 const MINOR_VERSION_MIN: u32 = 33;
 /// The versions of ServiceExports and ServiceImports that gateways read and write.
 const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
-/// The API group of OpenShift's security context constraints, which refuse the gateways' user and the sidecars'
-/// redirection.
-const OPENSHIFT_GROUP: &str = "security.openshift.io";
 /// The annotation that marks the default StorageClass.
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// Resources that need special permission to create: API group and resource.
@@ -36,7 +33,6 @@ const CREATED: [(&str, &str); 5] = [
 /// When the API server does not answer.
 pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> {
     let mut findings = versions(client).await?;
-    findings.extend(openshift(client).await?);
     findings.extend(rights(client).await?);
     findings.extend(clock(client).await?);
     // Read errors are ignored: an installation does not need permission to read these resources.
@@ -44,6 +40,7 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     findings.extend(other_mesh(client).await.unwrap_or_default());
     findings.extend(other_importer(client).await);
     findings.extend(definitions(client).await);
+    findings.extend(platform::cilium(client).await);
     findings.extend(ClusterDns::new(client.clone()).obstacle().await.map(|reason| {
         let what = format!("the gateways cannot configure the cluster's DNS: {reason}");
         warning(what, "after the installation, `isthmus check` prints what to do")
@@ -71,14 +68,6 @@ async fn versions(client: &Client) -> Result<Vec<Finding>, kube::Error> {
         broken(what, "upgrade the cluster first")
     });
     Ok(old.collect())
-}
-
-async fn openshift(client: &Client) -> Result<Option<Finding>, kube::Error> {
-    let groups = client.list_api_groups().await?.groups;
-    let is_openshift = groups.iter().any(|group| group.name == OPENSHIFT_GROUP);
-    let what = "this is OpenShift, whose security context constraints refuse Isthmus' pods";
-    let remedy = "run a gateway on a machine of its own: docs/running.md";
-    Ok(is_openshift.then(|| broken(what, remedy)))
 }
 
 async fn rights(client: &Client) -> Result<Option<Finding>, kube::Error> {

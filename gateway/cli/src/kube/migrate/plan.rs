@@ -225,7 +225,7 @@ fn of_namespace(metadata: &Value, is_ambient: bool) -> Vec<Remark> {
     let mut remarks: Vec<Remark> = settings.map(Remark::warning).collect();
     if let Some(level) = forbids_redirection(&metadata["labels"]) {
         remarks.push(Remark::error(format!(
-            "pod security {level} forbids the redirection, which needs NET_ADMIN: allow that, or annotate the pods with isthmus.dev/redirect: none"
+            "pod security {level} forbids the redirection by an init container, which needs NET_ADMIN: install with --set inject.redirectBy=node"
         )));
     }
     if is_ambient {

@@ -1,0 +1,142 @@
+//! Declarations: the credentials, export rules, keepers and administrators that an administrator's configuration lists.
+//!
+//! Applying one again brings the registry back to it, and gives clusters that have joined meanwhile their rights.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::Registry;
+use super::audit::Event;
+use super::command::ExportScope;
+use super::credential::Credential;
+use super::outcome::{Outcome, Refusal};
+use super::token::ClusterRole;
+use crate::name::{ClusterName, Label};
+use crate::value::time::UnixMillis;
+
+/// Complete lists. Commands decide about a list that is `None`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declaration {
+    /// The credentials that admit their clusters.
+    pub credentials: Option<Vec<Credential>>,
+    /// The clusters that may export, by scope. They need not be members yet.
+    pub export_rules: Option<BTreeMap<ExportScope, BTreeSet<ClusterName>>>,
+    /// The clusters that keep the root's key; empty if their roles decide.
+    pub keepers: Option<BTreeSet<ClusterName>>,
+    /// The clusters that administer the federation. The declaring one stays an administrator in any case.
+    pub administrators: Option<BTreeSet<ClusterName>>,
+}
+
+/// A right that a declaration can give.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right {
+    /// To keep the root's key.
+    Keeper,
+    /// To administer the federation.
+    Administrator,
+}
+
+/// The reason why a declaration does not give a member a right.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Withheld {
+    /// The cluster has joined again after a fence.
+    #[error("it was fenced")]
+    Fenced,
+    /// The holder of a lesser credential must not get the right by the cluster's name.
+    #[error("it joined with a credential that lacks this right")]
+    Credential,
+}
+
+impl Registry {
+    /// The declaration that was applied last.
+    #[must_use]
+    pub fn declaration(&self) -> Option<&Declaration> {
+        self.federation()?.declaration.as_ref()
+    }
+
+    /// Whether applying `declaration` would change anything.
+    ///
+    /// # Errors
+    /// The refusal that it would get.
+    pub fn differs_from(&self, by: (&ClusterName, &Label), declaration: &Declaration) -> Result<bool, Refusal> {
+        Ok(self.clone().declare(by, declaration, self.now)? == Outcome::Changed)
+    }
+
+    /// Why a declaration does not give `right` to `cluster`. `None` if it does, or the cluster has the right.
+    #[must_use]
+    pub fn withheld(&self, cluster: &ClusterName, right: Right) -> Option<Withheld> {
+        let (is_keeper, is_administrator) =
+            (self.role_of(cluster) == ClusterRole::Keeper, self.is_administrator(cluster));
+        let includes = |is_keeper, is_administrator| if right == Right::Keeper { is_keeper } else { is_administrator };
+        if includes(is_keeper, is_administrator) || !self.is_member(cluster) {
+            return None;
+        }
+        if self.was_fenced(cluster) {
+            return Some(Withheld::Fenced);
+        }
+        let (role, terms) = self.admitting_credential(cluster)?;
+        (!includes(role == ClusterRole::Keeper, terms.administrator)).then_some(Withheld::Credential)
+    }
+
+    /// Whether the declaration would give rights to a newcomer of this name, which therefore cannot choose it.
+    pub(super) fn is_reserved(&self, cluster: &ClusterName) -> bool {
+        let Some(Declaration { credentials, export_rules, keepers, administrators }) = self.declaration() else {
+            return false;
+        };
+        let mut lists = export_rules.iter().flat_map(BTreeMap::values).chain(keepers).chain(administrators);
+        let is_listed = lists.any(|list| list.contains(cluster));
+        !self.is_member(cluster) && (is_listed || credentials.iter().flatten().any(|one| one.cluster == *cluster))
+    }
+
+    /// Applies all of a declaration, or nothing.
+    pub(super) fn declare(
+        &mut self,
+        by @ (origin, _): (&ClusterName, &Label),
+        declaration: &Declaration,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        self.check_administrator(origin)?;
+        let (mut next, mut has_changed) = (self.clone(), self.declaration() != Some(declaration));
+        if has_changed {
+            next.begin_roles();
+            next.federation_mut().ok_or(Refusal::NotFounded)?.declaration = Some(declaration.clone());
+            next.record(at, origin, Event::Declared);
+        }
+        let Declaration { credentials, export_rules, keepers, administrators } = declaration;
+        if let Some(named) = administrators {
+            has_changed |= next.declare_administrators(origin, named, at);
+        }
+        if let Some(credentials) = credentials {
+            has_changed |= next.declare_credentials(by, credentials, at)?;
+        }
+        if let Some(rules) = export_rules {
+            has_changed |= next.replace_export_rules(origin, rules, at);
+        }
+        if let Some(named) = keepers {
+            let eligible = next.eligible(named, Right::Keeper);
+            if named.is_empty() || !eligible.is_empty() {
+                has_changed |= next.set_keepers(origin, &eligible, at)? == Outcome::Changed;
+            }
+        }
+        *self = next;
+        Ok(if has_changed { Outcome::Changed } else { Outcome::Unchanged })
+    }
+
+    /// The members among `named` that have `right`, or can get it.
+    fn eligible(&self, named: &BTreeSet<ClusterName>, right: Right) -> BTreeSet<ClusterName> {
+        let is_eligible = |cluster: &&ClusterName| self.is_member(cluster) && self.withheld(cluster, right).is_none();
+        named.iter().filter(is_eligible).cloned().collect()
+    }
+
+    /// The origin stays: after a takeover, the listed administrators may all be lost.
+    fn declare_administrators(&mut self, origin: &ClusterName, named: &BTreeSet<ClusterName>, at: UnixMillis) -> bool {
+        let mut wanted = self.eligible(named, Right::Administrator);
+        wanted.insert(origin.clone());
+        let present = self.federation().map(|federation| federation.administrators.clone()).unwrap_or_default();
+        for cluster in wanted.symmetric_difference(&present) {
+            self.record_administrator(origin, cluster, wanted.contains(cluster), at);
+        }
+        wanted != present
+    }
+}

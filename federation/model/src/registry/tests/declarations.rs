@@ -1,0 +1,202 @@
+//! Credentials that admit a rebuilt cluster, and declared lists.
+
+use super::takeovers::{administer, fence};
+use super::*;
+use crate::registry::credential::{Credential, Fingerprint};
+use crate::registry::declaration::{Declaration, Right, Withheld};
+use crate::registry::merge::Consent;
+use crate::registry::token::ClusterRole::{self, Guest, Keeper};
+use crate::registry::token::Lasting;
+
+fn credential(number: u8, name: &str, role: ClusterRole, administrator: bool) -> Credential {
+    let fingerprint = Fingerprint { id: token_id(number), secret_hash: SECRET, root: Digest([ROOT; 32]) };
+    Credential { cluster: cluster(name), fingerprint, role, terms: Lasting { administrator, silence_secs: 60 } }
+}
+
+fn names(names: &[&str]) -> Option<BTreeSet<ClusterName>> {
+    Some(names.iter().copied().map(cluster).collect())
+}
+
+fn declare(declaration: &Declaration) -> Command {
+    Command::Declare { declaration: declaration.clone(), gateway: gateway("gw-1") }
+}
+
+fn with(credentials: impl Into<Vec<Credential>>) -> Declaration {
+    Declaration { credentials: Some(credentials.into()), ..Declaration::default() }
+}
+
+impl Federated {
+    /// Has `by` admit a gateway with the credential `number`.
+    #[track_caller]
+    fn rebuilds(&mut self, by: &str, number: u8, name: &str, key: u8) -> NodeId {
+        self.now += 1;
+        let admitted = self.apply(by, redeem(number, introduction(name, key)));
+        let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
+        self.changes(by, issue(node, key, ROOT));
+        node
+    }
+}
+
+#[test]
+fn a_credential_replaces_its_whole_cluster_with_its_own_rights() {
+    let mut fed = Federated::of_keepers();
+    fed.admits("us-east", "us-west", 3, Keeper);
+    fed.changes("us-east", administer("us-west", true));
+    fed.changes("us-west", mint(4, join("us-west")));
+    fed.changes("us-east", declare(&with([credential(9, "us-west", Guest, false)])));
+    let other = Refusal::TokenWrongCluster { granted: cluster("us-west"), presented: cluster("eu") };
+    fed.refuses("us-east", redeem(9, introduction("eu", 5)), other);
+    for key in 20..40 {
+        let node = fed.rebuilds("us-east", 9, "us-west", key);
+        assert!(fed.registry.nodes().keys().eq(&[1, node]));
+    }
+    assert!([2, 3, 20, 38].into_iter().all(|key| fed.denies(key)) && !fed.denies(39));
+    let west = cluster("us-west");
+    assert_eq!((fed.registry.role_of(&west), fed.registry.is_administrator(&west)), (Guest, false));
+    fed.refuses("us-east", redeem(4, introduction("us-west", 5)), Refusal::TokenRevoked);
+    assert_eq!(fed.registry.tokens()[&token_id(9)].redemptions.len(), credential::REDEMPTIONS_MAX);
+}
+
+#[test]
+fn only_an_administrators_declaration_makes_a_credential() {
+    let (mut fed, own) = (Federated::of_keepers(), credential(9, "us-west", Keeper, true));
+    let not_administrator = || Refusal::NotAdministrator { origin: cluster("us-west") };
+    fed.refuses("us-west", declare(&with([own.clone()])), not_administrator());
+    fed.refuses("us-west", mint(9, invite("us-west", |it| it.lasting = Some(own.terms))), Refusal::TokenWrongKind);
+    fed.changes("us-east", administer("us-west", true));
+    fed.changes("us-west", declare(&with([own.clone()])));
+    fed.changes("us-east", administer("us-west", false));
+    fed.refuses("us-east", redeem(9, introduction("us-west", 5)), not_administrator());
+    fed.changes("us-east", declare(&with([own])));
+    fed.rebuilds("us-east", 9, "us-west", 5);
+}
+
+#[test]
+fn a_credential_gains_no_right_and_loses_those_that_its_cluster_loses() {
+    let (mut fed, eu) = (Federated::of_keepers(), cluster("eu"));
+    let rights = |fed: &Federated| (fed.registry.role_of(&eu), fed.registry.is_administrator(&eu));
+    let declared = with([credential(9, "eu", Keeper, true)]);
+    fed.changes("us-east", declare(&declared));
+    fed.rebuilds("us-east", 9, "eu", 5);
+    assert_eq!(rights(&fed), (Keeper, true));
+    fed.changes("us-east", declare(&Declaration { administrators: names(&["us-east"]), ..declared.clone() }));
+    fed.rebuilds("us-east", 9, "eu", 6);
+    assert_eq!(rights(&fed), (Keeper, false));
+    fed.changes("us-east", declare(&declared));
+    fed.rebuilds("us-east", 9, "eu", 7);
+    fed.changes("us-east", administer("eu", false));
+    fed.changes("us-east", Command::SetRole { cluster: eu.clone(), role: Guest });
+    fed.changes("eu", Command::Leave { cluster: eu.clone() });
+    fed.leaves_as_is("us-east", declare(&declared));
+    fed.rebuilds("us-east", 9, "eu", 8);
+    assert_eq!(rights(&fed), (Guest, false));
+}
+
+#[test]
+fn a_newcomer_cannot_choose_a_declared_name() {
+    let mut fed = Federated::of_keepers();
+    fed.changes("us-east", declare(&Declaration { administrators: names(&["eu"]), ..Declaration::default() }));
+    fed.changes("us-east", mint(7, invite("eu", |it| it.cluster = None)));
+    fed.refuses("us-east", redeem(7, introduction("eu", 5)), Refusal::NameDeclared { cluster: cluster("eu") });
+    fed.rebuilds("us-east", 7, "shop", 5);
+}
+
+#[test]
+fn a_cluster_that_has_left_can_be_fenced_and_a_takeover_keeps_that() {
+    let (mut old, declared) = (Federated::of_keepers(), with([credential(9, "eu", Guest, false)]));
+    let mut new = old.taken_over(2);
+    old.changes("us-east", declare(&declared));
+    old.rebuilds("us-east", 9, "eu", 5);
+    old.changes("eu", Command::Leave { cluster: cluster("eu") });
+    old.changes("us-east", fence("eu"));
+    old.refuses("us-east", redeem(9, introduction("eu", 6)), Refusal::TokenRevoked);
+    new.takes_back(("us-east", 1), &old, Consent::Automatic).expect("it returns");
+    new.changes("us-west", declare(&declared));
+    new.refuses("us-west", redeem(9, introduction("eu", 6)), Refusal::TokenRevoked);
+}
+
+#[test]
+fn a_credential_never_costs_the_last_key_or_administrator() {
+    let mut fed = Federated::of_two();
+    fed.changes(
+        "us-east",
+        declare(&with([credential(8, "us-east", Keeper, false), credential(9, "us-east", Keeper, true)])),
+    );
+    let east = || cluster("us-east");
+    fed.refuses("us-west", redeem(8, introduction("us-east", 5)), Refusal::LastAdministrator { cluster: east() });
+    fed.refuses("us-west", redeem(9, introduction("us-east", 5)), Refusal::LastKeeper { cluster: east() });
+}
+
+#[test]
+fn a_credential_ends_with_its_declaration_and_for_good_with_a_revocation() {
+    let (mut fed, declared) = (Federated::of_keepers(), with([credential(9, "eu", Guest, false)]));
+    fed.changes("us-east", declare(&declared));
+    fed.leaves_as_is("us-east", declare(&declared));
+    fed.changes("us-east", declare(&with([])));
+    fed.refuses("us-east", redeem(9, introduction("eu", 5)), Refusal::TokenExpired);
+    fed.changes("us-east", declare(&declared));
+    fed.rebuilds("us-east", 9, "eu", 5);
+    fed.changes("eu", Command::Leave { cluster: cluster("eu") });
+    fed.rebuilds("us-east", 9, "eu", 6);
+    fed.changes("us-east", Command::RevokeToken { id: token_id(9) });
+    fed.changes("us-east", declare(&with([])));
+    // Minting drops the records that have expired.
+    fed.now += 1_000_000 * MINUTE;
+    fed.changes("us-east", mint(7, join("shop")));
+    fed.changes("us-east", declare(&declared));
+    fed.refuses("us-east", redeem(9, introduction("eu", 7)), Refusal::TokenRevoked);
+}
+
+#[test]
+fn a_credential_and_its_revocation_outlast_a_takeover() {
+    let mut old = Federated::of_keepers();
+    old.changes("us-east", declare(&with([credential(8, "eu", Guest, false), credential(9, "us-east", Keeper, true)])));
+    let mut new = old.taken_over(2);
+    new.clone().rebuilds("us-west", 9, "us-east", 5);
+    old.changes("us-east", Command::RevokeToken { id: token_id(8) });
+    new.takes_back(("us-east", 1), &old, Consent::Automatic).expect("it returns");
+    new.refuses("us-west", redeem(8, introduction("eu", 6)), Refusal::TokenRevoked);
+}
+
+#[test]
+fn a_declaration_never_undoes_a_fence() {
+    let (mut fed, west) = (Federated::of_keepers(), cluster("us-west"));
+    let both = names(&["us-east", "us-west"]);
+    let lists = Declaration { keepers: both.clone(), administrators: both, ..Declaration::default() };
+    let declared =
+        |number| Declaration { credentials: Some(vec![credential(number, "us-west", Keeper, true)]), ..lists.clone() };
+    fed.changes("us-east", declare(&declared(8)));
+    assert!(fed.registry.is_administrator(&west));
+    fed.changes("us-east", fence("us-west"));
+    fed.leaves_as_is("us-east", declare(&declared(8)));
+    fed.refuses("us-east", redeem(8, introduction("us-west", 5)), Refusal::TokenRevoked);
+    fed.changes("us-east", declare(&declared(9)));
+    fed.refuses("us-east", redeem(9, introduction("us-west", 5)), Refusal::Fenced { cluster: west.clone() });
+    fed.admits("us-east", "us-west", 6, Guest);
+    fed.leaves_as_is("us-east", declare(&declared(9)));
+    assert_eq!(fed.registry.withheld(&west, Right::Keeper), Some(Withheld::Fenced));
+    assert!(!fed.registry.is_administrator(&west));
+}
+
+#[test]
+fn lists_follow_the_members_within_the_rights_of_their_credentials() {
+    let (mut fed, all) = (Federated::of_keepers(), names(&["us-west", "eu", "shop"]));
+    fed.changes("us-west", set("shop/reviews", export([80])));
+    let declared = Declaration {
+        export_rules: Some([("shop".parse().expect("a scope"), [cluster("eu")].into())].into()),
+        keepers: all.clone(),
+        administrators: all,
+        ..with([credential(9, "shop", Guest, false)])
+    };
+    fed.changes("us-east", declare(&declared));
+    assert!(fed.registry.exports().is_empty(), "the rule holds before its cluster has joined");
+    fed.admits("us-east", "eu", 3, Guest);
+    fed.rebuilds("us-east", 9, "shop", 4);
+    assert_eq!(fed.registry.differs_from((&cluster("us-east"), &gateway("gw-1")), &declared), Ok(true));
+    fed.changes("us-east", declare(&declared));
+    fed.changes("us-east", declare(&Declaration { credentials: Some(Vec::new()), ..declared }));
+    let federation = fed.registry.federation().expect("founded");
+    assert_eq!(Some(federation.administrators.clone()), names(&["us-east", "us-west", "eu"]));
+    assert_eq!(federation.trust.keepers().cloned(), names(&["us-west", "eu"]));
+    assert_eq!(fed.registry.withheld(&cluster("shop"), Right::Administrator), Some(Withheld::Credential));
+}

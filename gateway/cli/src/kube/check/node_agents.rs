@@ -1,0 +1,37 @@
+//! Checks that the pods which wait for their node's agent have one.
+
+use isthmus_config::kube::{NODE_AGENT, REDIRECTED_BY_NODE};
+use isthmus_sources::SIDECAR_LABEL;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+
+use super::{Finding, Installation, broken};
+
+impl Installation {
+    /// The agents' DaemonSet, if it is installed.
+    pub(super) async fn agents(&self) -> Result<Option<DaemonSet>, kube::Error> {
+        Api::namespaced(self.client.clone(), NODE_AGENT).get_opt(NODE_AGENT).await
+    }
+
+    /// Finds agents that do not run, and pods that were left without any.
+    pub(super) async fn node_agents(&self) -> Option<Finding> {
+        if let Some(agents) = self.agents().await.ok()? {
+            let status = agents.status.unwrap_or_default();
+            let (ready, all) = (status.number_ready, status.desired_number_scheduled);
+            let what = format!("{ready} of {all} node agents run; new pods with a sidecar wait on the other nodes");
+            let remedy = format!("kubectl --context {} -n {NODE_AGENT} describe daemonsets,pods", self.context);
+            return (ready < all || all == 0).then(|| broken(what, remedy));
+        }
+        let with_sidecar = ListParams::default().labels(SIDECAR_LABEL);
+        let pods = Api::<Pod>::all(self.client.clone()).list_metadata(&with_sidecar).await.ok()?;
+        let left = pods.iter().find(|pod| pod.annotations().contains_key(REDIRECTED_BY_NODE.0))?;
+        let what = format!(
+            "there is no node agent, and pods such as {}/{} cannot start again without one",
+            left.namespace().unwrap_or_default(),
+            left.name_any()
+        );
+        Some(broken(what, format!("create these pods again, or: {} --set inject.redirectBy=node", self.install())))
+    }
+}

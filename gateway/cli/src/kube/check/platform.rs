@@ -1,0 +1,140 @@
+//! Recognizes the platform of a cluster, and knows the settings that it needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use serde::Serialize;
+
+use super::{Finding, warning};
+
+/// A platform, with its values for the chart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Platform {
+    name: &'static str,
+    /// Empty if it needs none.
+    values: &'static str,
+}
+
+/// Each platform after one of its marks, the more special ones first. A mark is part of the server's version, of an API
+/// group, of a mutating webhook's name, or of a node's name or label.
+const PLATFORMS: [(&str, &str, &str); 8] = [
+    ("security.openshift.io", "OpenShift", include_str!("../../../../../deploy/chart/examples/openshift.yaml")),
+    (
+        "eks.amazonaws.com/compute-type=auto",
+        "EKS Auto Mode",
+        include_str!("../../../../../deploy/chart/examples/eks-auto-mode.yaml"),
+    ),
+    ("-eks-", "EKS", include_str!("../../../../../deploy/chart/examples/eks.yaml")),
+    // A new Autopilot cluster has no nodes. Standard clusters have the API group `auto.gke.io` too.
+    ("sasecret-redacter.config.common-webhooks.networking.gke.io", "GKE Autopilot", AUTOPILOT),
+    ("kubernetes.io/hostname=gk3-", "GKE Autopilot", AUTOPILOT),
+    ("-gke.", "GKE", ""),
+    ("kubernetes.azure.com/cluster=", "AKS", ""),
+    ("+k3s", "k3s", ""),
+];
+const AUTOPILOT: &str = include_str!("../../../../../deploy/chart/examples/gke-autopilot.yaml");
+
+impl Platform {
+    /// Returns the cluster's platform, if it is a known one. Objects that the user may not read count as absent.
+    pub(super) async fn of(client: &Client) -> Option<Self> {
+        let all = ListParams::default();
+        let mut marks: BTreeSet<String> =
+            client.apiserver_version().await.map(|version| version.git_version).into_iter().collect();
+        marks.extend(client.list_api_groups().await.into_iter().flat_map(|list| list.groups).map(|group| group.name));
+        let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone()).list_metadata(&all).await;
+        marks.extend(webhooks.into_iter().flatten().map(|webhook| webhook.name_any()));
+        for node in Api::<Node>::all(client.clone()).list_metadata(&all).await.into_iter().flatten() {
+            marks.extend(node.labels().iter().map(|(name, value)| format!("{name}={value}")));
+        }
+        Self::with(&marks)
+    }
+
+    fn with(marks: &BTreeSet<String>) -> Option<Self> {
+        let known = PLATFORMS.into_iter().find(|(part, ..)| marks.iter().any(|mark| mark.contains(part)));
+        known.map(|(_, name, values)| Self { name, values })
+    }
+
+    /// The text that `check --pre` prints.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self { name, values: "" } => format!("platform: {name}, which needs no settings\n"),
+            Self { name, values } => {
+                format!("platform: {name}. Install it with these values, as --values FILE:\n\n{values}\n")
+            }
+        }
+    }
+
+    /// The hint of `isthmus install`.
+    pub(super) fn hint(&self) -> Option<Finding> {
+        let what = format!("this is {}, which needs settings of its own", self.name);
+        (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))
+    }
+}
+
+/// Detects Cilium's translation of Service addresses in `connect()`.
+pub(super) async fn cilium(client: &Client) -> Option<Finding> {
+    let maps =
+        Api::<ConfigMap>::all(client.clone()).list(&ListParams::default().fields("metadata.name=cilium-config")).await;
+    let what = "Cilium translates the addresses of Services before sidecars see them, so routes and failover do not apply to calls";
+    let remedy = "set Cilium's Helm value socketLB.hostNamespaceOnly=true, and restart its agents";
+    maps.ok()?
+        .into_iter()
+        .filter_map(|map| map.data)
+        .any(|data| translates_in_pods(&data))
+        .then(|| warning(what, remedy))
+}
+
+/// Replacing kube-proxy turns the translation on, whatever `bpf-lb-sock` says (`pkg/kpr/kpr.go`).
+fn translates_in_pods(config: &BTreeMap<String, String>) -> bool {
+    let is_on = |key: &str| config.get(key).is_some_and(|value| ["true", "strict"].contains(&value.as_str()));
+    (is_on("kube-proxy-replacement") || is_on("bpf-lb-sock")) && !is_on("bpf-lb-sock-hostns-only")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kube::chart;
+    use crate::kube::settings::Settings;
+
+    #[test]
+    fn the_most_special_platform_is_recognized() {
+        for (marks, expected) in [
+            (&["v1.33.4-eks-e386d34"][..], Some("EKS")),
+            (&["v1.33.4-eks-e386d34", "eks.amazonaws.com/compute-type=auto"], Some("EKS Auto Mode")),
+            (&["v1.33.4-gke.1172000", "auto.gke.io"], Some("GKE")),
+            (&["v1.33.4-gke.1172000", "kubernetes.io/hostname=gk3-shop-pool-1"], Some("GKE Autopilot")),
+            (&["v1.33.3", "kubernetes.azure.com/cluster=MC_shop"], Some("AKS")),
+            (&["v1.33.3", "kubernetes.azure.com/cluster=x", "security.openshift.io"], Some("OpenShift")),
+            (&["v1.34.1+k3s1"], Some("k3s")),
+            (&["v1.34.1", "apps"], None),
+        ] {
+            let platform = Platform::with(&marks.iter().map(ToString::to_string).collect());
+            assert_eq!(platform.map(|platform| platform.name), expected, "{marks:?}");
+        }
+    }
+
+    #[test]
+    fn the_values_of_each_platform_install() {
+        for (_, name, values) in PLATFORMS.into_iter().filter(|(.., values)| !values.is_empty()) {
+            let values: serde_json::Value = serde_saphyr::from_str(values).expect(name);
+            let mut settings = Settings::former(&values.to_string()).expect(name);
+            for assignment in ["config.federation=acme.mesh", "config.cluster=us-east", "config.locality=us-east-1"] {
+                settings.assign(assignment).expect("an assignment");
+            }
+            chart::render(&settings.checked().expect(name)).expect(name);
+        }
+    }
+
+    #[test]
+    fn cilium_translates_unless_it_is_confined_to_the_host() {
+        let translates = |entries: &[(&str, &str)]| {
+            translates_in_pods(&entries.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
+        };
+        assert!(translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock", "false")]));
+        assert!(!translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock-hostns-only", "true")]));
+        assert!(!translates(&[("kube-proxy-replacement", "false")]));
+    }
+}

@@ -1,0 +1,154 @@
+//! `declare`: the federation's credentials, export rules, keepers and administrators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::NODES_MAX;
+use isthmus_model::registry::command::ExportScope;
+use isthmus_model::registry::credential::Credential;
+use isthmus_model::registry::declaration::Declaration;
+use isthmus_model::registry::token::{ClusterRole, Lasting};
+use isthmus_proxy::config::section::Section;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+
+use crate::duration;
+use crate::read::{boolean, within};
+
+/// The silence that a credential demands by default. Restarting all gateways of a cluster takes less.
+pub const SILENCE_DEFAULT: Duration = Duration::from_secs(300);
+const SILENCE_MIN: Duration = Duration::from_secs(5);
+const SILENCE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The most bytes of a declaration as JSON, which is one command of at most 64 KiB. A credential takes about 260.
+const BYTES_MAX: usize = 60 << 10;
+
+/// A declaration, which serializes to the shape of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declare(pub Declaration);
+
+impl Serialize for Declare {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Declaration { credentials, export_rules, keepers, administrators } = &self.0;
+        let rules = export_rules.as_ref().map(|rules| {
+            rules.iter().map(|(scope, clusters)| json!({ "scope": scope, "clusters": clusters })).collect::<Value>()
+        });
+        let lists = [
+            ("credentials", json!(credentials.as_ref().map(|all| all.iter().map(entry).collect::<Value>()))),
+            ("export_rules", json!(rules)),
+            ("keepers", json!(keepers)),
+            ("administrators", json!(administrators)),
+        ];
+        serializer.collect_map(lists.into_iter().filter(|(_, list)| !list.is_null()))
+    }
+}
+
+/// Returns a credential's entry in `declare.credentials`.
+#[must_use]
+pub fn entry(Credential { cluster, fingerprint, role, terms }: &Credential) -> Value {
+    let (administrator, silence) = (terms.administrator, duration::format(Duration::from_secs(terms.silence_secs)));
+    json!({ "cluster": cluster, "fingerprint": fingerprint, "role": role, "administrator": administrator, "silence": silence })
+}
+
+/// Parses the silence of a credential.
+///
+/// # Errors
+/// When it is no duration, or out of bounds.
+pub fn silence(text: &str) -> Result<Duration, String> {
+    within(SILENCE_MIN, SILENCE_MAX)(text)
+}
+
+pub(super) fn read(section: &mut Section<'_>) -> Option<Declare> {
+    let (line, has_credentials, has_rules) = (section.line(), section.has("credentials"), section.has("export_rules"));
+    let credentials: Vec<_> = section.sections("credentials", NODES_MAX, credential).into_iter().flatten().collect();
+    let ids: BTreeSet<_> = credentials.iter().map(|credential| &credential.fingerprint.id).collect();
+    if ids.len() < credentials.len() {
+        section.report(line, "`declare.credentials` has a fingerprint twice: keep one".to_owned());
+    }
+    let mut rules = BTreeMap::new();
+    for (scope, clusters) in section.sections("export_rules", usize::MAX, rule).into_iter().flatten() {
+        if rules.insert(scope.clone(), clusters).is_some() {
+            section.report(line, format!("`declare.export_rules` has {scope} twice: keep one"));
+        }
+    }
+    section.refuse_empty_list("administrators");
+    let declaration = Declaration {
+        credentials: has_credentials.then_some(credentials),
+        export_rules: has_rules.then_some(rules),
+        keepers: clusters(section, "keepers"),
+        administrators: clusters(section, "administrators"),
+    };
+    let bytes = json!(declaration).to_string().len();
+    if bytes > BYTES_MAX {
+        section
+            .report(line, format!("`declare` takes {bytes} bytes, and can have {BYTES_MAX}: leave a list to commands"));
+    }
+    Some(Declare(declaration))
+}
+
+fn clusters(section: &mut Section<'_>, name: &'static str) -> Option<BTreeSet<ClusterName>> {
+    Some(section.list(name, NODES_MAX, str::parse)?.into_iter().map(|cluster| cluster.value).collect())
+}
+
+fn credential(section: &mut Section<'_>) -> Option<Credential> {
+    let (cluster, fingerprint) = (section.required("cluster", str::parse), section.required("fingerprint", str::parse));
+    let role = section.value("role", str::parse).unwrap_or(ClusterRole::Guest);
+    let administrator = section.value("administrator", boolean).unwrap_or(false);
+    let silence_secs = section.value("silence", silence).unwrap_or(SILENCE_DEFAULT).as_secs();
+    Some(Credential {
+        cluster: cluster?,
+        fingerprint: fingerprint?,
+        role,
+        terms: Lasting { administrator, silence_secs },
+    })
+}
+
+fn rule(section: &mut Section<'_>) -> Option<(ExportScope, BTreeSet<ClusterName>)> {
+    let scope = section.required("scope", str::parse);
+    section.refuse_empty_list("clusters");
+    if !section.has("clusters") {
+        section.report(section.line(), "`declare.export_rules.clusters` is missing".to_owned());
+    }
+    scope.zip(clusters(section, "clusters"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::GatewayConfig;
+
+    fn parse(extra: &str) -> Result<GatewayConfig, String> {
+        let fingerprint = format!("0000000000000001.{0}.{0}", "ab".repeat(32));
+        let text = format!("federation: acme.mesh\ncluster: a\nlocality: r\ndata_dir: d\nmanifests: m\n{extra}");
+        let parsed = GatewayConfig::parse(&text.replace("FINGERPRINT", &fingerprint), Path::new("/etc"));
+        parsed.map_err(|problems| problems[0].message.clone())
+    }
+
+    #[test]
+    fn a_declaration_is_printed_as_it_was_read() {
+        for extra in [
+            "declare: {credentials: [{cluster: b, fingerprint: FINGERPRINT, role: keeper, silence: 90s}]}",
+            "declare: {credentials: [], keepers: [], export_rules: []}\njoin: {peers: [gw.example.com, 10.0.0.1:443]}",
+            "declare: {administrators: [a, b], export_rules: [{scope: shop/cards, clusters: [b]}]}",
+        ] {
+            let config = parse(extra).expect(extra);
+            assert_eq!(GatewayConfig::parse(&config.to_string(), Path::new("/")), Ok(config));
+        }
+    }
+
+    #[test]
+    fn lists_that_could_mean_two_things_are_refused() {
+        for (extra, why) in [
+            ("declare: {export_rules: [{scope: shop, clusters: []}]}", "is empty"),
+            ("declare: {export_rules: [{scope: shop}]}", "is missing"),
+            ("declare: {export_rules: [{scope: a, clusters: [a]}, {scope: a, clusters: [b]}]}", "has a twice"),
+            ("declare: {administrators: []}", "is empty"),
+            ("declare: {credentials: [{cluster: b, fingerprint: isthmus1.secret}]}", "the credential itself is secret"),
+            ("declare: {credentials: [{cluster: b, fingerprint: FINGERPRINT, silence: 1s}]}", "out of bounds"),
+        ] {
+            let message = parse(extra).expect_err(extra);
+            assert!(message.contains(why) && !message.contains("isthmus1."), "{message}");
+        }
+    }
+}

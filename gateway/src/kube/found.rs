@@ -1,0 +1,77 @@
+//! Decides whether the first gateway of a cluster with `found: true` founds the federation, and under which root.
+//!
+//! A ConfigMap records the decision, so that a gateway that lost its volume does not found a second federation. A cluster
+//! that is rebuilt has lost that too, and asks its peers.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use isthmus_config::GatewayConfig;
+use isthmus_config::kube::{FOUNDER_MAP, NAMESPACE, ROOT_SECRET};
+use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::member::{self, GatewayName};
+use isthmus_identity::RootAuthority;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::Api;
+use kube::api::{ObjectMeta, PostParams};
+
+use super::InPod;
+use super::enroll::{Step, StepError};
+use crate::east_west::Connector;
+
+const FOUNDER_KEY: &str = "founder-key";
+
+impl InPod {
+    /// Returns the next step of the founding. `None` if this gateway has to join instead.
+    pub(super) async fn founding_step(
+        &self,
+        (name, data): (&GatewayName, &DataDir),
+        config: &GatewayConfig,
+        connector: &Connector,
+    ) -> Result<Option<Step>, StepError> {
+        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
+        let key = member::founder_key(name, data)?.to_string();
+        let known = maps.get_opt(FOUNDER_MAP).await?.map(|map| map.data.unwrap_or_default());
+        if known.as_ref().is_some_and(|known| known.get(FOUNDER_KEY) != Some(&key)) {
+            return Ok(None);
+        }
+        let peers = if known.is_none() { &config.join.peers[..] } else { &[] };
+        if let Some(peer) = member::find_peer(name, peers, config.join.patience(), &connector.for_join()).await {
+            tracing::warn!(%peer, "the federation exists already, so this gateway joins it instead of founding it");
+            maps.create(&PostParams::default(), &record(format!("none: the federation answered at {peer}"))).await?;
+            return Ok(None);
+        }
+        let root = match root(self.secrets().get_opt(ROOT_SECRET).await?, config) {
+            Ok(root) => root,
+            Err(reason) => {
+                return Ok(Some(Step::Wait(format!("the founding waits for Secret {ROOT_SECRET}: {reason}"))));
+            }
+        };
+        if known.is_none() {
+            maps.create(&PostParams::default(), &record(key)).await?;
+        }
+        Ok(Some(Step::Found(root.map(Box::new))))
+    }
+}
+
+fn record(founder: String) -> ConfigMap {
+    let metadata = ObjectMeta { name: Some(FOUNDER_MAP.to_owned()), ..ObjectMeta::default() };
+    ConfigMap { metadata, data: Some(BTreeMap::from([(FOUNDER_KEY.to_owned(), founder)])), ..ConfigMap::default() }
+}
+
+/// Returns the root in `secret`. Declared credentials pin a root, which a new one would not be.
+fn root(secret: Option<Secret>, config: &GatewayConfig) -> Result<Option<RootAuthority>, String> {
+    let credentials = config.declare.iter().flat_map(|declare| declare.0.credentials.iter().flatten());
+    let pinned: Vec<_> = credentials.map(|credential| credential.fingerprint.root).collect();
+    let Some(secret) = secret else {
+        return if pinned.is_empty() { Ok(None) } else { Err("the declared credentials need their root".to_owned()) };
+    };
+    let data = secret.data.unwrap_or_default();
+    let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("it needs root.crt and root.key")?;
+    let root = RootAuthority::from_pem(config.federation.clone(), &certificate.0, &key.0, SystemTime::now());
+    let root = root.map_err(|error| error.to_string())?;
+    if !pinned.is_empty() && !pinned.contains(&root.digest()) {
+        return Err("the declared credentials were made for another root".to_owned());
+    }
+    Ok(Some(root))
+}

@@ -1,0 +1,50 @@
+//! The sidecar's user. Its connections are not redirected, so no other container of the pod may have it. Pure.
+
+use std::ops::RangeInclusive;
+
+use serde_json::Value;
+
+/// OpenShift's annotation of a namespace: `START/LENGTH` or `START-END`.
+pub(in crate::kube) const USER_RANGE: &str = "openshift.io/sa.scc.uid-range";
+/// The users elsewhere. An image's own user is unknown here, and images do not use the last of these. A pod with a user
+/// namespace has 65,536 users.
+const DEFAULT: RangeInclusive<u32> = 1..=61_337;
+
+/// Returns the highest user of the namespace's `range` that `spec` does not name. OpenShift gives applications the lowest.
+pub(super) fn choose(spec: &Value, range: Option<&str>) -> u32 {
+    let containers = ["containers", "initContainers"].into_iter().filter_map(|list| spec[list].as_array()).flatten();
+    let taken: Vec<&Value> = containers.chain([spec]).map(|owner| &owner["securityContext"]["runAsUser"]).collect();
+    let mut users = range.and_then(parse).into_iter().chain([DEFAULT]).flat_map(Iterator::rev);
+    users.find(|user| !taken.iter().any(|taken| **taken == *user)).unwrap_or(*DEFAULT.end())
+}
+
+fn parse(range: &str) -> Option<RangeInclusive<u32>> {
+    let (start, rest) = range.split_once(['/', '-'])?;
+    let (start, rest): (u32, u32) = (start.parse().ok()?, rest.parse().ok()?);
+    Some(start.max(1)..=if range.contains('/') { start.checked_add(rest)?.checked_sub(1)? } else { rest })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn no_other_container_has_the_sidecars_user() {
+        let user = |user: u32| json!({ "runAsUser": user });
+        assert_eq!(choose(&json!({ "securityContext": user(1337) }), None), 61_337);
+        let spec = json!({
+            "securityContext": user(61_337),
+            "initContainers": [{ "securityContext": user(61_336) }],
+            "containers": [{ "securityContext": user(61_335) }],
+        });
+        assert_eq!(choose(&spec, None), 61_334);
+    }
+
+    #[test]
+    fn the_user_is_in_the_range_of_the_namespace() {
+        let users = ["1000680000/10000", "5000-5999", "0/1", "many"].map(|range| choose(&json!({}), Some(range)));
+        assert_eq!(users, [1_000_689_999, 5999, 61_337, 61_337]);
+    }
+}

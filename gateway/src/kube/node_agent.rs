@@ -1,0 +1,162 @@
+//! `isthmus node-agent`: installs the redirection rules in the pods of one node, so that they need no privilege.
+//!
+//! The agent is not in the way of a pod's start, as a CNI plug-in would be, and need not be in time: the sidecar waits
+//! for the rules (`isthmus_proxy::net::redirect_test`), and the pod's containers wait for the sidecar. The agent keeps
+//! no state, only reads pods, and opens no port.
+
+mod namespaces;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use isthmus_config::kube::{REDIRECTED_BY_NODE, SIDECAR_CONTAINER};
+use isthmus_proxy::redirect::{self, RedirectArgs};
+use isthmus_sources::SIDECAR_LABEL;
+use k8s_openapi::api::core::v1::Pod;
+use kube::runtime::{WatchStreamExt, reflector, watcher};
+use kube::{Api, ResourceExt};
+use namespaces::Holder;
+use serde_json::json;
+use tokio::task::block_in_place;
+use tokio::time::timeout;
+
+use super::LastFailure;
+use super::inject::redirect::arguments;
+
+/// The bounds of the pause between two searches. It grows to a tenth of the time since a pod changed: a new pod's
+/// network is found at once, and a pod that cannot start costs little.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Serves the pods of `node` until the process is ended.
+///
+/// # Errors
+/// When the pod has no service account, or does not see its node's processes.
+pub fn run(node: &str) -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(serve(node))
+}
+
+async fn serve(node: &str) -> anyhow::Result<()> {
+    let mut pods = Pods { host: namespaces::of_host()?, by_uid: BTreeMap::new() };
+    let selected = watcher::Config::default()
+        .labels(SIDECAR_LABEL)
+        .fields(&format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed"));
+    let (store, writer) = reflector::store();
+    let events = watcher(Api::<Pod>::all(super::client().await?), selected).default_backoff().reflect(writer);
+    let mut events = events.ready_chunks(usize::from(u8::MAX)).boxed();
+    let (mut changed, mut failure) = (Instant::now(), LastFailure::default());
+    tracing::info!(node, "watching the node's pods");
+    loop {
+        let pause = (changed.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX);
+        if let Ok(Some(events)) = timeout(pause, events.next()).await {
+            let mut errors = events.into_iter().filter_map(Result::err).map(|error| error.to_string());
+            if let Some(error) = errors.find(|error| failure.is_new(error)) {
+                tracing::warn!(error, "new pods wait: cannot watch the node's pods");
+            }
+            pods.follow(store.state().iter().map(AsRef::as_ref));
+            changed = Instant::now();
+        }
+        block_in_place(|| pods.redirect());
+    }
+}
+
+/// The pods that this agent redirects.
+struct Pods {
+    /// The inode of the node's own network namespace.
+    host: u64,
+    by_uid: BTreeMap<String, Redirected>,
+}
+
+struct Redirected {
+    name: String,
+    /// The rules, or why the pod's annotations are invalid.
+    rules: Result<RedirectArgs, String>,
+    /// A process in the network namespace that has the rules. A pod gets a new one when its sandbox is made again.
+    holder: Option<Holder>,
+    failure: LastFailure,
+}
+
+impl Pods {
+    fn follow<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>) {
+        let mut known = std::mem::take(&mut self.by_uid);
+        for (uid, pod, rules) in pods.filter_map(|pod| Some((pod.uid()?, pod, rules(pod)?))) {
+            let (holder, failure) = known.remove(&uid).map(|known| (known.holder, known.failure)).unwrap_or_default();
+            let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
+            self.by_uid.insert(uid, Redirected { name, rules, holder, failure });
+        }
+    }
+
+    /// Installs the rules in each pod that has a network namespace without them.
+    fn redirect(&mut self) {
+        let pods = self.by_uid.iter_mut().filter(|(_, pod)| !pod.holder.is_some_and(Holder::is_there));
+        let mut holders = None;
+        for (uid, Redirected { name, rules, holder, failure }) in pods {
+            let installed = rules.as_ref().map_err(String::clone).and_then(|rules| {
+                let found = holders.get_or_insert_with(|| namespaces::by_pod(self.host)).get(uid).copied();
+                // Rules that exist stay: annotations can be edited while a pod runs.
+                let install = || if redirect::is_installed() { Ok(()) } else { redirect::run(rules) };
+                found
+                    .map(|found| found.enter(uid, install).map(|()| found))
+                    .transpose()
+                    .map_err(|error| format!("{error:#}"))
+            });
+            match installed {
+                Ok(None) => {}
+                Ok(found) => {
+                    tracing::info!(pod = name, "redirected");
+                    *holder = found;
+                }
+                Err(reason) if failure.is_new(&reason) => {
+                    tracing::warn!(pod = name, reason, "the pod waits: cannot redirect it")
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Returns the rules for `pod`, or `None` if it is not this agent's to redirect.
+fn rules(pod: &Pod) -> Option<Result<RedirectArgs, String>> {
+    let (name, value) = REDIRECTED_BY_NODE;
+    let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true))?;
+    pod.annotations().get(name).filter(|by| *by == value)?;
+    let sidecar = spec.init_containers.iter().flatten().find(|container| container.name == SIDECAR_CONTAINER)?;
+    let user = sidecar.security_context.as_ref()?.run_as_user?.try_into().ok()?;
+    Some(RedirectArgs::read(&arguments(&json!(pod.annotations()), user)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn rules_with(change: impl Fn(&mut Value)) -> Option<Result<RedirectArgs, String>> {
+        let sidecar = json!({ "name": SIDECAR_CONTAINER, "securityContext": { "runAsUser": 7 } });
+        let mut pod = json!({
+            "metadata": { "annotations": { REDIRECTED_BY_NODE.0: "node", "isthmus.dev/skip-inbound-ports": "22" } },
+            "spec": { "containers": [], "initContainers": [sidecar] },
+        });
+        change(&mut pod);
+        rules(&serde_json::from_value(pod).expect("a pod"))
+    }
+
+    #[test]
+    fn only_checked_values_of_a_pod_become_rules() {
+        let rules = rules_with(|_| ()).expect("ours").expect("valid");
+        assert_eq!((rules.all, rules.uid, rules.skip_port), (true, vec!["7".to_owned()], vec![22..=22]));
+        for value in ["22 }; flush ruleset", "--undo", "22\n23"] {
+            let rules =
+                rules_with(|pod| pod["metadata"]["annotations"]["isthmus.dev/skip-inbound-ports"] = value.into());
+            assert!(rules.expect("ours").is_err(), "{value}");
+        }
+    }
+
+    #[test]
+    fn other_pods_are_left_alone() {
+        assert_eq!(rules_with(|pod| pod["spec"]["hostNetwork"] = true.into()), None);
+        assert_eq!(rules_with(|pod| pod["metadata"]["annotations"] = json!({})), None);
+        assert_eq!(rules_with(|pod| pod["spec"]["initContainers"] = json!([])), None);
+    }
+}

@@ -1,0 +1,117 @@
+//! Finds the network namespaces of pods in the node's `/proc`, and enters them.
+//!
+//! The kubelet names a pod's control group after its UID, whatever the container runtime, and a process cannot leave it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, anyhow, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+/// The length of a UID, which is a UUID.
+const UID_LEN: usize = 36;
+
+/// A process in a pod's network namespace.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Holder {
+    pid: u32,
+    /// Its start, in clock ticks since the boot. The kernel reuses the numbers of processes and of namespaces.
+    started: u64,
+    /// The namespace's inode.
+    namespace: u64,
+}
+
+fn path(pid: u32, file: &str) -> PathBuf {
+    format!("/proc/{pid}/{file}").into()
+}
+
+/// The inode of the node's own network namespace.
+pub(super) fn of_host() -> anyhow::Result<u64> {
+    ensure!(std::process::id() != 1, "the node's processes are hidden: the pod needs hostPID");
+    let namespace = fs::metadata(path(1, "ns/net"));
+    Ok(namespace.context("cannot see the node's network namespace: the pod needs the capability SYS_PTRACE")?.ino())
+}
+
+/// Returns, by the UID of each pod, its oldest process outside the namespace `host`. Later processes may have made
+/// namespaces of their own, and those of the container runtime are in the node's.
+pub(super) fn by_pod(host: u64) -> BTreeMap<String, Holder> {
+    let pids =
+        fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let holder = |pid| {
+        let (uid, namespace) = (pod_of(pid)?, fs::metadata(path(pid, "ns/net")).ok()?.ino());
+        Some((uid, Holder { pid, started: started(pid)?, namespace })).filter(|_| namespace != host)
+    };
+    let mut holders: Vec<_> = pids.filter_map(holder).collect();
+    holders.sort_by_key(|(_, holder)| std::cmp::Reverse(holder.started));
+    holders.into_iter().collect()
+}
+
+impl Holder {
+    /// Whether the process still runs.
+    pub(super) fn is_there(self) -> bool {
+        started(self.pid) == Some(self.started)
+    }
+
+    /// Runs `work` on a thread in the namespace, which belongs to the pod `uid`. Programs that it starts run there too.
+    pub(super) fn enter(self, uid: &str, work: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
+        let namespace = File::open(path(self.pid, "ns/net")).context("its process has ended")?;
+        let is_same = namespace.metadata()?.ino() == self.namespace && self.is_there();
+        ensure!(is_same && pod_of(self.pid).as_deref() == Some(uid), "its process has ended");
+        let inside = || {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                .context("cannot enter its network namespace: the agent needs the capability SYS_ADMIN")?;
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(inside).join()).map_err(|_| anyhow!("the thread failed"))?
+    }
+}
+
+/// Field 22 of `stat`, counted from behind the program's name, which may contain anything (proc_pid_stat(5)).
+fn started(pid: u32) -> Option<u64> {
+    let stat = fs::read(path(pid, "stat")).ok()?;
+    String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
+}
+
+fn pod_of(pid: u32) -> Option<String> {
+    pod_in(&String::from_utf8_lossy(&fs::read(path(pid, "cgroup")).ok()?))
+}
+
+/// Returns the first pod's UID in the paths of control groups: `pod<uid>`, with underscores under systemd. A container
+/// may name groups below its own as it likes.
+fn pod_in(groups: &str) -> Option<String> {
+    let is_uid = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'-' | b'_'));
+    let uid = groups.split("pod").skip(1).find_map(|rest| rest.get(..UID_LEN).filter(is_uid))?;
+    Some(uid.replace('_', "-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UID: &str = "0f3c9a52-7d1e-4b6a-9c08-5e2d41a7b3f6";
+
+    #[test]
+    fn a_pod_is_found_under_each_driver_of_control_groups() {
+        let (systemd, other) = (UID.replace('-', "_"), UID.replace('0', "1"));
+        for groups in [
+            format!("5:memory:/kubepods/burstable/pod{UID}/abc\n0::/\n"),
+            format!(
+                "0::/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod{systemd}.slice/cri-containerd-abc.scope\n"
+            ),
+            format!("0::/../../pod{UID}/abc/pod{other}\n"),
+        ] {
+            assert_eq!(pod_in(&groups).as_deref(), Some(UID), "{groups}");
+        }
+        assert_eq!(pod_in("0::/system.slice/podman.service\n"), None);
+    }
+
+    #[test]
+    fn a_process_with_the_same_number_is_another_one() {
+        let pid = std::process::id();
+        let own = Holder { pid, started: started(pid).expect("it runs"), namespace: 0 };
+        assert!(own.is_there() && !Holder { started: own.started + 1, ..own }.is_there());
+    }
+}

@@ -1,0 +1,31 @@
+//! The settings that the injection gives the sidecar of a pod.
+
+use std::net::{AddrParseError, IpAddr};
+
+use super::section::{Section, number, text};
+use crate::app_health::AppHealthCheck;
+use crate::net::redirect_test::RedirectTest;
+use crate::status::ApplicationMetrics;
+
+/// Parses the pod's addresses, which the kubelet joins with commas, and returns that of the other family than `own`.
+pub(super) fn second_address(all: &str, own: Option<IpAddr>) -> Result<Option<IpAddr>, AddrParseError> {
+    let all = all.split(',').map(str::parse).collect::<Result<Vec<IpAddr>, _>>()?;
+    Ok(all.into_iter().find(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4())))
+}
+
+pub(super) fn health_check(section: &mut Section<'_>) -> Option<AppHealthCheck> {
+    let port = section.required("port", number);
+    let (path, grpc) = (section.value("path", text), section.value("grpc", text));
+    let headers = section.pairs("headers");
+    Some(AppHealthCheck { port: port?, path, grpc, headers })
+}
+
+pub(super) fn application_metrics(section: &mut Section<'_>) -> Option<ApplicationMetrics> {
+    let (port, path) = (section.required("port", number), section.required("path", text));
+    Some(ApplicationMetrics { port: port?, path: path? })
+}
+
+pub(super) fn redirect_test(section: &mut Section<'_>) -> Option<RedirectTest> {
+    let (to, required) = (section.required("to", text), section.required("required", str::parse));
+    Some(RedirectTest { to: to?, required: required? })
+}

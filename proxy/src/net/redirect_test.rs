@@ -1,0 +1,90 @@
+//! The test, at a sidecar's start, that its pod's connections are redirected.
+//!
+//! The sidecar's own connections are exempt from the redirection. One rule stands before that exemption: it redirects
+//! those with a hop limit of 1 to [`PORT`]. All rules are installed in one transaction, so a test connection that comes
+//! back proves them all. Without the rules, it ends at the first router.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use isthmus_model::rules::traffic::Keepalive;
+use serde::Serialize;
+use socket2::SockRef;
+use tokio::net::{TcpListener, lookup_host};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::socket::{loopback, new_socket, original_destination};
+
+/// The loopback port for the test connection. It is open only during a test.
+pub(crate) const PORT: u16 = 15_002;
+/// The timeout of the connection, which does not leave the pod if all is well.
+const RETURNS_WITHIN: Duration = Duration::from_millis(100);
+/// The pause between two tests.
+const PAUSE: Duration = Duration::from_millis(100);
+/// How long the sidecar waits in silence: the agent usually needs a fraction of it.
+const QUIET_FOR: Duration = Duration::from_secs(2);
+
+/// The test's settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RedirectTest {
+    /// The host and port of a Service.
+    pub to: String,
+    /// Whether the sidecar waits for the rules, because the node's agent installs them.
+    pub required: bool,
+}
+
+impl RedirectTest {
+    /// Runs the test in a pod with the address `own`: once, or if it is `required`, until it passes.
+    pub async fn run(&self, own: IpAddr) {
+        let (mut quiet_until, service) = (Some(Instant::now() + QUIET_FOR), self.destination(own).await);
+        while let Err(error) = attempt(service).await {
+            if !self.required {
+                return tracing::debug!(%error, "the redirection was not tested");
+            }
+            if quiet_until.take_if(|until| *until < Instant::now()).is_some() {
+                tracing::warn!(
+                    %error,
+                    "waiting until the node's agent has redirected this pod; see `kubectl -n isthmus-node logs` of its pod on this node"
+                );
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// The Service's address. Without DNS, one for documentation (RFC 5737, RFC 3849) tests the rules as well.
+    async fn destination(&self, own: IpAddr) -> SocketAddr {
+        let found = timeout(QUIET_FOR, lookup_host(&self.to)).await.ok().and_then(|found| found.ok()?.next());
+        found.unwrap_or(match own {
+            IpAddr::V4(_) => (Ipv4Addr::new(192, 0, 2, 1), PORT).into(),
+            IpAddr::V6(_) => (Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), PORT).into(),
+        })
+    }
+}
+
+async fn attempt(service: SocketAddr) -> io::Result<()> {
+    let listener = match TcpListener::bind((loopback(service.is_ipv6()), PORT)).await {
+        // The application has the port. It runs, so an earlier sidecar in this network namespace has passed.
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),
+        listener => listener?,
+    };
+    let arrived_for = timeout(RETURNS_WITHIN, returned(&listener, service)).await??;
+    if let Some(other) = arrived_for.filter(|other| other.ip() != service.ip()) {
+        tracing::warn!(
+            %service,
+            pod = %other,
+            "the node translates the addresses of Services before the sidecar sees them, so routes and failover do not \
+             apply to calls; with Cilium, set socketLB.hostNamespaceOnly=true"
+        );
+    }
+    Ok(())
+}
+
+/// Connects to `service`, waits for the connection at `listener`, and returns the destination that the rules saw.
+async fn returned(listener: &TcpListener, service: SocketAddr) -> io::Result<Option<SocketAddr>> {
+    let socket = new_socket(service, Keepalive::DEFAULT)?;
+    let options = SockRef::from(&socket);
+    if service.is_ipv4() { options.set_ttl_v4(1) } else { options.set_unicast_hops_v6(1) }?;
+    let _sent = socket.connect(service).await?;
+    Ok(original_destination(&listener.accept().await?.0))
+}

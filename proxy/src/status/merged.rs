@@ -1,0 +1,102 @@
+//! `/metrics/merged`: the application's metrics after the sidecar's, because annotations name only one port of a pod.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderValue, header};
+use http_body_util::{BodyExt, Limited};
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use crate::app_health::get;
+use crate::metrics::exposition::OPENMETRICS;
+
+/// The path on the status port.
+pub const MERGED_PATH: &str = "/metrics/merged";
+/// The most bytes of the application's metrics, which the sidecar holds in memory.
+const LEN_MAX: usize = 16 << 20;
+/// The most scrapes at a time: those of a pair of Prometheus servers. Others wait.
+const SCRAPES_MAX: usize = 2;
+/// The application's time to answer. Prometheus waits 10 s, and should still get the sidecar's metrics.
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+const CLASSIC: &str = "text/plain";
+
+/// Where the application serves its metrics.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ApplicationMetrics {
+    /// Its port.
+    pub port: u16,
+    /// The path.
+    pub path: String,
+}
+
+/// Fetches the application's metrics.
+pub(crate) struct Scraper {
+    address: SocketAddr,
+    path: String,
+    turns: Arc<Semaphore>,
+}
+
+/// A connection's place among the scrapes. It lasts until the connection ends, because a slow reader holds the memory too.
+pub(super) type Turn = OnceLock<OwnedSemaphorePermit>;
+
+/// The result of one scrape.
+pub(super) struct Scraped {
+    /// `None` if the application gave none.
+    text: Option<String>,
+    is_open: bool,
+}
+
+impl Scraper {
+    pub(crate) fn new(application: IpAddr, ApplicationMetrics { port, path }: ApplicationMetrics) -> Self {
+        Self { address: SocketAddr::new(application, port), path, turns: Semaphore::new(SCRAPES_MAX).into() }
+    }
+
+    /// Asks for OpenMetrics if the header fields `asked` accept it, and never for a binary format.
+    pub(super) async fn scrape(&self, asked: &HeaderMap, turn: &Turn) -> Scraped {
+        let mut accepted = asked.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+        let accept = match accepted.any(|accept| accept.contains(OPENMETRICS)) {
+            true => format!("{OPENMETRICS};version=1.0.0,{CLASSIC};version=0.0.4;q=0.5"),
+            false => format!("{CLASSIC};version=0.0.4"),
+        };
+        let scraped =
+            timeout(ANSWER_WITHIN, self.fetch(accept, turn)).await.map_err(|error| error.to_string()).flatten();
+        scraped.unwrap_or_else(|error| {
+            tracing::debug!(error, address = %self.address, "the application's metrics are left out");
+            Scraped { text: None, is_open: false }
+        })
+    }
+
+    async fn fetch(&self, accept: String, turn: &Turn) -> Result<Scraped, String> {
+        let permit = self.turns.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+        turn.get_or_init(|| permit);
+        let (head, body) = get(self.address, &self.path, &[("accept", &accept)]).await?.into_parts();
+        if !head.status.is_success() {
+            return Err(head.status.to_string());
+        }
+        let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+        let body = Limited::new(body, LEN_MAX).collect().await.map_err(|error| error.to_string())?;
+        let text = String::from_utf8(body.to_bytes().into()).map_err(|error| error.to_string())?;
+        Ok(Scraped { text: Some(text), is_open: kind.starts_with(OPENMETRICS) })
+    }
+}
+
+impl Scraped {
+    /// The header fields that ask for the sidecar's metrics in the application's format.
+    pub(super) fn format(&self) -> HeaderMap {
+        let format = if self.is_open { OPENMETRICS } else { CLASSIC };
+        HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(format))])
+    }
+
+    /// Appends the application's metrics to the sidecar's.
+    pub(super) fn after(self, own: &str) -> String {
+        let (name, is_up) = ("isthmus_application_metrics_up", u8::from(self.text.is_some()));
+        let (own, text) = (own.trim_end_matches("# EOF\n"), self.text.unwrap_or_default());
+        let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+        format!(
+            "{own}# HELP {name} Whether the application gave its metrics\n# TYPE {name} gauge\n{name} {is_up}\n{text}{end}"
+        )
+    }
+}

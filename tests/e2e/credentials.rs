@@ -1,0 +1,111 @@
+//! Clusters that are rebuilt from the same files, and lists that a configuration declares.
+
+use std::fs;
+
+use isthmus_tests::harness::wait_until;
+use serde_json::{Value, json};
+
+use crate::federation::{Cluster, DOMAIN, SOON, port, settled, text};
+use crate::recovery::reports;
+use crate::takeover::keepers;
+
+/// Creates a credential at `administrator`, as a file of `cluster`. Returns its entry.
+async fn credential(administrator: &Cluster, cluster: &Cluster, options: &[&str]) -> Value {
+    let file = cluster.path("credential").display().to_string();
+    let create = ["credential", "create", cluster.name, "--silence", "5s", "--out", &file];
+    administrator.ask([&create, options].concat()).await
+}
+
+fn configure(cluster: &Cluster, peer: &Cluster, extra: &str) {
+    let extra = format!("join: {{peers: [\"{}\"]}}\n{extra}", peer.at(port::EAST_WEST));
+    fs::write(cluster.path("gateway.yaml"), cluster.config(DOMAIN, cluster.name, &extra)).expect("written");
+}
+
+/// Loses the gateway with its disk.
+async fn lose(cluster: &mut Cluster) {
+    cluster.crash().await;
+    fs::remove_dir_all(cluster.path("data")).expect("removed");
+}
+
+async fn founder() -> Cluster {
+    let mut east = Cluster::new("us-east", "found: true");
+    east.start(None);
+    east.ready().await;
+    east
+}
+
+async fn entry(asked: &Cluster, name: &str) -> Value {
+    let all = asked.ask(["cluster", "list"]).await;
+    let mut all = all["clusters"].as_array().expect("a list").iter();
+    all.find(|cluster| cluster["name"] == name).cloned().unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() {
+    let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
+    let declared = json!({ "credentials": [credential(&east, &west, &[]).await] });
+    configure(&west, &east, "");
+    configure(&east, &west, &format!("declare: {declared}"));
+    east.restart().await;
+    west.start(Some("@credential"));
+    west.ready().await;
+    settled(&east, 2).await;
+    assert_eq!(entry(&east, "us-west").await["role"], "guest");
+    west.refuses(["export-rule", "create", "shop", "us-west"], "may do this only to itself").await;
+
+    // A second holder of the credential gets nothing while the cluster answers.
+    let mut rebuilt = Cluster::new("us-west", "");
+    fs::copy(west.path("credential"), rebuilt.path("credential")).expect("copied");
+    configure(&rebuilt, &east, "");
+    rebuilt.start(Some("@credential"));
+    rebuilt.process().wait_for_output(SOON, "the credential waits").await;
+    west.crash().await;
+    rebuilt.ready().await;
+    let is_replaced =
+        async || entry(&east, "us-west").await.to_string().contains(&rebuilt.at(port::EAST_WEST).to_string());
+    wait_until(SOON, "the new gateway to be listed", is_replaced).await;
+    assert_eq!(entry(&east, "us-west").await["gateways"].as_array().map(Vec::len), Some(1));
+
+    // A fence holds, also when the declaration is applied again.
+    east.ask(["cluster", "fence", "us-west", "--reason", "stolen"]).await;
+    east.restart().await;
+    lose(&mut rebuilt).await;
+    rebuilt.start(Some("@credential"));
+    assert_eq!(rebuilt.process().wait(SOON).await.code(), Some(1));
+    let said = rebuilt.process().stderr();
+    assert!(said.contains("revoked"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
+    let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
+    let rights = ["--role", "keeper", "--administrator"];
+    let credentials = [credential(&east, &east, &rights).await, credential(&east, &west, &rights).await];
+    let rules = json!([{ "scope": "shop/cards", "clusters": ["us-east"] }]);
+    let declare = format!("declare: {}", json!({ "credentials": credentials, "export_rules": rules }));
+    configure(&east, &west, &format!("found: true\n{declare}"));
+    configure(&west, &east, &declare);
+    east.restart().await;
+    west.start(Some("@credential"));
+    west.ready().await;
+    keepers(&west, 2).await;
+    let root = text(&west.ask(["ca", "show"]).await["roots"][0]["key"]);
+
+    // A declared list is restored after a command.
+    west.ask(["export-rule", "delete", "shop/cards"]).await;
+    let has_rule = async || west.ask(["export-rule", "list"]).await["rules"][0]["scope"] == "shop/cards";
+    wait_until(SOON, "the declared rule", has_rule).await;
+
+    lose(&mut east).await;
+    east.start(None);
+    east.process().wait_for_output(SOON, "is not founded again").await;
+    east.process().wait(SOON).await;
+    east.start(Some("@credential"));
+    east.process().wait_for_output(SOON, "isthmus registry takeover").await;
+    reports(&west, "isthmus registry takeover").await;
+    west.ask(["registry", "takeover", "--yes"]).await;
+    east.ready().await;
+    keepers(&east, 2).await;
+    assert_eq!(east.ask(["ca", "show"]).await["roots"][0]["key"], root);
+    east.ask(["cluster", "set-role", "us-west", "keeper"]).await;
+}

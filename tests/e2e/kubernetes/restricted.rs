@@ -1,0 +1,144 @@
+//! Pods under the pod security level `restricted`, while their node's agent is absent, restarts, and loses its power.
+//! `.ci/losses` gives the first cluster three nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use isthmus_tests::harness::wait_until;
+use tokio::time::sleep;
+
+use super::{Kubernetes, SOON, Turn};
+use crate::federation::DOMAIN;
+
+const CLIENTS: usize = 50;
+
+/// The first instruction of each container of a client is a call. The server accepts plaintext, and prints a line for each
+/// call: how it came, from which pod, and when that container started.
+const WORKLOADS: &str = r#"
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: restricted
+  labels: {isthmus.dev/inject: enabled, pod-security.kubernetes.io/enforce: restricted}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: server, namespace: restricted}
+spec: {selector: {app: server}, ports: [{name: http, port: 80, targetPort: 8080}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: server, namespace: restricted, labels: {app: server}}
+spec:
+  nodeName: FIRST_NODE
+  terminationGracePeriodSeconds: 0
+  securityContext: {runAsNonRoot: true, runAsUser: 1337, seccompProfile: {type: RuntimeDefault}}
+  containers:
+    - name: server
+      image: python:3-slim
+      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      command:
+        - python3
+        - -c
+        - |
+          import os
+          from http.server import *
+          class Note(BaseHTTPRequestHandler):
+              def do_GET(self):
+                  way = "mutual" if self.headers["x-forwarded-client-cert"] else "plaintext"
+                  os.write(1, f"{way} {self.path}\n".encode())
+                  self.send_response_only(204)
+                  self.end_headers()
+          ThreadingHTTPServer(("", 8080), Note).serve_forever()
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: clients, namespace: restricted}
+spec:
+  replicas: 0
+  selector: {matchLabels: {app: client}}
+  template:
+    metadata: {labels: {app: client}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      securityContext: {runAsNonRoot: true, runAsUser: 1337, seccompProfile: {type: RuntimeDefault}}
+      initContainers:
+        - name: first
+          image: curlimages/curl
+          securityContext: &confined {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          command: [bash, -c, 'until curl -sf -m 20 http://server/first/$HOSTNAME; do sleep 1; done']
+      containers:
+        - name: client
+          image: curlimages/curl
+          securityContext: *confined
+          command: [bash, -c, 'until curl -sf -m 20 http://server/client/$HOSTNAME/$(date +%s); do sleep 1; done; sleep infinity']
+"#;
+
+impl Kubernetes {
+    async fn restricted(&self, args: &str) -> String {
+        self.kubectl(["-n", "restricted"].into_iter().chain(args.split(' ')), "").await
+    }
+
+    async fn agents(&self, args: &str) -> String {
+        self.kubectl(["-n", "isthmus-node"].into_iter().chain(args.split(' ')), "").await
+    }
+
+    /// How many starts of the clients' main container have called. Fails if any call came in plaintext.
+    async fn starts(&self) -> usize {
+        let calls = self.restricted("logs server -c server").await;
+        assert!(!calls.contains("plaintext"), "{calls}");
+        calls.lines().filter(|line| line.starts_with("mutual /client/")).collect::<BTreeSet<_>>().len()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes five minutes, and needs several nodes: `just nightly` runs it"]
+async fn no_container_runs_before_its_pod_is_redirected() {
+    let Some(Turn { clusters: [cluster, _], .. }) = Turn::take().await else { return };
+    cluster.prepare().await;
+    let nodes = cluster.kubectl(["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"], "").await;
+    let (first, last) = (nodes.split(' ').next().expect("a node"), nodes.rsplit(' ').next().expect("a node"));
+    let install =
+        ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found", "--set", "inject.redirectBy=node"];
+    cluster.isthmus(install).await;
+    cluster.apply(&WORKLOADS.replace("FIRST_NODE", first)).await;
+    cluster.restricted("wait --for=condition=ready pod/server --timeout=120s").await;
+
+    // Without agents, pods wait, and both they and `check` say why.
+    let select = |value| {
+        format!(
+            r#"patch daemonset isthmus-node -p {{"spec":{{"template":{{"spec":{{"nodeSelector":{{"none":{value}}}}}}}}}}}"#
+        )
+    };
+    cluster.agents(&select(r#""none""#)).await;
+    cluster.agents("wait --for=delete pods --all --timeout=60s").await;
+    cluster.restricted("scale deployment/clients --replicas=10").await;
+    let waiting = async || {
+        let logs = ["-n", "restricted", "logs", "-l", "app=client", "-c", "isthmus-proxy"];
+        let logs = cluster.command("kubectl", logs).output().await.expect("it ran").stdout;
+        String::from_utf8_lossy(&logs).matches("waiting until the node's agent").count() >= 10
+    };
+    wait_until(SOON, "the sidecars to wait", waiting).await;
+    assert_eq!(cluster.restricted("logs server -c server").await, "");
+    let found = cluster.command(env!("CARGO_BIN_EXE_isthmus"), ["check"]).output().await.expect("it ran").stdout;
+    assert!(String::from_utf8_lossy(&found).contains("0 of 0 node agents run"));
+
+    // The other pods start while the agents are replaced again and again.
+    cluster.agents(&select("null")).await;
+    cluster.restricted(&format!("scale deployment/clients --replicas={CLIENTS}")).await;
+    for _ in 0..3 {
+        sleep(Duration::from_secs(8)).await;
+        cluster.agents("delete pods --all --grace-period=1").await;
+    }
+    wait_until(2 * SOON, "all clients to call", async || cluster.starts().await == CLIENTS).await;
+
+    // After a reboot, each pod has a new network namespace, and the kubelet starts its containers again.
+    let there =
+        cluster.restricted(&format!("get pods -l app=client -o name --field-selector spec.nodeName={last}")).await;
+    let again = there.lines().count();
+    assert!(again >= 10, "{there}");
+    cluster.machines(&["off", last]).await;
+    cluster.machines(&["on", last]).await;
+    wait_until(2 * SOON, "that node's clients to call again", async || cluster.starts().await >= CLIENTS + again).await;
+    cluster.prepare().await;
+}
