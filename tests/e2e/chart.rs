@@ -67,5 +67,7 @@ fn objects(command: &mut Command) -> BTreeMap<String, Value> {
     let objects: BTreeMap<String, Value> =
         documents.into_iter().filter(|object| !object.is_null()).map(named).collect();
     assert!(objects.len() > 15, "{objects:?}");
+    let webhook = &objects[r#""MutatingWebhookConfiguration" "isthmus""#];
+    assert_eq!(webhook["metadata"]["annotations"]["admissions.enforcer/disabled"], "true", "AKS would edit it");
     objects
 }

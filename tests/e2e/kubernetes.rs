@@ -276,6 +276,7 @@ impl Kubernetes {
 
     /// Runs the script `ISTHMUS_TEST_MACHINES` for the cluster of context `$1`. With `off` or `on` as `$2` it switches the power
     /// of node `$3`. With `down` it deletes the cluster; with `up` it starts it, and prints the path of its kubeconfig last.
+    /// With `stop` and `kit` it ends the controller of load balancers and volumes.
     async fn machines(&self, arguments: &[&str]) -> String {
         self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("`.ci/losses` sets it"), arguments).await
     }

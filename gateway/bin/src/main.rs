@@ -1,7 +1,5 @@
 //! The binary `isthmus`: the command line, with the gateway and the demo as further commands.
 
-use std::process::ExitCode;
-
 use isthmus_cli::gateway::{self, NodeAgentArgs, Startup};
 use isthmus_cli::{CliError, Extension, Logged};
 use isthmus_gateway::kube::node_agent;
@@ -12,8 +10,7 @@ enum Commands {
     /// Run a cluster's gateway
     #[command(after_help = gateway::EXAMPLES)]
     Gateway(Logged<gateway::Args>),
-    /// Redirect the pods of a Kubernetes node to their sidecars; the chart runs it
-    #[command(hide = true)]
+    #[command(hide = true, about = "Redirect the pods of a Kubernetes node to their sidecars; the chart runs it")]
     NodeAgent(Logged<NodeAgentArgs>),
     #[cfg(feature = "demo")]
     #[command(flatten)]
@@ -29,7 +26,8 @@ impl Extension for Commands {
                 Ok(isthmus_gateway::app::run(config, join, pod)?)
             }
             Self::NodeAgent(Logged { args, log }) => {
-                Ok(log.start(|| RecentWarnings).map(|()| node_agent::run(&args.node))??)
+                log.start(|| RecentWarnings)?;
+                Ok(node_agent::run(&args.node)?)
             }
             #[cfg(feature = "demo")]
             Self::Demo(command) => command.run(),
@@ -37,6 +35,6 @@ impl Extension for Commands {
     }
 }
 
-fn main() -> ExitCode {
+fn main() -> std::process::ExitCode {
     isthmus_cli::main::<Commands>()
 }

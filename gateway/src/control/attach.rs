@@ -1,14 +1,17 @@
 //! A sidecar's control stream: authentication, certificates and view updates.
 
+mod hello;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use hello::authenticate_client;
 use isthmus_config::Users;
 use isthmus_federation::caller::{self, Proof};
 use isthmus_identity::{LiveAuthority, random_digest};
 use isthmus_model::name::ServiceName;
-use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
+use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::{Epoch, Registry};
 use isthmus_model::rules::FORM;
 use isthmus_model::rules::telemetry::Settings;
@@ -28,9 +31,9 @@ use isthmus_wire::view::{Asked, difference, is_sidecar_too_old};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
-use super::credential::{Credential, Presented, accept_unconfirmed, authenticate};
+use super::credential::{Credential, Presented};
 use super::review::Reviewer;
 use super::{module, observe};
 use crate::live::Live;
@@ -382,65 +385,6 @@ async fn serve(
         ended = session.run(incoming, outgoing) => ended,
         // Detaching here also works while `run` is blocked on a sidecar that does not read.
         () = detached.cancelled() => Err(Status::aborted("the sidecar did not follow the new root in time: attach again")),
-    }
-}
-
-/// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
-async fn authenticate_client(
-    inputs: &Inputs,
-    hello: &Hello,
-    presented: Presented,
-    own_address: IpAddr,
-    source: Option<IpAddr>,
-) -> Result<(WorkloadName, Credential), Status> {
-    let stranger = matches!(presented, Presented::User(uid) if !inputs.users.contains_key(&uid));
-    let authenticated = if hello.service_account_token.is_empty() {
-        let registry = inputs.registry.borrow().clone();
-        authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
-    } else {
-        by_service_account(inputs, hello, presented, own_address, source).await
-    };
-    authenticated.inspect_err(|status| {
-        let why = status.message();
-        // Any local user can connect to the socket repeatedly, which must not flood the log.
-        if stranger {
-            tracing::debug!(%own_address, why, "refused a sidecar");
-        } else {
-            tracing::warn!(%own_address, why, "refused a sidecar");
-        }
-        // Record only if the address is the client's own: it could claim another workload's.
-        if is_from(source, own_address) {
-            inputs.refused.record(own_address, why);
-        }
-    })
-}
-
-/// Whether a connection comes from the address that its client claims.
-fn is_from(source: Option<IpAddr>, claimed: IpAddr) -> bool {
-    source.map(|source| source.to_canonical()) == Some(claimed)
-}
-
-/// Authenticates a pod by its service account token. The connection must come from the address that the pod claims.
-async fn by_service_account(
-    inputs: &Inputs,
-    hello: &Hello,
-    presented: Presented,
-    claimed: IpAddr,
-    source: Option<IpAddr>,
-) -> Result<(WorkloadName, Credential), Status> {
-    let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
-        Status::unimplemented("this gateway runs in no pod and cannot confirm service accounts: use a workload token")
-    })?;
-    if !is_from(source, claimed) {
-        return Err(Status::permission_denied(format!(
-            "the pod at {claimed} connects from {source:?}: is its traffic rewritten?"
-        )));
-    }
-    match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {
-        (Err(status), Presented::Certificate(presented)) if status.code() == Code::Unavailable => {
-            accept_unconfirmed(&presented, &inputs.site)
-        }
-        (reviewed, _) => Ok((reviewed?, Credential::ServiceAccount)),
     }
 }
 

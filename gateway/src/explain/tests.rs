@@ -111,6 +111,16 @@ fn a_dns_failure_of_the_caller_is_reported_first() {
 }
 
 #[test]
+fn a_network_policy_is_named_as_a_cause_of_a_timeout() {
+    for cluster in ["us-west", "us-east"] {
+        let silent = dry_run_result(Cause::Connection, "no answer in time")
+            .map(|dry_run_result| DryRunResult { cluster: cluster.to_owned(), ..dry_run_result });
+        let (.., remedy) = failure(&question("shop/reviews", Some(80)), Some(proxy()), silent).expect("it fails");
+        assert!(remedy.contains("NetworkPolicy"), "{remedy}");
+    }
+}
+
+#[test]
 fn a_refusal_comes_with_the_principal_to_allow() {
     let asked = question("shop/reviews", Some(80));
     let remedy = |dry_run_result| failure(&asked, Some(proxy()), dry_run_result).expect("it fails").2;

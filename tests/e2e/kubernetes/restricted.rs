@@ -92,7 +92,7 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes five minutes, and needs several nodes: `just nightly` runs it"]
+#[ignore = "takes four minutes, and needs several nodes: `just nightly` runs it"]
 async fn no_container_runs_before_its_pod_is_redirected() {
     let Some(Turn { clusters: [cluster, _], .. }) = Turn::take().await else { return };
     cluster.prepare().await;

@@ -1,0 +1,70 @@
+//! Authenticates the `Hello` of a sidecar: by its pod's service account, or by the credentials of other workloads.
+
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_wire::control::Hello;
+use tonic::{Code, Status};
+
+use super::Inputs;
+use crate::control::credential::{Credential, Presented, accept_unconfirmed, authenticate};
+
+/// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
+pub(super) async fn authenticate_client(
+    inputs: &Inputs,
+    hello: &Hello,
+    presented: Presented,
+    own_address: IpAddr,
+    source: Option<IpAddr>,
+) -> Result<(WorkloadName, Credential), Status> {
+    let stranger = matches!(presented, Presented::User(uid) if !inputs.users.contains_key(&uid));
+    let authenticated = if hello.service_account_token.is_empty() {
+        let registry = inputs.registry.borrow().clone();
+        authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
+    } else {
+        by_service_account(inputs, hello, presented, own_address, source).await
+    };
+    authenticated.inspect_err(|status| {
+        let why = status.message();
+        // Any local user can connect to the socket repeatedly, which must not flood the log.
+        if stranger {
+            tracing::debug!(%own_address, why, "refused a sidecar");
+        } else {
+            tracing::warn!(%own_address, why, "refused a sidecar");
+        }
+        // Record only if the address is the client's own: it could claim another workload's.
+        if is_from(source, own_address) {
+            inputs.refused.record(own_address, why);
+        }
+    })
+}
+
+/// Whether a connection comes from the address that its client claims.
+fn is_from(source: Option<IpAddr>, claimed: IpAddr) -> bool {
+    source.map(|source| source.to_canonical()) == Some(claimed)
+}
+
+/// Authenticates a pod by its service account token. The connection must come from the address that the pod claims.
+async fn by_service_account(
+    inputs: &Inputs,
+    hello: &Hello,
+    presented: Presented,
+    claimed: IpAddr,
+    source: Option<IpAddr>,
+) -> Result<(WorkloadName, Credential), Status> {
+    let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
+        Status::unimplemented("this gateway runs in no pod and cannot confirm service accounts: use a workload token")
+    })?;
+    if !is_from(source, claimed) {
+        return Err(Status::permission_denied(format!(
+            "the pod at {claimed} connects from {source:?}: is its traffic rewritten?"
+        )));
+    }
+    match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {
+        (Err(status), Presented::Certificate(presented)) if status.code() == Code::Unavailable => {
+            accept_unconfirmed(&presented, &inputs.site)
+        }
+        (reviewed, _) => Ok((reviewed?, Credential::ServiceAccount)),
+    }
+}
