@@ -233,7 +233,7 @@ impl Sidecar {
         let bind_outbound = |address| BoundListener::bind(address, plane.clone(), role.clone());
         let mut outbound = vec![bind_outbound(config.outbound).map_err(failed("outbound"))?];
         // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
-        // Where a family is turned off, nothing can be bound and nothing is redirected.
+        // The bind fails if that family is turned off, and then the pod has no such connections.
         if config.redirect_test.is_some() {
             let other = SocketAddr::new(loopback(config.outbound.is_ipv4()), config.outbound.port());
             outbound.extend(bind_outbound(other));

@@ -93,7 +93,7 @@ async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() 
     let (works, text) = explain(&east, 7).await;
     assert!(!works && text.contains("us-west has no ready instance db-7"), "{text}");
 
-    // A cluster that has joined with an earlier version keeps the real addresses, and is told.
+    // A cluster that has joined with an earlier version keeps the real addresses, and lists a problem.
     east.crash().await;
     let file = fs::read_to_string(east.path("data/node.json")).expect("readable");
     fs::write(east.path("data/node.json"), file.replace("\"indirect_paths\"", "\"unknown\"")).expect("written");

@@ -75,7 +75,7 @@ impl Workload {
         Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
     }
 
-    /// The same workload as its callers of the other family see it.
+    /// Returns this workload with its two addresses swapped, for the listener of the other family.
     pub(crate) fn in_other_family(self) -> Option<Self> {
         let address = self.other_address?;
         let application = if self.application == self.address { address } else { self.application };

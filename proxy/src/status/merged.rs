@@ -23,7 +23,7 @@ const SCRAPES_MAX: usize = 2;
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 const CLASSIC: &str = "text/plain";
 
-/// Where the application serves its metrics.
+/// The endpoint of the application's metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ApplicationMetrics {
     /// Its port.
